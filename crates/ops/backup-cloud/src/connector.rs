@@ -28,9 +28,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// The size limit for responses that `object_store` reads into memory: listings, tokens and errors.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-/// The size limit for one value in a response. `object_store` copies upload IDs and continuation tokens into URLs,
-/// where escaping can triple their size, and it panics if a URL exceeds 64 KiB. Without this limit, a server could
-/// crash every member.
+/// The size limit for one value in a response. Without it, a hostile server could crash every member, because
+/// `object_store` panics if a URL exceeds 64 KiB. It copies values such as upload IDs and continuation tokens into
+/// URLs, where escaping can triple their size.
 const VALUE_BYTES_MAX: u64 = 16 << 10;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -75,8 +75,8 @@ impl Connector {
                 .entry(CONTENT_LENGTH)
                 .or_insert(bytes.into());
         }
-        // Each request gets a new client, so that a replaced CA file takes effect and the timeout fits the upload. Backups
-        // make too few requests to need a connection pool.
+        // Build a new client for each request, so that we pick up a replaced CA file and can scale the timeout to the
+        // size of the upload. Backups make too few requests to need a connection pool.
         let mut client = reqwest::Client::builder()
             .tls_backend_preconfigured((*self.tls.config()).clone())
             .redirect(Policy::none())
@@ -152,7 +152,8 @@ impl HttpService for Connector {
     }
 }
 
-/// The largest distance in bytes between two tags. A body that is not XML counts as one value.
+/// The size in bytes of the longest value in an XML body, measured between two tags. A body that is not XML counts as
+/// one value.
 fn longest_value(body: &[u8]) -> u64 {
     let mut reader = quick_xml::Reader::from_reader(body);
     let (mut start, mut longest) = (0, 0);

@@ -25,7 +25,7 @@ const RETRY_SPAN_MAX: Duration = Duration::from_secs(600);
 
 struct Options<'a>(BTreeMap<&'a str, &'a str>);
 
-/// The client, and the prefix within the bucket.
+/// Builds the client for a bucket URL. Returns the client and the path prefix within the bucket.
 pub(crate) fn open(scheme: &str, path: &str, options: &str) -> Result<(Box<dyn ObjectStore>, Path), String> {
     if path.contains(['@', ':']) {
         return Err(
@@ -179,7 +179,7 @@ impl<'a> Options<'a> {
             .map_err(|_| format!("{name} is true or false"))
     }
 
-    /// The option `endpoint`, or else the value from the environment.
+    /// The URL's `endpoint` option if it has one, and otherwise `variable`, which is the endpoint from the environment.
     fn endpoint(&self, variable: Option<String>) -> Result<Option<String>, String> {
         let Some(endpoint) = self.get("endpoint").or(variable.as_deref()) else {
             return Ok(None);

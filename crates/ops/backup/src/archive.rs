@@ -106,8 +106,9 @@ impl Archive {
         progress: OnProgress<'_>,
     ) -> Result<(), Error> {
         let path = self.path(&manifest.file());
-        // The member has no private key, so we also encrypt to a throwaway key in order to check the upload. That key
-        // is dropped afterwards, which leaves the process unable to read its older backups.
+        // We check an upload by reading it back and decrypting it, but the member has only public keys. So we also
+        // encrypt to a throwaway key. That key is dropped after the check, so this process can't decrypt its earlier
+        // backups.
         let mut identities = Vec::new();
         let mut upload = || {
             let mut stream: Box<dyn Read> = Box::new(snapshot.reader()?);
@@ -158,7 +159,8 @@ impl Archive {
             let file = format!("{id}{MANIFEST}");
             let state = match sizes.contains_key(&file).then(|| self.read_manifest(&file)) {
                 None if !saved.contains(&id) => State::Unfinished,
-                // The receipt has just disappeared too, so another process is deleting this backup.
+                // The manifest is missing, and the backup's receipt (the empty file that records its existence) has
+                // just disappeared too. That means that another process is deleting the backup.
                 None if !self.receipts().backups()?.contains(&id) => continue,
                 None if sizes.is_empty() => {
                     State::Damaged("the snapshot and the manifest are missing".to_owned())
@@ -167,7 +169,7 @@ impl Archive {
                 Some(Ok(bytes)) => self
                     .check(id, &bytes, &sizes)
                     .map_or_else(State::Damaged, State::Complete),
-                // Another process has pruned it since the listing.
+                // Another process has deleted this backup since we listed the folder.
                 Some(Err(error)) if error.kind() == ErrorKind::NotFound => continue,
                 // Report the backup as damaged, because failing the whole listing would block new backups.
                 Some(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
@@ -294,8 +296,8 @@ impl Archive {
         }
     }
 
-    /// Deletes a backup. The receipt and the manifest go first, so an interruption leaves an unfinished backup and not a
-    /// damaged one.
+    /// Deletes a backup. Its receipt (the empty file that records its existence) and its manifest are deleted first, so
+    /// that after an interruption the remaining files look like an unfinished backup instead of a damaged one.
     pub fn delete(&self, entry: &Entry) -> Result<(), Error> {
         self.receipts().delete(&entry.id.to_string())?;
         let mut files: Vec<&String> = entry.files.iter().collect();

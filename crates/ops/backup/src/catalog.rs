@@ -10,7 +10,8 @@ use crate::schedule::DAY;
 
 /// A snapshot that still has no manifest after this long is considered an abandoned upload.
 const UNFINISHED_SECONDS_MAX: i64 = DAY;
-/// If two backups are at most this far apart, the later one may have older data simply because its member was lagging.
+/// A later backup can hold older data simply because it came from a lagging member. We accept that explanation if the
+/// two backups are at most this far apart.
 pub(crate) const OVERLAP_SECONDS_MAX: i64 = 300;
 
 /// The backups of one cluster.
@@ -99,8 +100,9 @@ impl Catalog {
             .find_map(|(_, manifest)| manifest.policy.as_ref())
     }
 
-    /// The last backup before each reset, which is a point where the revision went backwards. A cluster that restarts
-    /// without its data keeps its ID, so its empty backups end up in the same folder as the good ones.
+    /// Finds the places where the revision went backwards between two backups, and returns the earlier backup of each
+    /// such pair. This happens when a cluster restarts without its data: it keeps its ID, so its empty backups end up
+    /// in the same folder as the good ones.
     pub(crate) fn before_resets(&self) -> impl Iterator<Item = BackupId> {
         let ids = || self.complete().map(|(entry, _)| entry.id);
         ids().zip(ids().skip(1)).filter_map(|(before, after)| {

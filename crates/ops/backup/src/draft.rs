@@ -40,7 +40,8 @@ pub trait Cluster {
     /// Calls `HashKV` on a voter, where revision 0 means the newest. On failure, returns the voter's error message.
     fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String>;
 
-    /// The [`crate::fingerprint`] of a committed entry. Clients can't read the Raft log, so the default is `None`.
+    /// The [`crate::fingerprint`] of a committed entry. The default implementation returns `None`, which suits clients
+    /// because they can't read the Raft log.
     fn fingerprint(&self, _index: LogIndex, _term: Term) -> Option<u64> {
         None
     }
@@ -83,7 +84,7 @@ impl Voter {
 pub struct MemberHash {
     /// The hash.
     pub hash: u32,
-    /// Hashes with different compact revisions cannot be compared.
+    /// The member's compact revision. Two hashes can only be compared if their compact revisions are equal.
     pub compact_revision: Revision,
     /// The newest revision of the member.
     pub current_revision: Revision,
@@ -188,8 +189,9 @@ struct NoHash {
 /// Asks a voter for a hash that covers the same revisions as the snapshot's hash.
 fn comparable_hash(cluster: &dyn Cluster, voter: &Voter, content: &Content) -> Result<u32, NoHash> {
     let no_hash = |reason, is_compacted| Err(NoHash { reason, is_compacted });
-    // When asked for the revision at which it compacted, a member returns the hash from before that compaction. An idle
-    // cluster stays at this revision, so ask for the newest revision (0), which forces a fresh hash.
+    // If we ask a member for the hash at its compact revision, it returns the hash from before that compaction. Waiting
+    // wouldn't help, because an idle cluster stays at this revision. In that case we ask for revision 0, meaning the
+    // newest, which forces a fresh hash.
     let is_at_compaction = content.revision == content.compact_revision;
     let revision = if is_at_compaction {
         Revision::ZERO

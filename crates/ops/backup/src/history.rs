@@ -23,7 +23,8 @@ pub struct Change {
     pub revision: Option<Revision>,
     /// Whether the key was written or deleted.
     pub kind: ChangeKind,
-    /// A revision at which the target has the written value, or the last known value of a deleted key.
+    /// A revision at which the value can be read from the backups. For a put, this is the written value. For a
+    /// deletion, it is the key's last known value.
     pub readable_at: Option<Revision>,
 }
 

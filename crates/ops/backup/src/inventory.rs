@@ -23,13 +23,13 @@ use crate::retention::{Policy, Reason};
 pub struct Inventory {
     /// The backups.
     pub catalog: Catalog,
-    /// Ascending by chain, and then by first index.
+    /// The log files, sorted by chain and then by first index.
     pub(crate) files: Vec<LogFile>,
-    /// The files that have a receipt but are missing or truncated.
+    /// The log files that are missing or truncated, although a receipt in the target shows that they were stored.
     lost: Vec<LogFile>,
 }
 
-/// Log files without a gap, and the backups from which a replay of them can begin.
+/// A restorable stretch of history: a run of log files without a gap, and the backups from which they can be replayed.
 #[derive(Clone, Debug)]
 pub struct Span<'a> {
     /// The oldest state that can be restored.
@@ -50,7 +50,7 @@ pub struct Gap {
     pub from: Point,
     /// The first state after it.
     pub to: Point,
-    /// `lost-file`, `not-archived` or `fork`.
+    /// Why there is a gap: `lost-file`, `not-archived` or `fork`.
     pub cause: &'static str,
 }
 
@@ -70,7 +70,8 @@ impl Archive {
             lost.remove(&as_receipt(file));
         }
         if !lost.is_empty() {
-            // A member may have pruned these files, together with their receipts, since the first listing.
+            // These files have a receipt but weren't listed, so they look lost. But a member may have pruned both the
+            // files and their receipts since we listed the receipts, so list the receipts again.
             lost = &lost & &self.receipts().list(LogFile::of_receipt)?;
         }
         let mut missing = lost.clone();
@@ -80,8 +81,8 @@ impl Archive {
         // Treat a missing file as if it had been truncated to zero bytes.
         files.extend(missing);
         files.sort_by_key(|file| (file.folder.chain, file.from.index, file.to.index));
-        // List the backups after the log files. A chain is created after its root backup, so in this order we never see
-        // a chain without its root.
+        // List the backups after the log files. A chain of log files is always created after the backup at which it
+        // starts, so in this order we never see a chain without that backup.
         Ok(Inventory {
             catalog: self.catalog()?,
             files,
@@ -89,8 +90,8 @@ impl Archive {
         })
     }
 
-    /// Deletes log files in the given order, along with any folders that become empty. If a chain loses files, its
-    /// first remaining file gets a receipt.
+    /// Deletes log files in the given order, along with any folders that become empty. When files are deleted from a
+    /// chain, we write a receipt for its first remaining file, to record where the chain now begins.
     pub fn delete_log(&self, inventory: &Inventory, files: &[&LogFile]) -> Result<(), Error> {
         if files.is_empty() {
             return Ok(());
@@ -155,8 +156,8 @@ impl Inventory {
 
     fn span<'a>(&'a self, to: Point, files: Vec<&'a LogFile>) -> Option<Span<'a>> {
         let (chain, backups) = (files[0].folder.chain, || self.catalog.complete());
-        // Backups from other histories may have the same indexes, so only consider those from this chain's root up to
-        // the next fork.
+        // Backups from other histories may have the same indexes. We therefore only consider the backups from the one
+        // at which this chain starts (its root) up to the next fork.
         let root = |chain: Chain| {
             backups()
                 .map(|(entry, _)| entry.id)
@@ -239,13 +240,15 @@ impl Inventory {
         gaps
     }
 
-    /// Returns the gap before `span` if its chain has lost its first files, or if a whole chain is missing between it
-    /// and `previous`, the preceding span's chain. Files deleted by retention don't count as lost, because retention
-    /// also moves the receipt.
+    /// Returns the gap before `span` that lost files have left, if there is one. Either the span's chain has lost its
+    /// first files, or a whole chain is missing after `previous`, which is the chain of the preceding span.
+    ///
+    /// Files deleted by retention don't count as lost, because retention also deletes the receipts that record them.
     fn lost_beginning(&self, previous: Option<Chain>, span: &Span<'_>) -> Option<Gap> {
         let is_before = |from: &Point, chain: Chain| match chain == span.chain {
             true => from.index < span.from.index,
-            // Two members may begin a chain at the same time, and one of these chains is never continued.
+            // A lost file from another chain isn't always a gap. Two members may begin a chain at the same time, and
+            // one of these chains is then never continued.
             false => from.index < span.from.index || span.chain.is_fork && span.chain.number > chain.number,
         };
         let from = self
@@ -321,8 +324,9 @@ impl Inventory {
             let mut chains = self.files.iter().map(|file| file.folder.chain);
             chains.any(|chain| chain.is_fork && chain.root == id.nonce)
         };
-        // Also detect a backup that is behind an earlier log file, because the lost changes may exist only in log
-        // files, and the fork's chain may not have been started yet.
+        // A backup also shows a reset if its state is older than that of a log file that was written before it. We need
+        // this second test because the lost changes may exist only in log files, and no new chain may have been started
+        // yet to record the fork.
         let falls_behind_log = |before: BackupId, id: BackupId| {
             let mut ends = self.files.iter().map(|file| file.to);
             ends.any(|end| {
@@ -342,13 +346,14 @@ impl Inventory {
     /// history may be the only copy of lost data, so they are kept until an operator deletes them.
     pub fn plan(&self, policy: &Policy, now: i64) -> Vec<(&Entry, Vec<Reason>)> {
         let (mut plan, first) = (self.catalog.plan(policy, now), self.first_after_reset());
-        // Always keep the backup that leads to the end of the log archive. A backup with a later time may not replace
-        // it, because that time could be wrong.
+        // Always keep the backup from which the end of the log archive is replayed. A backup with a later timestamp
+        // isn't necessarily a substitute, because that timestamp could be wrong.
         let last_base = self.spans().last().and_then(|span| Some(span.bases.last()?.1.id));
         for (entry, reasons) in plan.iter_mut().filter(|(_, reasons)| reasons.is_empty()) {
             match first {
                 Some(first) if entry.id < first && entry.manifest().is_some() => reasons.push("before-reset"),
-                // Once the new history passes the old revision, this backup is the only evidence of the reset.
+                // Keep the first backup after a reset. Once the new history's revision has overtaken the old one's,
+                // this backup is the only evidence that the revision went back.
                 Some(first) if entry.id == first => reasons.push("after-reset"),
                 _ if Some(entry.id) == last_base => reasons.push("log-base"),
                 _ => {}
@@ -398,7 +403,8 @@ impl Inventory {
                 continue;
             }
             if Some(chain) == fork {
-                // Keep the chain's last file, because its folder name is what records the fork.
+                // This chain began with a fork, which is recorded only in the names of its folders. Keep its last file,
+                // so that one of those folders remains.
                 files = &files[..files.len() - 1];
             }
             expired.extend(

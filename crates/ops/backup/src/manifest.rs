@@ -45,7 +45,7 @@ pub struct Manifest {
     pub point: Option<Point>,
 }
 
-/// The facts about a snapshot. All are read from the snapshot itself.
+/// Describes the contents of a snapshot. Every field is read from the snapshot itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     /// The unencrypted size in bytes, including the trailing checksum.
@@ -83,7 +83,7 @@ impl Comparison {
         !self.verified && !self.different.is_empty()
     }
 
-    /// One line about the voters that did not confirm the hash.
+    /// Describes, in one line, the voters that did not confirm the snapshot's hash.
     pub fn problems(&self) -> String {
         let different = self
             .different

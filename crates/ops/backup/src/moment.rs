@@ -19,7 +19,7 @@ pub enum Moment {
     Revision(Revision),
     /// The state right before the entry that has created this revision.
     Before(Revision),
-    /// The state right before the last change of this key in the target.
+    /// The state right before the last archived change of this key.
     BeforeChange(Vec<u8>),
 }
 

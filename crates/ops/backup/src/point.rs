@@ -14,7 +14,7 @@ pub struct Point {
     pub index: LogIndex,
     /// The revision after the entry.
     pub revision: Revision,
-    /// The entry was committed before this time.
+    /// A Unix time, in seconds, before which the entry was committed.
     pub time: i64,
     /// The [`crate::fingerprint`] of the entry, or 0 if it is unknown.
     pub fingerprint: u64,

@@ -14,7 +14,8 @@ use crate::name::{BackupId, MANIFEST};
 
 const ENDING: &str = ".saved";
 
-/// The receipts of one cluster. Version 1.0.0 wrote none, so a file without a receipt is normal.
+/// Access to one cluster's receipts, which are empty files that record that a backup or log file was stored. Version
+/// 1.0.0 wrote no receipts, so a backup or log file without one is normal.
 pub(crate) struct Receipts<'a> {
     pub(crate) location: &'a Location,
     pub(crate) cluster_id: u64,

@@ -57,11 +57,13 @@ impl Replayer {
         };
         let db = bbolt::Db::open(&RealDisk::shared(), data_file, options).map_err(mvcc::Error::Backend)?;
         let options = state_machine::Options {
-            // Any release line will do, because the cluster version in the data decides wherever they differ.
+            // The choice of etcd release line doesn't matter here. Wherever the lines apply entries differently, the
+            // cluster version stored in the data decides.
             line: ReleaseLine::default(),
             cluster_id: 0,
             member_id: MemberId::NONE,
-            // No quota is needed, because it only affects responses and its alarm is a log entry of its own.
+            // A replay needs no quota. Exceeding the quota only changes a request's response, and the resulting alarm
+            // has its own entry in the log.
             quota: state_machine::Quota::from_config(-1),
             min_ttl: rules.min_ttl,
             checkpoint_persist: rules.checkpoint_persist,
@@ -80,7 +82,7 @@ impl Replayer {
         self.apply_until(entries, Revision::MAX).map(drop)
     }
 
-    /// Applies entries until the store has this revision. Returns their events.
+    /// Applies entries until the store reaches `revision`, and returns the events that they produced.
     pub(crate) fn apply_until(
         &mut self,
         entries: &[Entry],
@@ -159,8 +161,8 @@ impl Replayer {
 
     /// Writes all changes without a sync, and returns the content of the file.
     pub(crate) fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
-        // Members lower the storage version in a downgrade without writing a log entry, so we have to do the same here.
-        // An older etcd would refuse a file with a higher version.
+        // During a downgrade, members lower the storage version in their data file without writing a log entry. A
+        // replay has to do the same, because an older etcd would refuse a file with a higher version.
         let stored = schema::stored_version(&self.machine.store().db().snapshot())?;
         if let (Some(from), Some(to)) = (stored, self.machine.membership().version)
             && MIN_CLUSTER_VERSION < to

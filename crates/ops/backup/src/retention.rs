@@ -14,8 +14,8 @@ use crate::schedule::{DAY, parse_seconds};
 pub struct Policy {
     /// The retention period, within which all backups are kept.
     pub(crate) retention_seconds: u32,
-    /// For each calendar unit, how many recent hours, days and so on keep one backup each. Those without a backup don't
-    /// count.
+    /// For each calendar unit, the number of periods for which one backup is kept, such as 14 for `daily=14`. Periods
+    /// in which no backup was taken don't count towards the number.
     keep: BTreeMap<Unit, u32>,
 }
 

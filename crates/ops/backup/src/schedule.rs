@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use types::MemberId;
 
-/// The longest turn. If a member's backup takes longer, the next member starts a duplicate.
+/// The longest time that one member gets to take a backup before it is the next member's turn. If the backup takes
+/// longer, the next member starts a duplicate.
 const TURN_MAX: Duration = Duration::from_secs(600);
 const SECONDS_MAX: i64 = 100 * 365 * DAY;
 pub(crate) const DAY: i64 = 24 * 3600;
@@ -40,12 +41,12 @@ impl Schedule {
         start..start + self.interval_seconds
     }
 
-    /// The time to use as the present when deciding which backups have expired. `times` are the backups' Unix times, in
-    /// ascending order.
+    /// Returns the time to use as the present when deciding which backups have expired. `times` are the backups' Unix
+    /// times, in ascending order.
     ///
-    /// A long gap between two backups may mean that the clock has jumped ahead, which would make all earlier backups
-    /// expire at once. For a day after such a gap we therefore return the gap's start, leaving time to correct the
-    /// clock.
+    /// Normally this is `now`. But a long gap between two backups may mean that the clock has jumped ahead, which would
+    /// make all earlier backups expire at once. For a day after such a gap we therefore return the start of the gap,
+    /// which gives the operator time to correct the clock.
     pub fn prune_time(&self, times: &[i64], now: i64) -> i64 {
         let mut times: Vec<i64> = times.iter().copied().filter(|time| *time <= now).collect();
         times.push(now);
@@ -69,7 +70,7 @@ impl Schedule {
     }
 }
 
-/// Parses a number of days (`7d`) or a duration of Go (`1h30m`) as whole seconds, from zero to 100 years.
+/// Parses a number of days (`7d`) or a Go duration (`1h30m`) as whole seconds, from zero to 100 years.
 pub fn parse_seconds(text: &str) -> Option<i64> {
     let seconds = match text.strip_suffix('d') {
         Some(days) => days.parse::<i64>().ok()?.checked_mul(DAY)?,

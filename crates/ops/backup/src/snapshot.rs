@@ -19,7 +19,7 @@ use crate::manifest::Content;
 use crate::paced_file::PacedFile;
 use crate::replayer::{Replayer, Rules};
 
-/// Snapshots are read from start to end, so a larger cache would not help.
+/// The size of the page cache for a snapshot. Snapshots are read from start to end, so a larger cache would not help.
 const CACHE_BYTES_MAX: usize = 2 << 20;
 
 /// The `key` and the `range_end` of a range request.
@@ -55,7 +55,8 @@ impl Snapshot {
         let rows = db.snapshot();
         let hash = mvcc::hash_kv_of_file(&rows, Revision::ZERO)?;
         let (index, term) = schema::consistent_index(&rows)?;
-        // Decode these buckets too, because the hash only covers keys and a member can't start if they are invalid.
+        // Also check that the leases and alarms can be decoded. The hash only covers keys, and a member can't start
+        // with invalid leases or alarms.
         schema::leases(&rows)?;
         schema::alarms(&rows)?;
         let content = Content {
@@ -76,8 +77,8 @@ impl Snapshot {
         self.file
             .set_len(self.content.bytes - CHECKSUM_BYTES)
             .map_err(Error::work_dir(work_dir))?;
-        // A minimum TTL of 0 leaves the stored leases unchanged. Each log file later supplies the rules for its own
-        // entries.
+        // Open the file with a minimum TTL of 0, so that the TTLs of the stored leases stay unchanged. The real
+        // settings come later, from each log file that is replayed.
         Replayer::open(
             Path::new(&path_of(&self.file)),
             Rules {
@@ -121,10 +122,11 @@ impl Snapshot {
         Ok(&self.file)
     }
 
-    /// The encoded `KeyValue` messages of a range at a revision, ordered by key.
+    /// Returns the encoded `KeyValue` messages of a range at a revision, ordered by key.
     ///
     /// # Errors
-    /// If the snapshot does not have the revision, or if the local file cannot be read.
+    ///
+    /// Fails if the snapshot does not have the revision, or if the local file cannot be read.
     pub fn range(&self, range: KeyRange<'_>, revision: Revision) -> Result<Vec<Vec<u8>>, mvcc::Error> {
         if revision < self.content.compact_revision {
             return Err(mvcc::Error::Compacted);
@@ -143,7 +145,8 @@ impl Snapshot {
         Ok(pairs.into_values().collect())
     }
 
-    /// Calls `found` with the revision, the key and the encoded pair of each stored change in a range, oldest first.
+    /// Calls `found` for each stored change in a range, oldest first. Its arguments are the revision, the key and the
+    /// encoded `KeyValue`.
     pub(crate) fn scan(
         &self,
         range: KeyRange<'_>,

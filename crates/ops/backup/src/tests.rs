@@ -19,7 +19,7 @@ const QUIET: fn(&'static str, u64, u64) = |_, _, _| {};
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
 const ALL: KeyRange<'_> = (&[0], &[0]);
 
-/// The stores of the voters, and a target. The first store is the source.
+/// A test cluster, with one store for each voter and a backup target. Backups are taken from the first store.
 struct Fixture {
     stores: Vec<Option<RefCell<Store>>>,
     /// A script to apply to all stores right after the next copy is taken.
@@ -59,7 +59,8 @@ fn apply(store: &mut Store, script: &str) {
 }
 
 impl Fixture {
-    /// One voter for each script. `down` stands for a voter that does not respond.
+    /// Creates one voter for each script, and fills its store by running the script. The script `down` stands for a
+    /// voter that does not respond.
     fn new(scripts: &[&str]) -> Fixture {
         let store = |script: &&str| {
             let disk = disk::mem::MemDisk::new().shared();
@@ -180,7 +181,7 @@ impl Files {
         fs::write(&self.manifest, manifest.encode()).unwrap();
     }
 
-    /// Also fixes up the checksum at the end of the snapshot.
+    /// Like `forge`, but also fixes up the checksum at the end of the snapshot.
     fn forge_all(&self) {
         edit(&self.snapshot, |bytes| {
             let (data, end) = bytes.split_last_chunk_mut::<32>().unwrap();

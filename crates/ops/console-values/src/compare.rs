@@ -14,13 +14,14 @@ use crate::yaml;
 /// Limits on a difference: the number of fields or lines, and their total size in bytes.
 const ROWS_MAX: usize = 2000;
 const BYTES_MAX: usize = 256 << 10;
-/// The most characters of one line or one side of a field.
+/// The character limit for one line of a diff, and for a field's old or new content.
 const ROW_CHARS_MAX: usize = 4000;
-/// A field with a longer path is compared as a whole, because each of its children would need a copy of the path.
+/// A field whose path is longer than this is compared as a whole. Comparing its children one by one would need a copy
+/// of the long path for each child.
 const PATH_BYTES_MAX: usize = 1000;
 /// How many lines of each side are diffed, starting near the first change. Diffing takes quadratic time in this number.
 const ALIGNED_LINES_MAX: usize = 3000;
-/// The unchanged lines before and after a change.
+/// The number of unchanged lines to show before and after a change.
 const CONTEXT_LINES: usize = 3;
 /// Fields that Kubernetes updates along with most other changes, and that are therefore listed last.
 const NOISE: [&str; 7] = [
@@ -33,14 +34,14 @@ const NOISE: [&str; 7] = [
     ".lastTransitionTime",
 ];
 
-/// The changes from one value to another. At most one of the two lists has elements.
+/// The changes from one value to another. They are listed either in `fields` or in `lines`, never in both.
 #[derive(Debug, Default, Serialize)]
 pub struct Difference {
     /// See [`summary`].
     pub summary: String,
     /// The changed fields of two documents.
     pub fields: Vec<FieldChange>,
-    /// The changed lines of other values, with some lines around them.
+    /// The changed lines, with some context around them, for values that aren't compared by field.
     pub lines: Vec<Line>,
     /// Whether the difference was truncated because of a size limit.
     pub cut: bool,
@@ -51,7 +52,7 @@ pub struct Difference {
 /// A field that was added, removed or changed.
 #[derive(Debug, Serialize)]
 pub struct FieldChange {
-    /// Such as `spec.containers[web].image`.
+    /// The field's path, such as `spec.containers[web].image`.
     pub path: String,
     /// The old content as YAML.
     pub before: Option<String>,
@@ -64,13 +65,13 @@ pub struct FieldChange {
 /// A line of a comparison.
 #[derive(Debug, Serialize)]
 pub struct Line {
-    /// The side that has the line.
+    /// Whether the line is in the old value, the new value or both.
     pub op: LineOp,
     /// The line without its line feed.
     pub text: String,
 }
 
-/// The side of a comparison that has a line.
+/// Whether a line of a diff is in the old value, the new value or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LineOp {
@@ -99,7 +100,7 @@ pub fn summary(old: &Value, new: &Value) -> String {
     outline(old, new).summary
 }
 
-/// A difference without its lines.
+/// Computes the summary and the changed fields, but skips the more expensive line diff.
 fn outline(old: &Value, new: &Value) -> Difference {
     let mut difference = Difference::default();
     if let (Some(a @ Node::Map(_)), Some(b @ Node::Map(_)))
@@ -225,8 +226,8 @@ impl Difference {
         let is_cut = a.len().max(b.len()) == ALIGNED_LINES_MAX;
         self.cut |= is_cut;
         let mut operations = similar::capture_diff_slices(Algorithm::Myers, &a, &b);
-        // Drop trailing changes, because the limit may have cut the two sides at different places, which looks like a
-        // change.
+        // If the inputs were truncated, drop the changes at the end of the diff. The two inputs may have been cut at
+        // different places, which would look like a change.
         while is_cut
             && operations.len() > 2
             && operations.pop_if(|last| last.tag() != DiffTag::Equal).is_some()

@@ -11,7 +11,7 @@ pub const SECRET_NAME_PREFIXES: [&str; 2] = [
     "/openshift.io/oauth/authorizetokens/",
 ];
 
-/// Kinds whose keys do not begin with their plural.
+/// The Kubernetes kinds whose keys don't begin with the plural of the kind's name, each with its key prefix.
 const IRREGULAR: [(&str, &str); 8] = [
     ("minions/", "Node"),
     ("services/specs/", "Service"),

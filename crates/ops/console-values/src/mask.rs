@@ -121,7 +121,8 @@ impl Mask {
 pub(crate) struct Rules<'a> {
     mask: &'a Mask,
     is_kubernetes: bool,
-    /// APISIX calls its private keys and API keys just `key`. Its root prefix is configurable.
+    /// Whether the key belongs to APISIX, which stores private keys and API keys in fields that are simply called
+    /// `key`. We can't rely on the key's root prefix to recognize APISIX, because that prefix is configurable.
     is_apisix: bool,
     /// Whether this document was parsed from a string inside another document.
     is_embedded: bool,
@@ -144,7 +145,7 @@ impl Rules<'_> {
     }
 
     fn is_secret_name(self, name: &str) -> bool {
-        // The domain of an annotation or a label does not count.
+        // In the name of a Kubernetes annotation or label, ignore the domain before the slash.
         let short = name
             .rsplit('/')
             .next()
@@ -246,7 +247,8 @@ impl Rules<'_> {
             .filter(|start| text[*start..].contains('*'))
             .and_then(|_| text.find('&'));
         let private_key = text.find("PRIVATE KEY").map(|at| {
-            // Without a nearby BEGIN line, this may be the END line with the key before it, so mask everything.
+            // If there is no BEGIN marker just before these words, they may be part of the END line, which comes after
+            // the key. In that case, mask the whole text.
             let header = text[..at].rfind("-----BEGIN").filter(|begin| at - begin < 32);
             header.unwrap_or(0)
         });
@@ -339,7 +341,7 @@ fn words(text: &str) -> impl Iterator<Item = (&str, usize)> {
     })
 }
 
-/// Whether the last word of a name is pass or pwd, as in `DB_PASS` and `dbPass`. Redis has `requirepass`.
+/// Whether the last word of a name is `pass` or `pwd`, as in `DB_PASS` and `dbPass`. Redis's `requirepass` counts too.
 fn ends_with_pass(name: &str) -> bool {
     ["pass", "pwd", "requirepass"].iter().any(|word| {
         let parts = name.split_at_checked(name.len().saturating_sub(word.len()));
@@ -353,7 +355,7 @@ fn ends_with_pass(name: &str) -> bool {
     })
 }
 
-/// Given the text after a name, returns the rest from the assigned value on, or `None` if no assignment follows.
+/// Takes the text that follows a name. If that text assigns a value to the name, returns the text from the value on.
 fn assigned(after: &str) -> Option<&str> {
     let value = after
         .trim_start_matches(PADDING)
@@ -361,8 +363,8 @@ fn assigned(after: &str) -> Option<&str> {
     Some(value.trim_start_matches(' '))
 }
 
-/// Recognizes `-name X`, `<name a="b">X`, `f('name', X)` and a line `password X`, and returns the text that follows the
-/// name.
+/// Recognizes a name that is given a value without an assignment operator, and returns the text after the name. The
+/// forms are `-name X`, `<name a="b">X`, `f('name', X)` and a line such as `password X`.
 fn argument<'a>(before: &str, name: &str, after: &'a str) -> Option<&'a str> {
     let rest = after.trim_start_matches(PADDING);
     let is_flag =
@@ -370,8 +372,8 @@ fn argument<'a>(before: &str, name: &str, after: &'a str) -> Option<&'a str> {
     let is_call = before.trim_end_matches(PADDING).ends_with('(')
         && after.starts_with(PADDING)
         && rest.starts_with(',');
-    // Only password names count here, because ordinary messages often start with the other words, as in "secret not
-    // found".
+    // Recognize a line of the form `password X`. We do this only for names that mean a password, because ordinary
+    // messages often start with our other secret words, as in "secret not found".
     let is_directive = matches!(
         before.trim_end_matches([' ', '\t']).chars().next_back(),
         None | Some('\n')
@@ -392,7 +394,8 @@ fn url_password(text: &str) -> Option<usize> {
             let rest = rest.trim_start_matches('\\').strip_prefix('/')?;
             let authority = rest.split('/').next()?;
             let (user, password) = authority.split_once(':')?;
-            // A password may have a slash, but `host:5000/image@digest` has no password.
+            // A URL's password may contain a slash, so the `@` can come after one. But `host:5000/image@digest` has the
+            // same shape and no password, so we rule out the case that the text before the slash is a host and a port.
             let is_host = authority.len() < rest.len()
                 && !password.contains('@')
                 && (user.starts_with('[') || password.trim_end_matches('\\').parse::<u16>().is_ok());
@@ -417,7 +420,7 @@ fn is_reference(node: &Node) -> bool {
             .all(|field| REFERENCE_FIELDS.contains(&field.0.as_str()))
 }
 
-/// Whether a node is a Secret, or may be one whose kind is damaged.
+/// Whether a node is a Kubernetes Secret, or could be a Secret whose `kind` field is damaged.
 pub(crate) fn is_kubernetes_secret(node: &Node) -> bool {
     let may_be_secret = node.text_of("apiVersion") == Some("v1")
         && !matches!(node.text_of("kind"), Some("ConfigMap" | "RangeAllocation"));

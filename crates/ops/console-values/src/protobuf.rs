@@ -189,8 +189,8 @@ impl Decoder {
             Wire::Bytes(bytes) => bytes,
         };
         let text = text::as_text(bytes);
-        // Text that starts with a line feed may really be a message, because that byte is also the tag of a string in
-        // field 1.
+        // Bytes that look like text starting with a line feed may really be a nested message. A line feed (0x0a) is
+        // also the protobuf tag of a string in field 1.
         if text.is_none_or(|text| text.starts_with('\n'))
             && let Some(fields) = self.message("", bytes, depth + 1)
         {

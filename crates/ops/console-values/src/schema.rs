@@ -65,7 +65,7 @@ impl Field {
     }
 }
 
-/// The name of the message of a kind.
+/// The name of the protobuf message for a Kubernetes kind.
 pub(crate) fn message_of(api_version: &str, kind: &str) -> Option<&'static str> {
     SCHEMA
         .kinds

@@ -93,7 +93,8 @@ fn objects_have_the_yaml_of_kubectl() {
     }
 }
 
-/// The module k8s.io/api has each kind with all fields set, as protobuf and as JSON.
+/// Uses the test data of the Go module k8s.io/api, which has an object of each kind with all fields set, both as
+/// protobuf and as JSON.
 #[test]
 #[ignore = "needs KUBERNETES_API, the folder of the Go module k8s.io/api; `cargo xtask kubernetes` sets it"]
 fn all_kinds_decode_to_their_json() {

@@ -10,10 +10,11 @@ use crate::mask::{GZIP_MAGIC, Mask, is_kubernetes_secret};
 use crate::node::Node;
 use crate::{key, protobuf, text, yaml};
 
-/// The largest value that is shown, also after decompression. Requests have at most 1.5 MiB by default.
+/// The size limit for values that we show. It also applies after decompression. For comparison, requests are limited to
+/// 1.5 MiB by default.
 const DECODED_BYTES_MAX: usize = 2 << 20;
-/// The limit on a value's estimated size as displayed, which indentation and escapes can multiply. It is large enough
-/// for the hex dump of any value that we decode.
+/// The limit on the estimated size of a value's displayed text, which indentation and escapes can make several times
+/// larger than the value. The limit leaves room for the hex dump of any value that we decode.
 const RENDERED_BYTES_MAX: usize = HEX_DUMP_FACTOR * DECODED_BYTES_MAX;
 const HEX_DUMP_FACTOR: usize = 5;
 /// The most certificates of one value that are described.
@@ -114,7 +115,7 @@ impl Value {
         format!("{label}{}", if self.is_gzip { ", gzip" } else { "" })
     }
 
-    /// A sentence that explains an unusual form.
+    /// A sentence for the user that explains why the value is shown in an unusual way, if it is.
     pub fn note(&self) -> Option<&'static str> {
         self.note
     }
@@ -157,7 +158,8 @@ impl Value {
         })
     }
 
-    /// The text in which a search looks. Unlike a hex dump, it does not break the words of a binary value.
+    /// The text that searches run against. For a binary value this is the bytes read as text, because a hex dump would
+    /// split words across lines.
     pub fn searchable_text(&self) -> String {
         match (self.format, &self.source) {
             (Format::Binary, Some(bytes)) => String::from_utf8_lossy(bytes).into(),
@@ -291,7 +293,7 @@ impl Value {
         Ok(())
     }
 
-    /// Charges the size of the text to the cost, and hides a value whose text would be too large.
+    /// Adds the size of the displayed text to this value's cost, and hides the value if that text would be too large.
     fn limit_text(&mut self, stored: &[u8]) {
         let source = self.source.as_deref().unwrap_or_default();
         let of_source = match self.format {

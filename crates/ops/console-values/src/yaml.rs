@@ -11,7 +11,8 @@ use crate::text::{is_deceptive, needs_escape};
 /// Longer values are treated as plain text, because the parser may buffer a token for every byte before returning any.
 const PARSED_BYTES_MAX: usize = NODES_MAX;
 
-/// Parses one document that is a map or a list. `None` for all else, and for a document with anchors or tags.
+/// Parses a single YAML document that is a map or a list. Returns `None` for any other input, and for a document with
+/// anchors or tags.
 pub(crate) fn parse(text: &str) -> Option<Node> {
     if text.len() > PARSED_BYTES_MAX {
         return None;
@@ -53,7 +54,7 @@ pub(crate) fn render(node: &Node) -> String {
     out
 }
 
-/// Continues the current line. Further lines begin with `indent` spaces.
+/// Writes a node as YAML, starting on the current line of `out`. Any further lines are indented by `indent` spaces.
 fn write_node(out: &mut String, node: &Node, indent: usize) {
     match node {
         Node::Map(fields) if !fields.is_empty() => {

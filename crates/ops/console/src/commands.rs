@@ -24,7 +24,8 @@ impl Ctl {
             .check_root(&context.caller_of(user.as_deref()))
             .is_ok();
         let urls = &config.advertise_client_urls;
-        // A client uses the scheme of its first endpoint for all of them.
+        // A client applies the scheme of its first endpoint to all endpoints, so we only list the URLs with that
+        // scheme.
         let scheme = urls.first().map(config::Url::scheme);
         let urls: Vec<String> = urls
             .iter()
@@ -34,7 +35,8 @@ impl Ctl {
         let mut credentials = String::new();
         let user = user.filter(|_| context.auth.is_enabled());
         if scheme.is_some_and(config::Scheme::is_tls) {
-            // The member's own files work on its machine. Only root may see their paths.
+            // Suggest the member's own TLS files, which will work if the command is run on the member's machine. Only
+            // the root user may see their paths.
             let files = config.join.tls(&config.client_tls, &config.peer_tls);
             let default = |name: &str, path: &str| {
                 let path = std::path::absolute(path).ok().filter(|_| is_root)?;
@@ -47,8 +49,8 @@ impl Ctl {
             if config.client_auto_tls && config.client_tls.is_empty() {
                 credentials += "ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true ";
             }
-            // A user who signed in with a certificate may have no password, and the member's certificate would identify
-            // someone else, so that user has to supply their own.
+            // A user who signed in with a certificate has to supply that certificate to the command too. They may have
+            // no password, and the member's certificate would identify them as someone else.
             let needs_own = user.is_some() && session.is_none();
             for (name, path) in [
                 ("ETCDCTL_CERT", &files.cert_file),
@@ -69,12 +71,12 @@ impl Ctl {
         }
     }
 
-    /// Everything up to the subcommand.
+    /// The start of a command: the connection settings and the program name, up to the subcommand.
     pub fn start(&self) -> String {
         format!("{}{}mainstay ctl", self.endpoints, self.credentials)
     }
 
-    /// Completes the commands in the steps of a finding.
+    /// Adds the connection settings to each command that a `doctor` finding suggests.
     pub fn complete(&self, finding: &mut Value) {
         for step in finding
             .get_mut("steps")

@@ -36,7 +36,7 @@ pub(crate) const EDITING_HEADER: &str = "x-mainstay-editing";
 /// as in gRPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Right {
-    /// Nothing, because the client needs this route in order to sign in.
+    /// No requirement. This is for the routes that a client needs in order to sign in.
     Nothing,
     /// Any user. The handler checks the permissions on keys.
     SignedIn,
@@ -58,7 +58,7 @@ pub(crate) struct Context<'a> {
     pub caller: Caller,
     pub now_ms: u64,
     pub session: Option<Grant>,
-    /// Empty without a session.
+    /// The client's session token, or an empty string if it has no session.
     pub session_token: &'a str,
     /// The editing token as the client sent it. It has not been validated.
     pub editing_token: &'a str,
@@ -163,7 +163,7 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// The grant for editing, if it belongs to this user and this session.
+    /// Looks up the request's editing token. Returns its grant only if it was issued to this user in this session.
     pub fn editing(&self) -> Option<Grant> {
         let grant = lock(&self.state.sessions)
             .editing
@@ -171,12 +171,12 @@ impl<'a> Context<'a> {
         grant.filter(|grant| grant.user == self.user() && grant.basis == self.session_token)
     }
 
-    /// `None` if the client is not signed in, or authentication is off.
+    /// The name of the signed-in user. `None` if the client is not signed in, or if authentication is off.
     pub fn user(&self) -> Option<Arc<str>> {
         self.user_of(self.session.as_ref())
     }
 
-    /// A session takes precedence over the certificate, as a token does in gRPC.
+    /// The user of a request. A session takes precedence over the client certificate, just as a token does in gRPC.
     pub fn user_of(&self, session: Option<&Grant>) -> Option<Arc<str>> {
         let name = session.map_or(&self.connection.common_name, |session| &session.user);
         name.clone()
@@ -203,8 +203,9 @@ impl<'a> Context<'a> {
 
     /// Checks that the user may read a range, given as in a range request.
     pub fn check_read(&self, key: &Bytes, range_end: &Bytes) -> Result<(), Error> {
-        // gRPC rejects an empty key before it gets to this check, which would treat the key as the greatest possible
-        // one. We mean the smallest.
+        // For us, an empty key means the start of the key space, but the permission check would treat it as the
+        // greatest possible key. We therefore pass the smallest real key instead. gRPC never has this problem, because
+        // it rejects empty keys earlier.
         let key = if key.is_empty() {
             &Bytes::from_static(&[0])
         } else {

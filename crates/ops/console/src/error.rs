@@ -7,7 +7,7 @@ use serde::Serialize;
 /// A request that was refused or has failed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Error {
-    /// Selects the HTTP status and the reaction of the page.
+    /// The class of the error, which determines the HTTP status and how the web page reacts.
     pub kind: Kind,
     /// What went wrong and what to do, in sentences for the user.
     pub message: String,

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use doctor::Severity;
 use serde::{Deserialize, Serialize};
 
-/// Each kind has its own limit, so that frequent compactions do not displace an election.
+/// The number of events that we keep of each kind. The limit is per kind, so that frequent compactions don't push out
+/// rarer events such as elections.
 const EVENTS_PER_KIND_MAX: usize = 500;
 const TEXT_CHARS_MAX: usize = 400;
 
@@ -31,7 +32,7 @@ pub(crate) struct Event {
     pub kind: EventKind,
     pub severity: Severity,
     pub text: String,
-    /// Empty if it is not known.
+    /// What caused the event, or an empty string if that is not known.
     pub cause: String,
 }
 

@@ -56,7 +56,7 @@ pub fn refusal(error: &Error) -> Response<Bytes> {
     protect(response)
 }
 
-/// The value of a header. It is empty if it is not ASCII.
+/// The value of a header, if it is present. A value that is not ASCII is returned as an empty string.
 pub(crate) fn header(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     Some(headers.get(name)?.to_str().unwrap_or_default())
 }
@@ -82,8 +82,8 @@ fn authority(request: &Parts) -> &str {
         .unwrap_or_default()
 }
 
-/// Prevents DNS rebinding by accepting only IP addresses and the host names that this member is known by. The `*` that
-/// `--host-whitelist` has by default does not count.
+/// Prevents DNS rebinding by accepting only IP addresses and the host names that this member is known by. The default
+/// value of `--host-whitelist`, `*`, is ignored here.
 pub(crate) fn check_host(member: &dyn Member, request: &Parts) -> Result<(), Error> {
     let authority = authority(request).parse::<Authority>();
     let host = authority

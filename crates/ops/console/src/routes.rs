@@ -47,7 +47,8 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("watch", Right::SignedIn, keys::history::watch),
     route!("leases", Right::SignedIn, keys::leases::leases),
     route!("locks", Right::SignedIn, keys::leases::locks),
-    // Unlike `compare`, this route accepts a request of the size of a value.
+    // This route has the same handler as `compare`, but accepts a request body that is large enough to hold an edited
+    // value.
     route!("preview", Right::Editing, keys::history::compare),
     route!("save", Right::Editing, keys::edit::save),
     route!("delete", Right::Editing, keys::edit::delete),
@@ -84,7 +85,7 @@ pub(crate) struct Route {
     pub run: fn(&Context<'_>, &[u8]) -> Result<Vec<u8>, Error>,
 }
 
-/// A class of requests. Each class has its own threads, so that heavy searches or password guessing can't delay the
+/// A class of requests. Each class runs on its own threads, so that heavy searches or password guessing can't delay the
 /// Overview page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {

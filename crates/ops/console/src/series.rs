@@ -27,8 +27,9 @@ const NAMES: [&str; 7] = [
 const RATES: usize = 2;
 const USED_BYTES: usize = 2;
 
-/// The span over which growth is measured: six minutes. Kubernetes compacts every five minutes, so each span includes a
-/// peak of the size, and the peaks can be compared.
+/// The number of samples over which we measure growth, which comes to six minutes. The used size peaks before each
+/// compaction, and Kubernetes compacts every five minutes. Each span therefore includes a peak, which we can compare
+/// with the peaks of other spans.
 const GROWTH_STEPS: usize = 36;
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -42,7 +43,7 @@ pub(crate) enum Period {
     TwoWeeks,
 }
 
-/// A missing value is NaN, which becomes `null` in JSON.
+/// The values of all series at one point in time. A missing value is NaN, which becomes `null` in JSON.
 type Values = [f64; NAMES.len()];
 
 #[derive(Default)]
@@ -52,7 +53,7 @@ pub(crate) struct Series {
 }
 
 impl Series {
-    /// Adds the point between two readings that are `seconds` apart.
+    /// Adds a point to the series, computed from two readings that were taken `seconds` apart.
     pub fn add(&mut self, at_ms: u64, seconds: f64, before: &Reading, now: &Reading) {
         let p99_ms = |now: &doctor::Buckets, before| {
             now.since(before)

@@ -36,7 +36,7 @@ fn route(request: &Parts) -> Option<&'static Route> {
 }
 
 impl Console {
-    /// The threads that should run a request.
+    /// The class of a request, which determines the threads that should run it.
     pub fn lane(request: &Parts) -> Lane {
         route(request).map_or(Lane::Quick, |route| route.lane)
     }
@@ -77,7 +77,8 @@ impl Console {
             if context.user().is_some() {
                 connection.memory.log_in();
             }
-            // Only data reads are shed when memory is short. Status pages and edits must work under any load.
+            // When memory is short, we refuse only requests that read data. Status pages and edits must work under any
+            // load.
             if route.lane == Lane::Data && route.right != Right::Editing && !connection.memory.has_room() {
                 return Err(Error::new(
                     Kind::Busy,
@@ -109,7 +110,7 @@ impl Console {
         crate::sign_in::access(&context, authorization)
     }
 
-    /// Records events and time series. Call it after each [`Observer::PAUSE`].
+    /// Records events and time series. Call this periodically, waiting for [`Observer::PAUSE`] between calls.
     pub fn observe(&self, member: &dyn Member, observer: &mut Observer) {
         observer.observe(&self.state, member);
     }
@@ -131,7 +132,8 @@ impl Console {
         }
         let mut report = handler(&self.state, member);
         if !may_send_names(member) && report["examined"].is_object() {
-            // Paths and settings are only for root, so send nothing but the flags for a stalled disk.
+            // The peer isn't authenticated, and only root may see paths and settings. So remove all facts about the
+            // machine, except for the flags that report a stalled disk.
             let host = report["examined"]["host"].as_object_mut();
             host.into_iter()
                 .for_each(|host| host.retain(|field, _| field.ends_with("_is_stalled")));
@@ -140,8 +142,8 @@ impl Console {
     }
 }
 
-/// Whether it is safe to send key and user names over the peer URLs. It is if peers must present a certificate, or if
-/// clients can read those names without credentials anyway.
+/// Whether it is safe to send key and user names over the peer URLs. That is the case if peers must present a
+/// certificate, or if clients can read those names without credentials anyway.
 fn may_send_names(member: &dyn Member) -> bool {
     let config = member.config();
     let has_tls = config

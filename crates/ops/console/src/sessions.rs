@@ -20,7 +20,8 @@ const TOKENS_MAX: usize = 4096;
 const TOKENS_PER_USER_MAX: usize = 64;
 
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
-/// This limit applies per client address, so that an attacker on another machine can't lock a user out.
+/// The limit on recent failed sign-in attempts for one user. It is counted separately for each client address, so that
+/// an attacker on another machine can't lock the user out.
 const ATTEMPTS_PER_USER_MAX: usize = 5;
 const ATTEMPTS_PER_ADDRESS_MAX: usize = 30;
 const ATTEMPTS_MAX: usize = 4096;
@@ -35,17 +36,17 @@ pub(crate) struct Sessions {
 /// What a token stands for.
 #[derive(Clone)]
 pub(crate) struct Grant {
-    /// `None` while authentication is off.
+    /// The user to whom the token was issued, or `None` while authentication is off.
     pub user: Option<Arc<str>>,
-    /// What the token depends on, so that it becomes invalid when that changes: the password hash for a session token,
-    /// and the session token for an editing token.
+    /// The value that the token is tied to. The token becomes invalid when this value changes. A session token is tied
+    /// to the user's password hash, and an editing token to the session token.
     pub basis: Bytes,
     used: Instant,
     ends: Instant,
 }
 
 impl Grant {
-    /// The time until it expires if it is not used.
+    /// The time until the token expires, assuming that it isn't used again.
     pub fn remaining(&self, now: Instant) -> Duration {
         self.ends.min(self.used + IDLE_MAX).saturating_duration_since(now)
     }
@@ -84,7 +85,7 @@ impl Tokens {
         token
     }
 
-    /// The grant of a token that has not expired. `extends` restarts its idle time.
+    /// Looks up what a token grants, unless it has expired. If `extends` is set, the token's idle timeout starts again.
     pub fn find(&mut self, token: &str, extends: bool, now: Instant) -> Option<Grant> {
         let grant = self
             .0
@@ -134,7 +135,8 @@ impl Attempts {
     }
 }
 
-/// The address under which a client is counted. An IPv6 host can usually choose the last 64 bits of its address.
+/// The address under which a client's sign-in attempts are counted. For IPv6 this is the /64 network, because a host
+/// can usually choose the last 64 bits of its address.
 pub(crate) fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

@@ -170,7 +170,7 @@ fn is_password_allowed(context: &Context<'_>) -> bool {
     context.connection.is_private() || context.settings.insecure_sign_in
 }
 
-/// An empty token deletes the cookie.
+/// Sets the session cookie to `token`, or deletes the cookie if `token` is empty.
 fn set_cookie(context: &Context<'_>, token: &str) {
     let name = cookie_name(context.member, context.connection);
     // The `__Host-` prefix requires `Path=/`. Over plain HTTP we omit the path, so that the browser sends the cookie

@@ -22,7 +22,7 @@ pub trait Member: Sync {
     /// The newest local view of the store. Reading it needs no quorum, so it may be stale.
     fn view(&self) -> Arc<mvcc::View>;
 
-    /// The figures by prefix and client.
+    /// The usage statistics by key prefix and by client.
     fn usage(&self) -> &usage_stats::Usage;
 
     /// Milliseconds since 1970.
@@ -85,7 +85,7 @@ pub struct Reading {
     pub memory_bytes: u64,
 }
 
-/// See [`Member::snapshots`].
+/// What a member knows about saved snapshots and backups, as returned by [`Member::snapshots`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Snapshots {
     /// The number of snapshots that clients have received completely.
@@ -99,7 +99,7 @@ pub struct Snapshots {
 pub struct Connection {
     /// Whether the connection is encrypted.
     pub tls: bool,
-    /// `None` on a unix socket.
+    /// The client's IP address, or `None` on a Unix socket.
     pub address: Option<IpAddr>,
     /// The common name of the verified client certificate, with `--client-cert-auth`.
     pub common_name: Option<Arc<str>>,
@@ -121,13 +121,13 @@ impl Connection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PeerState {
-    /// It sent its figures.
+    /// The member sent its report.
     Reported,
-    /// It runs etcd, or its console is off.
+    /// The member runs etcd, or its console is off.
     NotReported,
-    /// It withholds key and user names, because its peer URLs don't require a certificate.
+    /// The member refuses to send key and user names, because its peer URLs don't require a certificate.
     Refused,
-    /// It did not respond.
+    /// The member did not respond.
     Unreachable,
 }
 

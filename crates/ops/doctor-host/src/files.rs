@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn a_file_is_exposed_only_if_its_directories_are_open_too() {
-        // The directory of TMPDIR may be private.
+        // Use /tmp instead of TMPDIR, because other users may not be allowed to enter TMPDIR.
         let dir = tempfile::tempdir_in("/tmp").unwrap();
         let file = dir.path().join("key");
         fs::write(&file, "").unwrap();

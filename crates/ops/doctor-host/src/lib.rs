@@ -108,7 +108,7 @@ fn backup_marker(config: &Config) -> PathBuf {
 /// The local address of the default route, by which other machines can probably reach this one. Nothing is sent:
 /// `connect` on a UDP socket only looks up the route.
 pub fn default_host() -> Option<String> {
-    // TEST-NET-1 (RFC 5737) stands for any remote address.
+    // Any remote address will do, so we use one from the documentation range TEST-NET-1 (RFC 5737).
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect("192.0.2.1:9").ok()?;
     Some(socket.local_addr().ok()?.ip().to_string())

@@ -76,8 +76,8 @@ fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
         "peer-cert-file" if info.client_cert_file.is_empty() => (of_peers, vec![server, client]),
         "peer-cert-file" => (of_peers, vec![server]),
         "peer-client-cert-file" => (of_peers, vec![client]),
-        // On the client port, the CA file verifies clients, so the member's own certificate may well come from another
-        // CA.
+        // Skip a certificate that wasn't issued by a CA in this file. On the client port, the CA file is for verifying
+        // clients, so the member's own certificate may well come from another CA.
         _ if !file.claims_issuer_in(&info.trusted_ca_file) => return None,
         "cert-file" => (
             "Mainstay's etcdctl, proxies and --join, given the CAs of --trusted-ca-file,",
@@ -131,7 +131,8 @@ fn now() -> Duration {
 
 /// Reads the certificate files for clients and for peers.
 pub(crate) fn certificates(config: &Config) -> Vec<CertificateFile> {
-    // With SRV records, peers may check the domain instead of the host.
+    // With SRV discovery, peers may verify the certificate against the domain instead of the host name, so we don't
+    // require it to cover the peer URLs.
     let peer_urls: &[Url] = match config.discovery_srv.is_empty() {
         true => &config.initial_advertise_peer_urls,
         false => &[],

@@ -21,15 +21,17 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Whether `members` may be incomplete, because only the running members could be discovered.
     pub may_lack_members: bool,
-    /// The leader's commit index, taken after a linearizable read that began once all statuses had been collected. Raft
-    /// guarantees that none of those statuses has a higher index, unless the leader has lost data. `None` if unknown.
+    /// The leader's commit index, or `None` if it is unknown. It is read after all statuses have been collected and a
+    /// linearizable read has then succeeded. Raft therefore guarantees that no status has a higher index, unless the
+    /// leader has lost data.
     pub leader_commit: Option<LogIndex>,
     /// Whether a majority of the voters doesn't respond and a linearizable read fails. The statuses alone can't show
     /// this, because a surviving member may still name the old leader.
     pub has_lost_quorum: bool,
     /// Reasons why the cluster as a whole could not be fully checked, each as a complete sentence.
     pub obstacles: Vec<String>,
-    /// What fills the store. `None` if it has not been counted, or the caller may not see key names.
+    /// The largest prefixes in the store. `None` if the store has not been scanned, or if the caller may not see key
+    /// names.
     pub space: Option<Space>,
     /// The alarms, with the IDs of the members that have raised them. `None` if they are not known.
     pub alarms: Option<Vec<(MemberId, AlarmType)>>,
@@ -62,7 +64,8 @@ pub struct Member {
     pub status: Option<StatusResponse>,
     /// Why it did not respond.
     pub error: String,
-    /// Why this member could not be fully checked although it is running. The text follows the word "because".
+    /// Why this member could not be fully checked although it is running. The text is a clause that will be printed
+    /// after the word "because".
     pub obstacle: Option<String>,
     /// Why its advertised client URLs don't work from here, if the member has responded at another address.
     pub client_url_error: Option<String>,
@@ -76,7 +79,7 @@ pub struct Member {
     pub is_connected: bool,
     /// The offset of its clock. `None` if it is not known.
     pub clock: Option<ClockOffset>,
-    /// Its machine and settings. `None` for a member of etcd.
+    /// The member's machine and settings. `None` for a member that runs etcd.
     pub host: Option<Host>,
     /// For a member that runs etcd, the boolean flags on its command line, by name without leading dashes. Settings
     /// from its environment or configuration file are not known.
@@ -144,8 +147,9 @@ impl Cluster {
             .filter_map(|member| Some((member, member.host.as_ref()?)))
     }
 
-    /// Whether the operator has chosen to ignore a finding. A finding about a member follows that member's own
-    /// `--doctor-ignore`, if we know it. Any other finding is ignored as soon as one member lists its check.
+    /// Whether the operator has chosen to ignore a finding. For a finding about a member, that member's own
+    /// `--doctor-ignore` decides, if we know its value. Any other finding is ignored if any member's `--doctor-ignore`
+    /// names its check.
     pub(crate) fn ignores(&self, finding: &Finding) -> bool {
         let has = |list: &[String]| list.iter().any(|check| check == finding.check);
         has(&self.ignored)
@@ -171,7 +175,8 @@ impl Cluster {
             Ok((_, kind)) | Err(Some((_, kind @ (Kind::Systemd { .. } | Kind::StaticPod { .. })))) => {
                 kind.clone()
             }
-            // Another member's pod name, container ID or PID would make the command act on the wrong member.
+            // We only know another member's installation. Don't copy its pod name, container ID or PID, because the
+            // suggested command would then act on the wrong member.
             Err(Some(_)) => Kind::Process { pid: None },
             Err(None) => Kind::Systemd {
                 unit: "etcd".to_owned(),

@@ -85,7 +85,7 @@ pub struct Step {
 /// The first part is `ETCDCTL_ENDPOINTS=…` with its trailing space if the command is meant for one particular member,
 /// and empty otherwise. The second part holds the subcommand and its arguments.
 pub fn split_ctl(command: &str) -> Option<(&str, &str)> {
-    // Commands that etcd's own etcdctl lacks are spelled with our name.
+    // Subcommands that etcd's own etcdctl lacks are written as `mainstay ctl ...`, and all others as `etcdctl ...`.
     match command.strip_prefix("mainstay ctl ") {
         Some(rest) => Some(("", rest)),
         None => command
@@ -136,8 +136,10 @@ impl Step {
 }
 
 impl Finding {
-    /// Adds an action on a member's machine. `text` says where and why, and must read well both as a comment on a
-    /// command and after a phrase such as "read the member's log", which replaces the command if there is none.
+    /// Adds a step that the operator performs on a member's machine. `text` says where and why.
+    ///
+    /// Depending on the installation, `text` is shown either as a comment on a command, or after a phrase such as "read
+    /// the member's log". It must read well in both places.
     pub(crate) fn control(mut self, action: Action, text: impl Into<String>) -> Finding {
         self.steps.push(Step {
             command: String::new(),

@@ -21,11 +21,12 @@ pub struct Host {
     pub memory_bytes: Option<Share>,
     /// The share of scheduling periods in which the cgroup was throttled. `None` if there is no CPU limit.
     pub throttled_periods: Option<Share>,
-    /// The sustained growth of the used part of the data file. `None` shortly after startup, and with `--console=off`.
+    /// The sustained growth rate of the used part of the data file. `None` shortly after startup, and with
+    /// `--console=off`.
     pub growth_bytes_per_second: Option<f64>,
     /// Whether a WAL write or sync has been hanging for longer than the request timeout.
     pub wal_is_stalled: bool,
-    /// Whether a commit of the data file has been hanging for that long.
+    /// Whether a commit of the data file has been hanging for longer than the request timeout.
     pub data_file_is_stalled: bool,
     /// The certificate files in the settings.
     pub certificates: Vec<CertificateFile>,
@@ -47,7 +48,8 @@ pub struct Host {
     pub backup_target: Option<(String, u64)>,
     /// The file system of a backup target that is a directory.
     pub backup_file_system: Option<FileSystem>,
-    /// The path of the marker file that shows that the member used to make backups. Only set if it no longer does.
+    /// The path of a marker file which shows that the member used to make backups. It is only set if the member no
+    /// longer makes them.
     pub backup_marker: Option<String>,
     /// What the backup target held when the member started. It is empty until the member has caught up and listed the target.
     pub earlier_data: Vec<EarlierData>,
@@ -79,7 +81,7 @@ pub struct OtherCluster {
     pub has_namesake: bool,
 }
 
-/// A part of an amount.
+/// An amount together with the total that it is a part of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     /// The part.
@@ -89,7 +91,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// `None` if the total is 0.
+    /// The part as a percentage of the total, or `None` if the total is 0.
     pub fn percent(self) -> Option<f64> {
         (self.total > 0).then(|| self.part as f64 * 100.0 / self.total as f64)
     }
@@ -158,8 +160,8 @@ pub struct Preflight {
 pub struct Files {
     /// Damage that keeps the member from starting, or from serving correct data.
     pub problems: Vec<String>,
-    /// Problems with intact files, which either must not be replaced or which Mainstay refuses to start with. Each text
-    /// includes its own advice.
+    /// Problems with files that aren't damaged: either the files must not be replaced, or Mainstay refuses to start
+    /// with them. Each text includes its own advice.
     pub refusals: Vec<String>,
     /// Observations that need no repair.
     pub notes: Vec<String>,
@@ -169,7 +171,7 @@ pub struct Files {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Space {
-    /// The largest prefixes with their bytes, including old revisions, the largest first.
+    /// The largest prefixes in descending order, each with its size in bytes. Sizes include old revisions.
     pub prefixes: Vec<(String, u64)>,
     /// The bytes that a compaction would free.
     pub old_bytes: u64,

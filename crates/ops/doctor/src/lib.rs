@@ -73,8 +73,10 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
 }
 
 impl Report {
-    /// Whether any member was not checked, or only in part. Ignoring `runs-etcd` makes a report complete, because
-    /// members that run etcd can never be fully checked. Ignoring the other gaps does not.
+    /// Whether any member was checked only in part, or not at all.
+    ///
+    /// Members that run etcd can never be fully checked, so the operator can accept that by ignoring `runs-etcd`.
+    /// Ignoring a member that is down doesn't make the report complete.
     pub fn is_incomplete(&self) -> bool {
         let has = |findings: &[Finding], check: &str| findings.iter().any(|finding| finding.check == check);
         checks::GAPS.iter().any(|check| has(&self.findings, check.name)) || has(&self.ignored, "member-down")

@@ -19,13 +19,15 @@ pub struct Metrics {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Quantile {
     pub(crate) seconds: f64,
-    /// Whether it covers only the window. Otherwise it covers everything since the member started.
+    /// Whether the percentile covers only the time between our two readings of the metrics. Otherwise it covers
+    /// everything since the member started.
     pub(crate) is_recent: bool,
 }
 
 /// The number of samples needed for a meaningful 99th percentile.
 const SAMPLES_MIN: f64 = 100.0;
-/// The lower minimum that applies if the median is above `SLOW_SECONDS`.
+/// The number of samples that is enough for a percentile if the median is above `SLOW_SECONDS`. A very slow disk
+/// produces few samples.
 const SLOW_SAMPLES_MIN: f64 = 10.0;
 const SLOW_SECONDS: f64 = 0.1;
 
@@ -39,7 +41,8 @@ impl Metrics {
                 None => line.split_once(' ').unwrap_or((line, "")),
             };
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-            // These metrics end up in bundles and in reports to other members, which must not name keys or users.
+            // Skip the metrics whose labels name keys or users. Whatever we parse here ends up in support bundles and
+            // in reports to other members, which must not contain such names.
             if name.starts_with("mainstay_usage_prefix_") || name.starts_with("mainstay_usage_user_") {
                 continue;
             }
@@ -143,7 +146,7 @@ impl Metrics {
             .filter_map(|id| u64::from_str_radix(id, 16).ok().map(MemberId))
     }
 
-    /// The values of a label in the samples that are above 0.
+    /// For each sample of the metric `name` whose value is above 0, the value of its label `label`.
     fn labels<'a>(&'a self, name: &str, label: &str) -> impl Iterator<Item = &'a str> {
         let set = self.samples(name).iter().filter(|(_, value)| *value > 0.0);
         set.filter_map(move |(labels, _)| value_of(labels, label))
@@ -229,7 +232,7 @@ impl Window {
 pub struct Buckets(Vec<(f64, f64)>);
 
 impl Buckets {
-    /// Adds to the number of samples up to a limit.
+    /// Adds `count` samples to the bucket whose upper bound is `limit`.
     pub fn add(&mut self, limit: f64, count: f64) {
         match self.0.binary_search_by(|(known, _)| known.total_cmp(&limit)) {
             Ok(at) => self.0[at].1 += count,

@@ -7,11 +7,11 @@ use types::MemberId;
 use crate::facts::{Cluster, Member};
 use crate::host::{Host, Space};
 
-/// The gRPC method with which `mainstay doctor` asks a member for its page and metrics. The single response message is
-/// the page as JSON.
+/// The gRPC method with which `mainstay doctor` asks a member for its diagnostic page and its metrics. The single
+/// response message is the page as JSON.
 ///
-/// Unlike `GET /doctor`, it works on client URLs that serve only gRPC, and it keeps talking to the same member behind a
-/// load balancer. Passwords are sent with HTTP basic authentication, because a normal login needs a quorum.
+/// Unlike `GET /doctor`, this method works on client URLs that serve only gRPC, and keeps talking to the same member
+/// behind a load balancer. Passwords are sent with HTTP basic authentication, because a normal login needs a quorum.
 pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 
 /// How much a client may learn about a member. Everybody is root while authentication is off.
@@ -20,13 +20,14 @@ pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 pub enum Access {
     /// Only the IDs that etcd's response headers reveal too.
     Anonymous,
-    /// Also the member list, the alarms and the metrics.
+    /// Everything that `Anonymous` sees, plus the member list, the alarms and the metrics.
     User,
-    /// Also the machine, the settings and the largest prefixes.
+    /// Everything that `User` sees, plus the machine, the settings and the largest prefixes.
     Root,
 }
 
-/// The `facts` field of the page, which holds everything that the command needs from a member besides its metrics.
+/// The `facts` field of a member's `/doctor` page. It holds everything that `mainstay doctor` needs from the member
+/// besides its metrics.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PageFacts {

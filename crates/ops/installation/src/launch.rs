@@ -27,7 +27,7 @@ pub struct Installation {
     pub owner: Option<Owner>,
     pub(crate) launch: Launch,
     pub(crate) config_file: Option<PathBuf>,
-    /// The flags after `--` that make another command find the same settings.
+    /// The flags to pass after `--` so that a later `mainstay` command finds the same settings.
     pub(crate) selector: Vec<String>,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Launch {
 /// How the member's paths relate to ours.
 #[derive(Clone, Debug)]
 pub(crate) enum View {
-    /// The operator has typed the paths, so they are ours already.
+    /// The operator typed the paths on our command line, so they need no translation.
     Given,
     Host,
     /// The member sees only these mounts.
@@ -72,7 +72,7 @@ pub(crate) enum View {
 #[derive(Clone, Debug)]
 pub(crate) struct Mount {
     pub inside: PathBuf,
-    /// `None` if the files have no path on the host.
+    /// The mount's path on the host, or `None` if the mounted files have no such path.
     pub outside: Option<PathBuf>,
 }
 
@@ -83,7 +83,7 @@ pub(crate) enum Place {
     EnvFile(PathBuf),
     /// A manifest that has one flag on each line.
     Manifest(PathBuf),
-    /// The k3s or RKE2 configuration file, from which they generate the member's own.
+    /// The configuration file of k3s or RKE2. These programs generate the member's configuration file from it.
     Rancher(PathBuf),
 }
 
@@ -242,7 +242,8 @@ impl Launch {
                 backup.target = format!("file://{path}");
             }
             files.push(&mut backup.work_dir);
-            // Both settings can also hold something other than a path.
+            // The backup target may be a URL and `encrypt_to` may be a list of keys, so only translate them if they are
+            // absolute paths.
             let others = [&mut backup.target, &mut backup.encrypt_to];
             files.extend(others.into_iter().filter(|text| text.starts_with('/')));
         }
@@ -256,8 +257,8 @@ impl Launch {
 }
 
 impl Installation {
-    /// A `mainstay` command such as `recover --plan`, with whatever it needs to find this member again, even after the
-    /// member has been stopped.
+    /// Builds a command line for a `mainstay` subcommand such as `recover --plan`. It includes the arguments that the
+    /// command needs to find this member again, even after the member has been stopped.
     pub fn command(&self, words: &str) -> String {
         match (&self.kind, &self.launch.view) {
             (Kind::Process { .. }, View::Process { .. }) => self.relaunch(&format!("{words} --")),
@@ -276,7 +277,8 @@ impl Installation {
     pub fn start(&self) -> Step {
         match (&self.kind, &self.launch.place) {
             (Kind::Process { .. }, Place::Unknown) => Step::Run(self.relaunch("server")),
-            // A pod that keeps crashing has never been parked, and the kubelet starts it again by itself.
+            // Move the manifest back only if it was moved away. If the pod merely keeps crashing, its manifest is still
+            // in place and the kubelet restarts it by itself.
             (Kind::StaticPod { manifest, .. }, _) => Step::Run(format!(
                 "test -e {} || {}",
                 kind::path(manifest),
@@ -295,7 +297,8 @@ impl Installation {
             (Place::Rancher(file), _) => {
                 Step::Do(format!("add {flag}={value} to etcd-arg in {}", file.display()))
             }
-            // The server refuses a key that appears twice.
+            // Delete any existing line for this setting first, because the server refuses a configuration file with a
+            // duplicate key.
             (_, Some(file)) if is_plain => Step::Run(format!(
                 "sed -i '/^{flag}:/d' {} && {}",
                 kind::path(file),

@@ -24,8 +24,8 @@ pub(crate) fn launches(machine: Machine<'_>) -> Result<Vec<Result<Launch, Error>
     Ok(found.filter_map(Result::transpose).collect())
 }
 
-/// The manifests of stopped pods. If there is one in the place that we tell operators to use, we ignore all other
-/// places, because they are more likely to hold outdated copies.
+/// Finds the manifests of stopped static pods. If there is a manifest in the place to which we tell operators to move
+/// it, we ignore all other places, because those are more likely to hold outdated copies.
 pub(crate) fn parked(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     let list = |dir: &Path| machine.list(dir).unwrap_or_default();
     let beside = list(Path::new(KUBERNETES));
@@ -39,7 +39,8 @@ pub(crate) fn parked(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
         let dirs = dirs.filter(|dir| !dir.ends_with("patches"));
         files = dirs.flat_map(|dir| list(&dir)).chain(beside.clone()).collect();
     }
-    // Anybody can write to /tmp, and must not be able to choose the directory that root recovers.
+    // Only trust files that belong to root or to us. Anybody can write to /tmp, and a manifest planted there would let
+    // them choose which directory root recovers.
     let trusted = [0, rustix::process::geteuid().as_raw()];
     files.retain(|path| {
         let name = file_name(path);
@@ -137,7 +138,8 @@ fn read_manifest(machine: Machine<'_>, path: &Path, is_active: bool) -> Result<O
     Ok(Some(launch))
 }
 
-/// The container's command line. Without `command`, the image is taken to start the server.
+/// The container's command line. If the manifest has no `command`, we assume that the image's entry point starts the
+/// server.
 fn command(container: &Yaml) -> Vec<String> {
     let parts = items(&container["command"])
         .iter()

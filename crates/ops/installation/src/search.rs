@@ -12,8 +12,8 @@ use crate::{files, pod, process, systemd, words};
 /// side from finding each other's members, and also serves for a disk that is mounted on a rescue system.
 pub const ROOT_VARIABLE: &str = "MAINSTAY_ROOT";
 
-/// If the operator gives one of these flags, they are describing a whole member, rather than choosing or amending an
-/// installed one.
+/// If the operator gives one of these flags, we take their flags as the complete description of a member. Other flags
+/// only select an installed member or override its settings.
 const DESCRIBING_FLAGS: [&str; 6] = [
     "config-file",
     "initial-advertise-peer-urls",
@@ -129,7 +129,7 @@ pub fn find(search: &Search) -> Result<Installation, Error> {
     }
 }
 
-/// Every member that could be meant, and the first failure to read one.
+/// All members that the operator could mean, along with the first error from reading a member's settings.
 #[derive(Default)]
 struct Found {
     installed: Vec<Installation>,
@@ -198,8 +198,9 @@ impl Found {
         }
         let mut running = self.running;
         if !members.is_empty() {
-            // Ignore unrelated servers, such as those of tests or workloads. A server with the same peer URLs or data
-            // directory as an installed member stays a candidate, because it shows that the files may not be accurate.
+            // Ignore running servers that are unrelated to the installed members, such as those of tests or workloads.
+            // We keep a server that shares its peer URLs or data directory with an installed member, because it shows
+            // that the member's settings files may not match what is really running.
             running.retain(|process| members.iter().any(|member| overlaps(member, process)));
         } else if let Some(error) = self.running_error {
             return Err(error);

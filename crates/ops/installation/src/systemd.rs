@@ -9,7 +9,8 @@ use crate::launch::{Launch, Owner, Place, View};
 use crate::machine::{Machine, file_name};
 use crate::words::{self, Env};
 
-/// A file in an earlier directory hides one with the same name in a later directory.
+/// The directories that hold systemd units, in order of precedence. A file hides any file with the same name in a later
+/// directory.
 const DIRECTORIES: [&str; 5] = [
     "/etc/systemd/system",
     "/run/systemd/system",
@@ -33,7 +34,8 @@ pub(crate) fn launches(machine: Machine<'_>) -> Result<Vec<Result<Launch, Error>
             }
         }
     }
-    // An alias is a link to a unit's file, and the drop-ins of all names apply.
+    // Group the unit names by file. An alias is a link to another unit's file, and the drop-ins of all of a unit's
+    // names apply to it.
     let mut units: BTreeMap<PathBuf, Vec<String>> = BTreeMap::new();
     for (name, path) in &files {
         let real = files
@@ -147,7 +149,8 @@ fn read_service(
         |name: &str| words::is_name(name).then(|| words::get(&launch.env, name).unwrap_or("").to_owned());
     let mut expanded = Vec::new();
     for word in command.iter().map(|word| resolve(word)) {
-        // `$NAME` as a word of its own is split into words, and `${NAME}` is not.
+        // As in systemd, `$NAME` standing alone expands to several words if its value has spaces, while `${NAME}` never
+        // does.
         match word.strip_prefix('$').and_then(value) {
             Some(text) => expanded.extend(words::split(&text)),
             None => expanded.push(words::expand(&word, ['{', '}'], &value)),

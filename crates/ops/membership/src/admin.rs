@@ -41,12 +41,13 @@ pub enum Error {
 pub struct Admin {
     config: Config,
     request_timeout: Duration,
-    /// All connections share one token, because a learner refuses logins.
+    /// The auth token, which all connections share. We can't log in on each connection, because a learner refuses
+    /// logins.
     token: Option<Identity>,
-    /// Whether the next observation must begin with a login. We keep the old token until then, because the leader still
-    /// accepts it even if a member that has just received a snapshot doesn't.
+    /// Whether we must log in again before the next observation. Until then we keep using the old token. A member that
+    /// has just received a snapshot may reject that token, but the leader still accepts it.
     must_log_in: bool,
-    /// The cluster of the first observation.
+    /// The cluster ID that the first observation found.
     cluster_id: Option<u64>,
     /// The client URLs in the last member list.
     listed_urls: BTreeSet<String>,
@@ -80,7 +81,8 @@ impl Admin {
     /// # Errors
     /// If no leader with a quorum responds, or the endpoints belong to several clusters.
     pub async fn observe(&mut self, own: Option<pb::StatusResponse>) -> Result<Observation, Error> {
-        // Members may have been in any state during a failed observation, so an error discards the history.
+        // Take the history out of `self`, so that it is discarded if this observation fails. After a failure, we
+        // wouldn't know what state the members were in during that time.
         let mut history = std::mem::take(&mut self.history);
         if let Some(header) = own.as_ref().and_then(|own| own.header.as_ref()) {
             self.cluster_id = Some(header.cluster_id);
@@ -164,7 +166,7 @@ impl Admin {
         Evidence::OfPorts { open }.health(reason)
     }
 
-    /// Whether a process accepts connections at a URL, whatever it does with them.
+    /// Whether any process accepts connections at a URL, even if it then doesn't respond.
     async fn is_open(&self, url: &str) -> bool {
         let connect = async {
             match url.split_once("://").unwrap_or(("", url)) {
@@ -245,7 +247,8 @@ impl Admin {
         for url in self.config.endpoints.clone() {
             match probes.get(&url) {
                 Some(Ok(status)) => drop(clusters.insert(ids(status).0, url)),
-                // An endpoint that refuses the user may belong to another cluster than those that respond.
+                // Fail if an endpoint refuses the user. We can't learn its cluster ID, so it might belong to a
+                // different cluster than the endpoints that did respond.
                 Some(Err(error)) if error.needs_login() || error.is_final() => {
                     return Err(self.failure(&url, error));
                 }
@@ -267,7 +270,8 @@ impl Admin {
             .call(url, "Cluster/MemberList", &pb::MemberListRequest { linearizable })
             .await;
         let list: pb::MemberListResponse = list.map_err(|error| self.failure(url, &error))?;
-        // A password or token that the operator sends with TLS must not be sent without it.
+        // If the operator sends a password or token over TLS, skip the members' plain HTTP URLs, so that we never send
+        // those credentials unencrypted.
         let is_plain = |url: &String| url.starts_with("http://");
         let tls = self.config.security.for_endpoints(&self.config.endpoints, "h2");
         let needs_tls = self.config.identity.is_some() && !matches!(tls, Ok(None));
@@ -437,7 +441,8 @@ fn leads(status: &pb::StatusResponse) -> bool {
     status.leader != 0 && MemberId(status.leader) == ids(status).1
 }
 
-/// The URL and status of the newest leader that has responded, or else of another voter.
+/// The URL and status of the leader with the highest term among those that responded. If no leader responded, returns
+/// another voter.
 fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusResponse), Error> {
     let all = probes
         .iter()
@@ -448,9 +453,11 @@ fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusRes
         .ok_or_else(|| Error::Temporary(format!("no voter of the cluster {cluster_id:x} responds")))
 }
 
-/// For a member without a status, returns the reason why its client URLs didn't lead to it. Returns its health as `Err`
-/// instead if we already know that it mustn't count as down: a server that refuses our certificate or request may well
-/// be that member.
+/// Explains why a member reported no status at any of its client URLs.
+///
+/// Returns `Ok` with the reason if the member may be down. Returns `Err` with the member's health if we already know
+/// that it must not count as down. For example, a server that refuses our certificate or request may well be that
+/// member.
 fn why_silent(member: &pb::Member, probes: &Probes) -> Result<String, Health> {
     let mut reason = None;
     for url in &member.client_ur_ls {
@@ -471,8 +478,11 @@ fn why_silent(member: &pb::Member, probes: &Probes) -> Result<String, Health> {
     }
 }
 
-/// The beginning of a shell command that connects as `config` does, to be followed by words such as `member list`. It
-/// sets variables, because a flag is refused in a shell that has exported its variable. It never contains a password.
+/// The start of a shell command that connects with the settings in `config`, to be followed by words such as `member
+/// list`. It never contains a password.
+///
+/// The settings are passed as environment variables, because `etcdctl` refuses a flag if the shell has already exported
+/// the corresponding variable.
 pub fn program_for(config: &Config) -> String {
     let tls = &config.security.info;
     let has_tls = !config.endpoints.iter().all(|url| url.starts_with("http://"));

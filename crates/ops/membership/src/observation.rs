@@ -15,7 +15,8 @@ const STEADY_AFTER: Duration = Duration::from_secs(5);
 /// can be millions of entries behind.
 const BEHIND_ENTRIES_MAX: u64 = 1000;
 
-/// Under heavy load, a member has also caught up if it has the entries that the leader had this long ago.
+/// A member also counts as caught up if it has all entries that the leader had this long ago. This matters under heavy
+/// load, when even a healthy member is many entries behind.
 const BEHIND_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A cluster that has a leader and a quorum.
@@ -27,7 +28,7 @@ pub struct Observation {
     pub leader: MemberId,
     /// The members, from a linearizable read.
     pub members: Vec<Member>,
-    /// How a shell command for this cluster begins: see [`crate::program_for`].
+    /// The start of a shell command that connects to this cluster. See [`crate::program_for`].
     pub program: String,
 }
 
@@ -131,12 +132,14 @@ pub enum Health {
     Behind(u64),
     /// It may be running, but there is no proof that it follows the leader.
     Unwell(String),
-    /// It responds at none of its client URLs, for this reason, but the leader is connected to it. The leader takes a few
-    /// seconds to notice a machine that has lost power.
+    /// The member responds at none of its client URLs, but the leader is connected to it. The string says why our
+    /// requests failed. Note that the leader takes a few seconds to notice that a machine has lost power.
     Connected(String),
-    /// It responds at none of its client URLs, and the leader's view is unknown, but this URL accepts connections.
+    /// The member responds at none of its client URLs, and we don't know whether the leader is connected to it.
+    /// However, something accepts connections at this URL of the member.
     Listening(String),
-    /// It responds at none of its client URLs, and the leader has no connection to it or all of its ports are closed.
+    /// The member responds at none of its client URLs. In addition, either the leader has no connection to it or all of
+    /// its ports are closed.
     Down(String),
 }
 
@@ -150,8 +153,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Rates the health of each member. A member comes either with its status or, if it didn't report one, with the
-    /// health that the caller has already concluded.
+    /// Rates the health of each member. Each element of `members` has the member's status, or, if the member reported
+    /// no status, the health that the caller has already determined for it.
     pub(crate) fn rate(
         &mut self,
         leader: &pb::StatusResponse,

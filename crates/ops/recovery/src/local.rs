@@ -28,11 +28,13 @@ pub struct Local {
     pub cluster_id: Option<u64>,
     /// The member ID in the WAL.
     pub member_id: Option<MemberId>,
-    /// The ID of a cluster that an interrupted recovery staged but never committed, so that cluster has never run.
+    /// The ID of a cluster whose files an interrupted recovery prepared but never installed. That cluster has therefore
+    /// never run.
     pub abandoned_id: Option<u64>,
     /// The open data file. No member can start while we hold it open.
     pub db: Option<Db>,
-    /// Whether the data file itself is missing or damaged, as opposed to the WAL or the way the two fit together.
+    /// Whether the data file itself is missing or damaged. This is false if the problem is in the WAL, or if the WAL
+    /// doesn't match the data file.
     pub has_damaged_data_file: bool,
     /// If only the WAL is damaged: the data file together with the entries that could be saved, and what we know about
     /// the lost ones.
@@ -78,12 +80,14 @@ impl Survivor {
             .map_or(self.applied, |entry| (entry.index, entry.term))
     }
 
-    /// Whether the last committed request came from a process that started after this Unix time, in seconds. We can
-    /// tell because bits 8 to 47 of a request ID start out as the process's start time in milliseconds (etcd:
-    /// pkg/idutil/id.go).
+    /// Whether the last committed request came from a process that started after the Unix time `seconds`.
+    ///
+    /// We can tell from the request ID. Its bits 8 to 47 are initialized with the process's start time in milliseconds
+    /// (etcd: pkg/idutil/id.go).
     pub(crate) fn has_request_after(&self, seconds: i64) -> bool {
         let time = (seconds as u64).wrapping_mul(1000) << 8;
-        // The shift drops the bits of the member ID, and lets the difference wrap around as the IDs do.
+        // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap
+        // around at 48 bits, as the rest of the ID does.
         self.last_request_id
             .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
     }
@@ -221,8 +225,8 @@ impl Local {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Files, Error> {
         let (disk, wal_dir, mut path) = (&*dirs.disk, dirs.wal_dir(), dirs.data_file());
-        // A join marker in the default WAL directory means that `--join` has moved away the data file that belonged to
-        // this WAL, so a missing data file is not damage.
+        // If the default WAL directory has a join marker, `--join` has deliberately moved away the data file that
+        // belonged to this WAL. A missing data file then doesn't count as damage.
         let has_wal = wal::exists(disk, &wal_dir)? && !dirs.exists(&wal_dir.join(wal::JOIN_MARKER))?;
         let is_member = has_wal && !wal::awaits_join(disk, &dirs.data.join("member/wal"));
         let mut applied = open(dirs, &path)
@@ -273,7 +277,8 @@ impl Local {
             .commit
             .min(entries.last().map_or(LogIndex::ZERO, |entry| entry.index))
             .max(applied.0);
-        // An idle member may have no request after its last snapshot record.
+        // An idle member may have no request after its last snapshot record, so fall back to the earlier part of the
+        // WAL.
         let last_request_id = last_request_id(entries.iter(), commit).or_else(|| {
             let remains = dirs.remains_after(applied).ok()??;
             last_request_id(remains.last_request.iter(), commit)
@@ -297,7 +302,8 @@ impl Local {
             self.has_damaged_data_file = is_member && path == dirs.data_file();
             return Err(damaged(&format!("is invalid at {violation}")));
         }
-        // Damage within a large value leaves the page structure valid, but stops the member as it reads its keys.
+        // Also load the keys, as a starting member does. Damage inside a large value leaves the page structure valid,
+        // so it only shows up at this stage.
         if applied.0 > LogIndex::ZERO
             && let Err(error) = mvcc::Store::open(db, mvcc::StoreOptions::default())
         {
@@ -305,7 +311,7 @@ impl Local {
             return Err(error.into());
         }
         if applied.0 == LogIndex::ZERO && later.is_empty() {
-            // A new member has not received anything yet.
+            // The files belong to a new member that has not received any data yet.
             return Ok(Files::Empty);
         }
         Ok(Files::Intact(Survivor {

@@ -10,7 +10,8 @@ use state_machine::{ChangeContext, Member};
 use types::{LogIndex, MemberId};
 use wal::{Entry, EntryKind};
 
-/// The union of several member lists. A member has the URLs of all lists, and is a voter if any list says so.
+/// The union of several member lists. Each member gets every URL that any list has for it, and is a voter if any list
+/// says so.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
     named: BTreeMap<MemberId, Member>,

@@ -77,7 +77,8 @@ pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: Revision) -
     Ok(())
 }
 
-/// The cluster version that the snapshot file of a new cluster needs. Only etcd 3.5 reads it there.
+/// The cluster version to write into a new cluster's `.snap` file. Only etcd 3.5 reads the version from that file, so
+/// this is `None` for all other versions.
 pub fn version_for_snapshot_file(db: &Db) -> Result<Option<Version>, Error> {
     let version = schema::cluster_version(&db.snapshot())?;
     Ok(version.filter(|version| *version == ReleaseLine::V3_5.version()))
@@ -109,7 +110,7 @@ pub fn raise_revision(batch: &mut Batch, revision: Revision) {
     batch.put(schema::META.as_bytes(), "scheduledCompactRev".into(), row);
 }
 
-/// Stores the members, and the consistent index that fits the result of [`write_wal`].
+/// Adds the members to `batch`, along with the consistent index that matches the WAL which [`write_wal`] creates.
 pub fn put_members(batch: &mut Batch, membership: &Membership) {
     for member in membership.members.values() {
         batch.put(

@@ -16,8 +16,8 @@ use crate::exchange::Directories;
 use crate::members::Members;
 
 impl Directories {
-    /// Whether the WAL contains the entry with this index and term, or a snapshot record for it, and therefore
-    /// everything after it. Index zero stands for the empty store.
+    /// Whether the WAL has everything that follows the entry with this index and term. That is the case if it contains
+    /// either the entry itself or a snapshot record for it. Index zero stands for the empty store.
     pub fn wal_continues(&self, (index, term): (LogIndex, Term)) -> Result<bool, Error> {
         let (disk, dir) = (&*self.disk, self.wal_dir());
         let Some(start) = wal::snapshot_record_before(disk, &dir, index)? else {
@@ -28,8 +28,8 @@ impl Directories {
         Ok((start.index, start.term) == (index, term) || known.any(|found| found == (index, term)))
     }
 
-    /// The entries that the member once had but won't find in its WAL, because it would mistake the damage for the end
-    /// of the WAL. `applied` is the last entry in its data file.
+    /// Finds the entries that come after a damaged part of the WAL. A starting member would mistake the damage for the
+    /// end of the WAL, and so lose these entries. `applied` is the last entry in the member's data file.
     pub fn hidden_entries(&self, applied: LogIndex) -> Result<Option<RangeInclusive<LogIndex>>, Error> {
         let (disk, dir, mut end) = (&*self.disk, self.wal_dir(), LogIndex::ZERO);
         let summary = wal::check(disk, &dir)?;
@@ -83,7 +83,8 @@ impl Directories {
         self.rename(snapshot_file, &snapshot_file.with_extension("snap.broken"))
     }
 
-    /// The newest intact data file that the member has received from a leader, if the WAL continues it.
+    /// Finds the newest intact data file that the member has received from a leader as a snapshot, provided that the
+    /// WAL has the entries that follow it.
     pub fn received_base(&self) -> Result<Option<PathBuf>, Error> {
         let dir = disk::parent(&self.data_file()).to_owned();
         let mut names = self.names(&dir)?;

@@ -11,19 +11,20 @@ use wal::{Entry, EntryKind, Record, Salvaged};
 use crate::error::Error;
 use crate::exchange::Directories;
 
-/// The part of a WAL that can be applied to a copy of the data.
+/// The entries of a damaged WAL that can safely be applied to an intact copy of the data, such as a backup.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Remains {
-    /// The entries that follow the copy, without a gap.
+    /// The entries that follow the last entry in the copy of the data, without a gap.
     pub entries: Vec<Entry>,
     /// The index of the last of these entries, or of the copy's last entry if there are none.
     pub reached: LogIndex,
     /// The highest index that the WAL is known to have had. The entries after `reached` are lost.
     pub end: LogIndex,
-    /// Whether the WAL has the last entry of the copy, or provably continues it.
+    /// Whether the WAL provably belongs to the same history as the copy of the data, because it contains or continues
+    /// the copy's last entry.
     pub is_linked: bool,
-    /// Whether the WAL may have had entries after `end`, because it is damaged after its last readable entry or ends
-    /// before the copy does.
+    /// Whether the WAL may have had more entries after `end`. That is possible if there is damage after its last
+    /// readable entry, or if it ends before the last entry in the copy of the data.
     pub is_cut: bool,
     /// The highest commit index in the WAL.
     pub(crate) commit: LogIndex,
@@ -47,9 +48,10 @@ impl Directories {
 struct Reader {
     base: (LogIndex, Term),
     remains: Remains,
-    /// The term that the WAL has at the index of the base.
+    /// The term of the WAL's own entry at the index where the copy of the data ends.
     term_at_base: Option<Term>,
-    /// Whether the previous entry in the WAL is the base or the last of `remains.entries`, with no gap since.
+    /// Whether the entry that we read last is one that we can build on, with no damage since. It must be either the
+    /// last entry in the copy of the data, or the last of `remains.entries`.
     is_chained: bool,
     /// If a restore created this WAL, the index of its first snapshot record.
     restored_at: Option<LogIndex>,
@@ -77,7 +79,8 @@ impl Reader {
                 if snapshot.term == Term(1) {
                     self.restored_at = Some(snapshot.index);
                 }
-                // A snapshot from the leader replaces a raft log that differs from it.
+                // When a member receives a snapshot from the leader that conflicts with its Raft log, it discards that
+                // log. We do the same with the entries collected so far.
                 if snapshot.index == self.base.0 && self.term_at_base != Some(snapshot.term) {
                     if self.term_at_base.is_some() {
                         self.remains.entries.clear();
@@ -90,8 +93,8 @@ impl Reader {
         }
     }
 
-    /// Drops the uncommitted entries if damage is followed by a record from a later term, because the damage may hide
-    /// the entries with which the new leader replaced them.
+    /// Drops the uncommitted entries collected so far, if a damaged part of the WAL is followed by a record from a
+    /// later term. That term's leader may have replaced those entries, and the replacements may be in the damaged part.
     fn drop_replaceable(&mut self, term: Term) {
         let remains = &mut self.remains;
         if remains.is_cut && remains.entries.last().is_some_and(|last| last.term < term) {
@@ -116,9 +119,12 @@ impl Reader {
         // An entry from a new leader replaces all entries from its index on.
         let position = usize::try_from(entry.index - self.base.0 - 1).unwrap_or(usize::MAX);
         remains.entries.truncate(position);
-        // A damaged stretch may hide such a replacement. We can rule that out if the same leader wrote the entries on
-        // both sides of the damage, or if the earlier entry was committed. The base is always committed, but we still
-        // need its term to show that this WAL belongs to the same history.
+        // Decide whether this entry really follows the previous one. If there is damage between them, it may hide an
+        // entry with which a new leader replaced the previous entry. We can rule that out if both entries have the same
+        // term, or if the previous entry was committed.
+        //
+        // The last entry in the copy of the data (the base) is always committed, but we still need its term to show
+        // that this WAL belongs to the same history.
         let follows = match remains.entries.last() {
             Some(previous) => {
                 previous.term == entry.term || previous.index <= remains.commit && self.term_at_base.is_some()
@@ -134,8 +140,8 @@ impl Reader {
     fn finish(self) -> Option<Remains> {
         let (mut remains, (index, term)) = (self.remains, self.base);
         let has_other_term = term != Term::ZERO && self.term_at_base.is_some_and(|found| found != term);
-        // A restore restarts at term 1 with data that isn't in any entry, and may keep all IDs. Files from before and
-        // after a restore can therefore have matching indexes and terms by pure chance.
+        // A restored cluster starts again at term 1, with data that isn't in any entry, and it may keep all its IDs.
+        // Files from before and after a restore can therefore have matching indexes and terms by pure chance.
         let may_span_restore = match self.restored_at {
             Some(at) => index < self.newest_snapshot || (term == Term(1)) != (index == at),
             None => term == Term(1) && self.term_at_base.is_some(),
@@ -161,8 +167,11 @@ mod tests {
 
     use super::*;
 
-    /// Writes entries as `INDEX@TERM` and hard states as `=COMMIT@TERM`, and overwrites the entries marked with `!` by
-    /// `filler`. Returns the entries that continue entry 3 of term 2, followed by the end of the WAL.
+    /// Builds a WAL from `written`, damages it, and salvages it.
+    ///
+    /// In `written`, `INDEX@TERM` is an entry and `=COMMIT@TERM` is a hard state. Entries marked with `!` are
+    /// overwritten with `filler`. The result lists the salvaged entries that follow entry 3 of term 2, and then the
+    /// WAL's last index.
     fn salvage(written: &str, filler: u8, covers_header: bool) -> String {
         let (disk, dir) = (MemDisk::new().shared(), Path::new("/data/member/wal"));
         disk.create_dir_all(Path::new("/data/member")).unwrap();
@@ -225,7 +234,7 @@ mod tests {
             ("1@2 2@2 3@2 4@2 5@2!", "4@2 to 4?"),
             ("1@2 2@2", "to 2?"),
             ("1@2 2@2 3@2 4@2 5@2 4@3", "4@3 to 4"),
-            // An intact hard state doesn't show that the damage before it had no entry.
+            // Even if intact hard states follow the damage, the damaged part may have held an entry.
             ("1@2 2@2 3@2 4@2 5@2! =3@2 =4@2", "4@2 to 4?"),
             // The damage hides that a new leader has replaced the entries that weren't committed.
             ("1@2 2@2 3@2 4@2 5@2 4@3! 5@3 6@3 7@3", "to 7"),

@@ -46,7 +46,7 @@ pub fn name(bytes: &[u8]) -> String {
     first.map_or("", |chunk| chunk.valid()).to_owned()
 }
 
-/// A client, as one front thread knows it.
+/// A client, along with the state that one serving thread (a front thread) caches about it.
 pub struct Sender {
     pub(crate) client: Arc<Client>,
     /// The user of the requests. Empty without authentication.
@@ -76,7 +76,8 @@ impl Connection {
         }
     }
 
-    /// The sender of a request of `user`. Allocates only if the user has changed.
+    /// Returns the sender for a request that `user` made on this connection. It allocates only if the user differs from
+    /// the previous request's.
     #[inline]
     pub fn sender(&self, user: &[u8]) -> Rc<Sender> {
         if user.is_empty() {

@@ -38,7 +38,8 @@ impl Counts {
         *self = self.zip(other, u64::saturating_add);
     }
 
-    /// The row's rank when a full table has to drop rows. One request counts as much as 1 KiB of traffic.
+    /// A measure of how much traffic the row has. When a table is full, the rows with the lowest weight are dropped.
+    /// One request weighs as much as 1 KiB of data.
     pub fn weight(&self) -> u64 {
         let requests = self.reads.saturating_add(self.writes);
         requests.saturating_add(self.bytes_in.saturating_add(self.bytes_out) >> 10)

@@ -76,8 +76,8 @@ pub trait Host: Send + Sync {
     fn watchers(&self, key: Option<&[u8]>) -> Vec<Watchers>;
 }
 
-/// A member's usage statistics. Most methods may wait for the front threads, so a front thread must only call
-/// [`Usage::metrics`], or it could deadlock.
+/// A member's usage statistics. Most methods may wait for the front threads, which are the threads that serve clients.
+/// To avoid a deadlock, those threads must not call any method except [`Usage::metrics`].
 pub struct Usage {
     host: Box<dyn Host>,
     timeline: Arc<Timeline>,
@@ -103,7 +103,7 @@ pub struct Metrics {
     pub latency: [Latency; 2],
     /// Slow or large requests since the start.
     pub slow_requests: u64,
-    /// The last complete count of the store.
+    /// The result of the last complete scan of the store.
     pub census: Option<Arc<Census>>,
     /// The traffic of the last minute, if [`Usage::tick`] was asked for it.
     pub traffic: Option<Traffic>,
@@ -123,7 +123,7 @@ pub struct Growth {
 }
 
 impl Usage {
-    /// Begins to count.
+    /// Starts collecting statistics.
     pub fn new(host: Box<dyn Host>, timeline: Arc<Timeline>) -> Usage {
         Usage {
             space: Mutex::new(space::Counter::new(host.view().revision, host.now())),
@@ -144,7 +144,8 @@ impl Usage {
             census: space.census,
             traffic: with_traffic.then(|| tables.windows.traffic(Window::Minute, tables.collected_at)),
         });
-        // Free the old metrics after releasing the lock, because front threads take it too.
+        // Keep the old metrics in `_old`, so that they are freed after the lock is released. Threads that serve clients
+        // take this lock too, and shouldn't have to wait for that.
         let _old = std::mem::replace(&mut *lock(&self.metrics), metrics);
         if space.progress.is_some() {
             STEP_PAUSE

@@ -8,7 +8,7 @@ use types::Revision;
 
 use crate::client::cut;
 
-/// Stored keys are cut to this length.
+/// Keys are truncated to this length when we keep them in the statistics.
 pub(crate) const KEY_BYTES_MAX: usize = 256;
 /// Transactions are searched up to this depth.
 const DEPTH_MAX: usize = 3;
@@ -45,7 +45,7 @@ impl KeyRange {
 /// that is neither a varint nor length-delimited.
 fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
     std::iter::from_fn(move || {
-        // Check for the end first, because the decoder would allocate an error.
+        // Check for the end of the message ourselves, because `decode_varint` would allocate an error there.
         rest.first()?;
         let (tag, number) = (decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?);
         let bytes = match tag & 7 {
@@ -111,7 +111,7 @@ impl<'a> Operation<'a> {
     }
 
     pub(crate) fn range(self) -> Option<KeyRange> {
-        // The second field of a put is its value.
+        // A put has no `range_end`. Its field 2 is the value, which we must not read.
         let range_end = if self.0 == Method::Put {
             &[]
         } else {
@@ -126,7 +126,7 @@ pub(crate) fn revision(response: &[u8]) -> Revision {
     Revision(number(bytes(response, 1), 3) as i64)
 }
 
-/// Whether the request created the revision in its response header, as opposed to leaving the store unchanged.
+/// Whether the request changed the store, meaning that the revision in its response header is one that it created.
 pub(crate) fn has_written(method: Method, response: &[u8], depth: usize) -> bool {
     match method {
         Method::Put => true,

@@ -16,9 +16,10 @@ use crate::client::{Client, name};
 use crate::recorder::Batch;
 use crate::timeline::Authored;
 
-/// The maximum length of each list of runs. At one run per minute, this covers 22 days.
+/// The maximum number of runs in each list, where a run is a range of revisions with the same value. At one run per
+/// minute, this covers 22 days.
 const RUNS_MAX: usize = 1 << 15;
-/// The number of different clients in all runs.
+/// The limit on the number of distinct clients that we remember as authors of revisions.
 const CLIENTS_MAX: usize = 2048;
 
 /// The facts about a revision.
@@ -65,7 +66,8 @@ impl<T: PartialEq> Runs<T> {
 pub(crate) struct Origins {
     /// When each revision was applied, in seconds on the member's clock.
     seconds: Runs<u64>,
-    /// The same times rounded down to minutes, which makes longer runs and so reaches further back.
+    /// When each revision was applied, rounded down to the minute. More revisions share each value than in `seconds`,
+    /// so a list of the same length reaches further back.
     minutes: Runs<u64>,
     users: Runs<(Option<Arc<Client>>, Cause)>,
     writers: Runs<Arc<Client>>,
@@ -79,7 +81,8 @@ impl Origins {
                 self.seconds.add(&author.revisions, seconds);
                 self.minutes.add(&author.revisions, seconds / 60 * 60);
             }
-            // The leader revokes expired leases as root, who shouldn't be shown as the author.
+            // Show no author for the end of a lease. The leader revokes expired leases in the name of root, which would
+            // be misleading.
             let user = match (author.user(), author.cause) {
                 ([], _) | (_, Cause::LeaseExpired | Cause::LeaseEnded) => None,
                 (user, _) => self.shared(&Client {
@@ -126,8 +129,8 @@ impl Origins {
         Origin {
             time: seconds.map(|seconds| unix_ms(Instant::from_start(Duration::from_secs(*seconds)))),
             by: self.writers.get(revision).or(user.as_ref()).map(|client| Client {
-                // Prefer the entry's user, because the front thread doesn't know the user of a request that had to wait
-                // for its token.
+                // Prefer the user from the Raft entry. The thread that received the request doesn't know its user if
+                // the request had to wait for its token to be checked.
                 user: user.as_ref().unwrap_or(client).user.clone(),
                 ..Client::clone(client)
             }),

@@ -6,7 +6,8 @@ pub(crate) const BYTES_MAX: usize = 128;
 /// The roots of Kubernetes and OpenShift.
 const ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 
-/// The first two path segments of a key, or its resource and namespace in Kubernetes.
+/// The prefix under which a key is counted. This is the key's first two path segments or, for a Kubernetes key,
+/// everything up to and including its namespace.
 #[inline]
 pub fn of(key: &[u8]) -> &[u8] {
     match resource(key) {
@@ -15,7 +16,7 @@ pub fn of(key: &[u8]) -> &[u8] {
     }
 }
 
-/// As [`of`], without the namespace.
+/// Like [`of`], except that the prefix of a Kubernetes key ends after the resource, without the namespace.
 pub fn two_segments(key: &[u8]) -> &[u8] {
     resource(key).map_or_else(|| extend(key, 0, 2), |(_, end)| &key[..end])
 }

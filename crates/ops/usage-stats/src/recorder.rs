@@ -19,8 +19,8 @@ use crate::slow::SlowRequest;
 use crate::stages::{Latency, Stage, Stages};
 use crate::timeline::Timeline;
 
-/// The limit on (client, prefix) rows in a batch, shared between all front threads. The limit on clients is half of
-/// this.
+/// The limit on (client, prefix) rows in the current batches of all serving threads together. The limit on clients is
+/// half of this.
 const ROWS_MAX: usize = 2048;
 /// The limit on revision ranges in `Batch::written`, shared between all front threads.
 const WRITTEN_MAX: usize = 8192;
@@ -28,7 +28,8 @@ const WRITTEN_MAX: usize = 8192;
 const SLOW_MAX: usize = 128;
 /// A call whose request and response together reach this size is listed with the slow requests.
 const LARGE_BYTES: usize = 1 << 20;
-/// Latency is measured for the first this many requests in a batch, and after that for one request in this many.
+/// The sampling interval for latency. We measure each of the first `SAMPLE_EVERY` requests in a batch, and after that
+/// one request in every `SAMPLE_EVERY`.
 const SAMPLE_EVERY: u32 = 61;
 
 /// A call that has ended.
@@ -52,7 +53,7 @@ pub struct Call<'a> {
 /// How a response came about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Path {
-    /// An entry was applied.
+    /// The request went through the Raft log, and its entry was applied.
     Applied,
     /// The request read from the store, starting at this time.
     Read(Instant),
@@ -92,7 +93,7 @@ type SlowGroup = (usize, Option<usize>, Method, Option<Code>);
 #[derive(Default)]
 pub(crate) struct ClientRows {
     pub client: Option<Arc<Client>>,
-    /// Requests without a key, and those whose prefix did not fit.
+    /// The counts for requests without a key, and for requests whose prefix got no row because the batch was full.
     pub rest: Counts,
     rows: HashMap<Arc<[u8]>, usize>,
     last_row: Option<usize>,
@@ -261,8 +262,9 @@ impl Recorder {
         known.unwrap_or_else(|| Stages::of(&[(Stage::Waiting, call.end.saturating_since(call.start))]))
     }
 
-    /// Records a slow request. Each group keeps one example, which is only replaced by a clearly slower request.
-    /// Otherwise an overloaded member, where every request is slow, would keep rebuilding examples.
+    /// Records a slow request. For each group of similar requests we keep one example, and only replace it with a
+    /// clearly slower request. Otherwise an overloaded member, where every request is slow, would keep rebuilding its
+    /// examples.
     #[cold]
     fn note_slow(&mut self, group: SlowGroup, sender: &Sender, operation: Operation<'_>, call: &Call<'_>) {
         self.batch.slow_requests += 1;

@@ -11,7 +11,7 @@ use crate::stages::Stages;
 
 /// The maximum number of groups in the list.
 const GROUPS_MAX: usize = 200;
-/// A request only joins a similar group if that group's latest request is at most this old.
+/// A slow request is only merged into a group of similar requests if the group's latest request is at most this old.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 
 /// A group of slow requests with the same client, method, prefix and error. The sizes and times are those of the

@@ -158,7 +158,7 @@ fn hostile_clients_cannot_exceed_the_memory_budget_or_hide_a_busy_client() {
     rig.fill((0..200).map(long_key), 1);
     let (busy, mut revision) = (connection("busy"), 0);
     let memory = allocation_counter::measure(|| {
-        // Two rounds for each interval of each window.
+        // Choose the pauses between rounds so that every interval of every time window gets two rounds.
         for seconds in [8640, 360, 6, 1].into_iter().flat_map(|seconds| [seconds; 10]) {
             for n in 0..4200 {
                 revision += 2;
@@ -389,7 +389,8 @@ fn a_count_in_steps_folds_prefixes_and_ignores_later_writes() {
         1,
     );
     rig.commit();
-    // A count that began before this growth of the file would be outdated, and be repeated at once.
+    // Publish the larger file first. A scan that began before the file grew would count as outdated, and be repeated at
+    // once.
     rig.store.publish();
     assert!(rig.usage.space().progress.is_some());
     rig.fill(["/z/a/b".to_owned(), "/z/a/c".to_owned()], 1);

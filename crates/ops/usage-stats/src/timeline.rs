@@ -49,7 +49,7 @@ struct Applied {
     at: Instant,
 }
 
-/// Consecutive revisions of one user.
+/// A range of consecutive revisions that the same user wrote.
 pub(crate) struct Authored {
     pub revisions: RangeInclusive<Revision>,
     pub at: Option<Instant>,
@@ -74,7 +74,7 @@ impl Timeline {
     pub fn sync_ends(&self, end: Instant) {
         let mut reports = lock(&self.0);
         if let Some((index, start)) = reports.syncing.take() {
-            // A new leader may replace entries.
+            // A new leader may have replaced entries, so forget the earlier syncs that reached this index or beyond.
             while reports.syncs.back().is_some_and(|sync| sync.index >= index) {
                 reports.syncs.pop_back();
             }
@@ -87,8 +87,8 @@ impl Timeline {
         push(&mut lock(&self.0).commits, (index, now));
     }
 
-    /// Records an applied batch. A member that isn't ready yet may be applying old entries, so their revisions get no
-    /// time.
+    /// Records that a batch of entries was applied. If the member isn't ready yet, it may be replaying old entries, so
+    /// we don't record a time for their revisions.
     pub fn applied(&self, batch: &AppliedBatch<'_>, is_ready: bool, at: Instant) {
         let reports = &mut *lock(&self.0);
         let (index, revision) = (batch.index, batch.revision);

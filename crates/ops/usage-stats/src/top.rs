@@ -25,7 +25,7 @@ impl<K, const ROWS: usize> Default for Top<K, ROWS> {
 }
 
 impl<K: Ord + Clone, const ROWS: usize> Top<K, ROWS> {
-    /// The heaviest rows of an exact table.
+    /// Builds a table from exact counts, keeping only the heaviest rows.
     pub(crate) fn of(rows: impl Iterator<Item = (K, Counts)>) -> Self {
         let mut top = Self::default();
         rows.for_each(|(key, counts)| top.add(key, counts));

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::client::{Client, Sender};
 use crate::message::KeyRange;
 
-/// A front thread lists at most this many watchers, so that its requests wait only for a few milliseconds.
+/// The most watchers that one serving thread lists. The limit keeps that thread's client requests from waiting for more
+/// than a few milliseconds.
 const VISITED_MAX: usize = 10_000;
 /// The number of groups in a list.
 const GROUPS_MAX: usize = 200;

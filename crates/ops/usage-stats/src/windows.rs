@@ -44,7 +44,7 @@ const SECONDS: [u64; 4] = [10, 60, 3600, 86_400];
 pub struct Traffic {
     /// The time that the figures cover: at least four fifths of the window, or the time since the start.
     pub period: Duration,
-    /// All requests, exactly.
+    /// The totals of all requests. Unlike the lists, these are exact.
     pub total: Counts,
     /// By client.
     pub clients: Vec<(Client, Counts)>,
@@ -115,7 +115,7 @@ impl Interval {
 pub(crate) struct Windows([VecDeque<Interval>; 4]);
 
 impl Windows {
-    /// Adds the batches that began at `start`.
+    /// Adds the requests in `batches`, which were counted from the time `start` on.
     pub(crate) fn add(&mut self, batches: &[Batch], start: Instant) {
         let new = Interval::of(batches);
         for (intervals, seconds) in self.0.iter_mut().zip(SECONDS) {

@@ -18,7 +18,8 @@ use age::{DecryptError, Decryptor, Encryptor};
 pub use keys::{Identity, Recipient};
 
 const HEADER_BYTES_MAX: u64 = 64 << 10;
-/// Each recipient takes two lines, and our files have at most 101 recipients.
+/// The limit on the number of lines in an age header. Each recipient takes two lines, and our files have at most 101
+/// recipients.
 const HEADER_LINES_MAX: usize = 512;
 /// The length of the header's last line: `--- `, the MAC in base64, and a line break.
 const MAC_LINE_BYTES: usize = 48;
@@ -59,7 +60,8 @@ fn read_header(input: &mut dyn BufRead) -> io::Result<Vec<u8>> {
     for _ in 0..HEADER_LINES_MAX {
         let start = header.len();
         input.read_until(b'\n', &mut header)?;
-        // Require the full length, because `age` would keep reading past a MAC line that is too short.
+        // The MAC line ends the header. We only accept a MAC line of full length, because `age` would keep reading past
+        // a shorter one.
         let line = &header[start..];
         if line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n") {
             return Ok(header);
@@ -75,7 +77,8 @@ fn invalid_header() -> io::Error {
     )
 }
 
-/// Turns the writer of `age` into a reader, because targets pull the bytes that they upload.
+/// Adapts the encrypting writer of the `age` crate to `Read`, because storage backends take a reader for the data that
+/// they upload.
 struct Encrypting<R> {
     plain: BufReader<R>,
     /// `None` once the last chunk has been written.

@@ -13,10 +13,12 @@ use super::protocol::{Observation, Time};
 use crate::log::format::{FILE_MARKS_MAX, Mark};
 use crate::point::Point;
 
-/// Enough for three days of continuous changes, in 16 MB. Beyond this limit, new changes are merged into the last mark.
+/// The limit on time marks that wait to be uploaded. It allows for three days of continuous changes, and takes 16 MB.
+/// Beyond this limit, new changes are merged into the last mark.
 const MARKS_MAX: usize = 1 << 18;
-/// A member that was paused or leaderless for longer than this may be catching up on old entries, so its marks are
-/// flagged as late for about this many seconds afterwards.
+/// A member that was paused or had no leader for longer than this may then be catching up on old entries. The times at
+/// which it applies them say little about when they were written, so its time marks are flagged as late for about this
+/// many seconds after the absence.
 const ABSENT_SECONDS_MAX: i64 = 3;
 
 #[derive(Default)]
@@ -24,7 +26,7 @@ pub(super) struct Marks {
     waiting: VecDeque<Waiting>,
     /// The last index in the log archive. Marks up to this index have been dropped.
     archived: LogIndex,
-    /// [`Observation::applied_bytes`] at the last mark that was dropped.
+    /// The value of [`Observation::applied_bytes`] at the last time mark that has been archived and dropped.
     archived_bytes: u64,
     /// The time of the last sample at which the member was ready and had a leader.
     connected_at: Option<i64>,
@@ -34,7 +36,7 @@ pub(super) struct Marks {
 #[derive(Clone, Copy)]
 pub(super) struct Waiting {
     pub(super) mark: Mark,
-    /// When the first change of the mark was seen.
+    /// When we first saw one of the changes that this mark covers.
     pub(super) since: Instant,
     applied_bytes: u64,
 }
@@ -83,13 +85,13 @@ impl Marks {
         newest.saturating_sub(self.archived_bytes)
     }
 
-    /// The first mark at or after an index.
+    /// The first waiting time mark whose index is at least `index`.
     pub(super) fn first_from(&self, index: LogIndex) -> Option<Mark> {
         let position = self.waiting.partition_point(|waiting| waiting.mark.index < index);
         self.waiting.get(position).map(|waiting| waiting.mark)
     }
 
-    /// Drops the marks up to the end of the log archive.
+    /// Records that the log archive now ends at `index`, and drops the time marks up to there.
     pub(super) fn set_archived(&mut self, index: LogIndex) {
         let count = self
             .waiting
@@ -98,8 +100,9 @@ impl Marks {
             self.archived_bytes = last.applied_bytes;
         }
         if let Some(first) = self.waiting.front_mut() {
-            // If the end of the archive moved back, the target has lost a file. We have already dropped the marks of
-            // its entries, so they are now covered by this later mark.
+            // If the end of the archive has moved back, the target has lost a file. We have already dropped the time
+            // marks of that file's entries, so the first remaining mark has to cover them. Its time is too late for
+            // those entries, so we flag it.
             first.mark.is_late |= index < self.archived;
         }
         self.archived = index;

@@ -17,7 +17,7 @@ use crate::point::Point;
 use crate::schedule::Schedule;
 use crate::settings::Settings;
 
-/// The pause after a first failure. It doubles with each further one.
+/// The pause before retrying after the first failure. The pause doubles with each further failure.
 pub(super) const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A backup or log file dated more than this far into the future is assumed to come from a wrong clock.
 pub(super) const FUTURE_SECONDS_MAX: i64 = 3600;
@@ -31,8 +31,8 @@ pub struct ArchiverOptions {
     pub schedule: Schedule,
     /// The schedule for log uploads, or `None` if the log archive is turned off.
     pub log_schedule: Option<Schedule>,
-    /// The backlog of entries, in bytes, that triggers an early upload. The threshold rises with a member's place in
-    /// the turn order, up to twice this value for the last member.
+    /// How many bytes of unarchived entries trigger an early upload. Members take turns to upload, and a member with a
+    /// later turn uses a higher threshold, up to twice this value for the last member.
     pub backlog_bytes: u64,
     /// The member name.
     pub member: String,
@@ -45,13 +45,14 @@ pub struct ArchiverOptions {
 }
 
 impl ArchiverOptions {
-    /// The options of a member with these settings.
+    /// Derives the archiver's options from a member's backup settings.
     pub fn of(settings: &Settings, cluster_id: u64) -> ArchiverOptions {
         ArchiverOptions {
             cluster_id,
             schedule: settings.schedule,
             log_schedule: settings.log_schedule,
-            // A quarter, so that even the last member, whose threshold is double, starts at half of the WAL hold limit.
+            // The member whose turn is last uses twice this threshold. With a quarter, even that member starts its
+            // upload when only half of the WAL space that it may retain is used.
             backlog_bytes: settings.log_hold_bytes.max(wal::SEGMENT_BYTES) / 4,
             member: settings.options.member.clone(),
             recipients: settings
@@ -116,7 +117,8 @@ impl Observation {
     }
 }
 
-/// The two kinds of work run independently, so that a long backup does not delay the log archive.
+/// The two kinds of work that the archiver does. They run independently, so that a long backup does not delay log
+/// uploads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Log files.
@@ -132,18 +134,19 @@ pub enum Input {
     Tick,
     /// A lane's action has finished. An action that failed or timed out may still take effect later.
     Done(Lane, Result<Outcome, Error>),
-    /// The member has stopped, and its last changes should be uploaded. [`Output::Stopped`] follows.
+    /// The member has stopped, and its last changes should be uploaded. The archiver emits [`Output::Stopped`] when it
+    /// is done.
     Stop,
 }
 
-/// Something for the driver to do or to report.
+/// Something that the code running the archiver has to do or report.
 #[derive(Debug)]
 pub enum Output {
     /// Run an action.
     Run(Lane, Action),
     /// The WAL must keep the entries from this index on. The archiver no longer needs earlier entries.
     HoldWal(LogIndex),
-    /// The log archive is known to be intact up to here.
+    /// The log archive is known to be intact up to this point.
     Archived(Point),
     /// This member has begun a new chain of log files here.
     ChainStarted(Point),
@@ -166,8 +169,10 @@ pub enum Action {
     /// Finds the last intact log file. The given file is already known to be intact, so it isn't downloaded again.
     /// Yields [`Outcome::End`].
     FindEnd(Option<LogFile>),
-    /// Reads the WAL entry at an index. The mark identifies a committed entry at or after that index, which the WAL
-    /// reader needs in order to skip overwritten entries. Yields [`Outcome::Entry`].
+    /// Reads the WAL entry at the given index, and yields [`Outcome::Entry`].
+    ///
+    /// The mark identifies a committed entry at or after that index. The WAL reader needs such an entry to tell
+    /// committed entries from those that a later leader overwrote.
     ReadEntry(LogIndex, Mark),
     /// Lists the full backups. Yields [`Outcome::Catalog`].
     ListBackups,
@@ -197,7 +202,8 @@ pub enum Outcome {
     Catalog(Catalog),
     /// The log file is stored, and was read back.
     Uploaded(LogFile),
-    /// The entries were purged, or the member has received a snapshot in their place.
+    /// The WAL doesn't have the entries to upload, because they were purged or the member received a snapshot instead
+    /// of them.
     EntriesMissing,
     /// The backups and the log files.
     Inventory(Inventory),
@@ -212,10 +218,11 @@ pub enum Outcome {
     Pruned(Vec<BackupId>),
 }
 
-/// The uploader's request for a backup outside the schedule.
+/// A request from the log uploader for an unscheduled backup, which it needs as the start of a new chain of log files.
 pub(super) struct Request {
     pub(super) since: Instant,
-    /// The existing backups, none of which can start a new chain. Any other scheduled backup satisfies the request.
+    /// The backups that existed at the time of the request. None of them can start a new chain, so the request is
+    /// satisfied once a scheduled backup appears that isn't in this list.
     pub(super) known: Vec<BackupId>,
 }
 

@@ -16,21 +16,23 @@ use crate::inventory::Inventory;
 /// How often the target is listed between backups, to find lost files.
 const LIST_INTERVAL: Duration = Duration::from_secs(3600);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
-/// When a backup is urgent, each member's turn lasts only as long as a backup should take: this minimum, plus one
-/// second per [`URGENT_BYTES_PER_SECOND`] of data. Short turns risk a duplicate backup, but waste little time on
-/// members that have no target.
+/// Members take turns to attempt a backup. When a backup is urgent, a turn lasts only as long as the backup should
+/// take: this minimum, plus one second per [`URGENT_BYTES_PER_SECOND`] of data.
+///
+/// With such short turns, two members may both take the backup. In return, we waste little time waiting for members
+/// that have no backup target configured.
 const URGENT_TURN_MIN: Duration = Duration::from_secs(5);
 const URGENT_BYTES_PER_SECOND: u64 = 10 << 20;
 
 pub(super) struct Scheduler {
     state: State,
-    /// In seconds since 1970.
+    /// When the scheduler started, in seconds since 1970.
     started_at: i64,
     period: Range<i64>,
-    /// When this member first saw the current period. Turns count from here, so they stay in order even if all members
-    /// start in the middle of a period.
+    /// When this member first saw the current backup period. The wait for its turn is measured from this time, so that
+    /// the members still act in order if they all start in the middle of a period.
     period_seen_at: Instant,
-    /// Whether the period may still lack its backup.
+    /// Whether the backup for the current period may still have to be taken.
     is_due: bool,
     /// When we found that the target has no recent backup, or no backup from which the newest log files can be
     /// replayed.
@@ -49,7 +51,7 @@ enum State {
     },
     Listing,
     BackingUp,
-    /// Brings the metrics up to date after a backup.
+    /// Listing the target again after a backup, to bring the metrics up to date.
     ListingAgain,
     Pruning,
 }
@@ -156,9 +158,11 @@ impl Scheduler {
                 .filter(|(_, manifest)| manifest.policy.is_some())
         };
         request.take_if(|request| scheduled().any(|(entry, _)| !request.known.contains(&entry.id)));
-        // After a key change, the log archive needs a backup under the new key, so backups for other keys don't count.
-        // Those taken since this member started do count, so a member whose keys differ from the others' takes only one
-        // extra backup per start.
+        // After the encryption keys change, the log archive needs a backup under the new keys, so we ignore backups
+        // that were encrypted to other keys.
+        //
+        // We make an exception for backups taken since this member started. That way, a member whose keys differ from
+        // those of the other members takes only one extra backup each time it starts.
         let started_at = self.started_at;
         let usable = || {
             scheduled().filter(|(entry, manifest)| {
@@ -166,7 +170,8 @@ impl Scheduler {
                     || options.recipients == manifest.recipients.iter().cloned().collect()
             })
         };
-        // After an unverified backup, each other member tries as well, because the first one may have corrupt data.
+        // A backup that no quorum has verified may come from a member with corrupt data. It therefore satisfies only
+        // the member that took it, and each other member still takes a backup of its own.
         self.is_due = !usable().any(|(entry, manifest)| {
             self.period.contains(&entry.id.time)
                 && (manifest.comparison.verified || manifest.member == options.member)
@@ -187,8 +192,8 @@ impl Scheduler {
         }
         catalog.check_encryption(&options.encrypt_to)?;
         if request.is_some() {
-            // The next chain will start at this backup, so release the older WAL segments to make room for the local
-            // copy.
+            // The log archive will restart from this backup, so it no longer needs the older WAL segments. Release them
+            // to make room on the disk for the backup's temporary copy of the data.
             cx.outputs.push(Output::HoldWal(cx.seen.applied));
         }
         Ok(run(Action::BackUp, State::BackingUp, cx))

@@ -11,7 +11,7 @@ use crate::{Chain, Folder, Inventory, LogFile, Point, Schedule};
 
 const START: i64 = 1_000_000;
 
-/// The leader of three members, whose turn is last. The others have no target.
+/// The archiver of the leader in a cluster of three, so its turn comes last. The other members have no backup target.
 struct Leader {
     archiver: Archiver,
     seen: Observation,
@@ -123,7 +123,8 @@ fn file(data: &'static [u8], revision: i64) -> LogFile {
 /// The data of entry 8 in the leader's own WAL: a request with ID 1.
 const OWN: &[u8] = &[8, 1];
 
-/// Answers everything except uploads and pruning. Backups succeed, but never show up in the target.
+/// Returns a fake target whose log archive ends at `end`. It answers every action except uploads and pruning. Backups
+/// succeed, but never show up in its listings.
 fn target(end: &LogFile) -> impl Fn(&Action) -> Option<Outcome> {
     move |action| match action {
         Action::FindEnd(_) => Some(Outcome::End(Some((end.clone(), end.folder)))),
@@ -177,7 +178,8 @@ fn a_large_backlog_is_uploaded_before_the_interval_ends() {
 
 #[test]
 fn a_member_with_another_history_neither_extends_the_chain_nor_prunes() {
-    // In all three cases, the fingerprint of entry 10 matches the member's own entry, so it can't reveal the fork.
+    // The log file ends at entry 10, whose fingerprint matches the member's own entry in all three cases. That
+    // fingerprint therefore can't reveal that the last two files belong to a different history.
     for (end, is_own) in [
         (file(OWN, 5), true),
         (file(&[8, 2], 5), false),

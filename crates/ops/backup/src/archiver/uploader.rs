@@ -30,21 +30,24 @@ use crate::name::BackupId;
 use crate::point::Point;
 use crate::schedule::Schedule;
 
-/// A member that can't make progress checks the target again after half a log interval, but at most after this long.
+/// A member that can't extend the log archive checks the target again after half an upload interval, or after this long
+/// if that is sooner.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// When this member can't continue a chain, it gives the others three log intervals plus this long to do so.
+/// When this member can't continue the current chain of log files, it waits for three upload intervals plus this long,
+/// in case another member can continue it.
 const PATIENCE_MIN: Duration = Duration::from_secs(10);
-/// If a requested backup does not lead to a new chain, the pause before the next request doubles between these limits.
+/// The limits for the pause between requests for a backup. The pause doubles each time that a requested backup fails to
+/// start a new chain of log files.
 const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(10);
 const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(1800);
-/// How many of the newest backups are tried as a chain's root. Trying only the newest isn't enough, because a wrong
-/// clock can make an unusable backup look like the newest.
+/// How many of the newest backups we try as the starting point of a new chain of log files. Trying only the newest
+/// isn't enough, because a wrong clock can make an unusable backup look like the newest.
 const ROOTS_MAX: usize = 8;
 
 pub(super) struct Uploader {
     schedule: Schedule,
     state: State,
-    /// In seconds since 1970.
+    /// When the uploader started, in seconds since 1970.
     started_at: i64,
     /// The last log file that is known to be intact and to match this member's history.
     end: Option<LogFile>,
@@ -52,7 +55,8 @@ pub(super) struct Uploader {
     pub(super) request: Option<Request>,
     failed_at: Option<Instant>,
     retry_pause: Duration,
-    /// A temporary limit on the marks per file, set when a larger file didn't fit into the work directory.
+    /// A temporary limit on the number of time marks in a log file, and thereby on its size. It is set after a larger
+    /// file didn't fit into the work directory.
     marks_max: Option<usize>,
     stopping: Option<Stopping>,
 }
@@ -74,7 +78,7 @@ enum State {
         marks: usize,
     },
     ListingBackups(Obstacle),
-    /// The last of the candidates is being compared with the WAL.
+    /// We are comparing the last candidate backup in `search` with the WAL, to see whether a chain can start from it.
     CheckingRoot {
         search: RootSearch,
         mark: Mark,
@@ -106,7 +110,7 @@ struct Blocked {
 
 struct RootSearch {
     obstacle: Obstacle,
-    /// Oldest first.
+    /// The backups from which a new chain might start, oldest first.
     candidates: Vec<(BackupId, Point)>,
     catalog: Catalog,
 }
@@ -146,8 +150,10 @@ impl Uploader {
         }
     }
 
-    /// Whether the newest chain is known to match this member's history. Nothing may be pruned until it is, because the
-    /// member might have started without its data, and the target wouldn't show that yet.
+    /// Whether the newest chain of log files is known to match this member's history.
+    ///
+    /// The member must not prune anything until then. It might have started without its data, and nothing in the target
+    /// would show that yet.
     pub(super) fn is_following(&self) -> bool {
         self.end.is_some() && self.blocked.is_none()
     }
@@ -184,8 +190,8 @@ impl Uploader {
         }
     }
 
-    /// Whether this member should upload now. Normally, all members' turns fall into the last quarter of the log
-    /// interval that began with the oldest unarchived change.
+    /// Whether this member should upload now. An upload interval begins with the oldest unarchived change, and normally
+    /// each member's turn comes during the last quarter of that interval.
     fn is_due(&self, marks: &Marks, cx: &Context<'_>) -> bool {
         let (seen, interval) = (cx.seen, self.schedule.interval());
         let Some(oldest) = marks.oldest() else {
@@ -202,15 +208,16 @@ impl Uploader {
             return true;
         }
         match cx.delay(&self.schedule) {
-            // Another member may know the real times of these entries, so it gets an interval to upload them first.
+            // This member applied these entries late, so it doesn't know when they were written. Another member may
+            // know, so we give the others one interval to upload the entries first.
             _ if oldest.mark.is_late && seen.has_peers => {
                 let is_overdue = cx.now.unix_seconds - end.to.time >= interval.as_secs() as i64;
                 (is_overdue || cx.has_waited(oldest.since, interval))
                     && self.failed_at.is_none_or(|at| cx.has_waited(at, interval))
             }
             Some(delay) if !oldest.mark.is_late => cx.has_waited(oldest.since, interval * 3 / 4 + delay / 3),
-            // Upload at once if there is no leader, because the cluster may be about to be lost. A sole member with
-            // late marks has nobody to wait for either.
+            // Two cases remain, and in both we upload at once. If there is no leader, the cluster may be about to be
+            // lost. If this is the only member, there is nobody else who could have more accurate times.
             _ => true,
         }
     }
@@ -232,8 +239,9 @@ impl Uploader {
                 Ok(Outcome::Entry(entry)),
             ) => {
                 match relation_by_entry(&point, &mark, entry.as_ref()) {
-                    // The empty entry that starts a term has no request ID, so its fingerprint could also match in
-                    // another history. Compare the start of the file as well.
+                    // The log file ends with the empty entry that starts a term. Such an entry has no request ID, so
+                    // its fingerprint could also match in a different history. We therefore compare the start of the
+                    // file with the WAL as well.
                     Relation::Same
                         if point.index > end.from.index
                             && entry.is_some_and(|entry| entry.data.is_empty()) =>
@@ -256,7 +264,8 @@ impl Uploader {
             (State::Uploading { end, .. }, Ok(Outcome::EntriesMissing)) => {
                 self.on_obstacle(Obstacle::EntriesMissing(end.folder.chain, end.to), cx)
             }
-            // The file didn't fit into the work directory, so retry with a quarter of the marks.
+            // The log file didn't fit into the work directory, so retry with a file that covers a quarter as many time
+            // marks.
             (
                 State::Uploading {
                     end,
@@ -329,8 +338,9 @@ impl Uploader {
     ) -> Result<State, Error> {
         let (seen, chain, point) = (cx.seen, end.folder.chain, end.to);
         let leads = seen.leader == seen.own;
-        // A ready member has applied everything from before its start, and a leader has every committed entry. If such
-        // a member lacks the archive's last entry, the history has forked.
+        // Decide whether this member ought to have the archive's last entry, in which case a missing entry means that
+        // the history has forked. A leader has every committed entry, and any ready member has the entries from before
+        // it started.
         let must_have_it = seen.is_ready && (leads || point.time <= self.started_at);
         let obstacle = match relation {
             Relation::Same if leads && point.time > cx.now.unix_seconds + FUTURE_SECONDS_MAX => {
@@ -366,7 +376,7 @@ impl Uploader {
         check_encryption(end.is_encrypted, &cx.options.encrypt_to)?;
         let mut marks = marks.of_next_file(&end.to, cx.seen.durable);
         let Some(first) = marks.first() else {
-            // This member's WAL isn't synced up to the first mark yet.
+            // There is nothing to upload yet, because this member's WAL isn't synced up to the first time mark.
             return Ok(self.rest(RETRY_PAUSE_MIN, cx));
         };
         assert!(
@@ -385,7 +395,8 @@ impl Uploader {
         Ok(run(Action::Upload { folder, from, marks }, state, cx))
     }
 
-    /// Gives the other members time to continue the chain without a gap, and then looks for a backup to begin a new one.
+    /// Handles the case that this member can't continue the chain of log files. It first gives the other members time
+    /// to continue the chain without a gap, and then looks for a backup from which to start a new chain.
     fn on_obstacle(&mut self, obstacle: Obstacle, cx: &mut Context<'_>) -> Result<State, Error> {
         self.blocked
             .take_if(|blocked| blocked.obstacle != obstacle || !cx.seen.is_connected());
@@ -402,7 +413,8 @@ impl Uploader {
         if self.stopping.is_some() || !cx.seen.is_connected() || is_patient {
             return Ok(self.wait(cx));
         }
-        // `--at` selects a history by the second, so the new history must not start in the old history's last second.
+        // Wait until the last second of the old history is over. `--at` takes a time in whole seconds, so it couldn't
+        // tell two histories apart if they shared a second.
         if matches!(obstacle, Obstacle::Fork(_, end) if (0..=1).contains(&(end.time - cx.now.unix_seconds))) {
             return Ok(self.rest(RETRY_PAUSE_MIN, cx));
         }
@@ -454,14 +466,16 @@ impl Uploader {
             .complete()
             .filter(|(_, manifest)| manifest.policy.is_some());
         let known: Vec<BackupId> = scheduled.map(|(entry, _)| entry.id).collect();
-        // There is no need to request a target's first backup, because the scheduler takes it anyway.
+        // If the target has no backup at all yet, we needn't request one, because the scheduler takes the first backup
+        // anyway.
         let is_first = known.is_empty() && search.obstacle == Obstacle::NoLogFiles && self.end.is_none();
         if let Some(blocked) = self
             .blocked
             .as_mut()
             .filter(|_| !is_first && self.request.is_none())
         {
-            // Ask again only if an entry has been applied since, or the new backup would be no better than the last.
+            // Repeat a request for a backup only if an entry has been applied since the last request. Otherwise the new
+            // backup would hold the same state as the previous one, and be just as unusable.
             let is_worthwhile =
                 |(at, applied)| cx.has_waited(at, blocked.request_pause) && applied != cx.seen.applied;
             if blocked.requested.is_none_or(is_worthwhile) {
@@ -579,15 +593,16 @@ fn start_chain(
     Ok(run(action, State::StartingChain(search.obstacle), cx))
 }
 
-/// Finds the mark needed to read the WAL entry at `point`. Returns `Err` if the relation is already clear without
-/// reading the entry.
+/// Finds the time mark that the WAL reader needs to read the entry at `point`. If we can already tell how `point`
+/// relates to this member's log without reading the entry, returns that relation as `Err`.
 fn mark_for(point: &Point, marks: &Marks, cx: &Context<'_>) -> Result<Mark, Relation> {
     let mark = marks
         .first_from(point.index)
         .filter(|mark| mark.index <= cx.seen.durable);
     let mark = mark.ok_or(Relation::Ahead)?;
-    // An entry creates at most one revision, so revisions that go back or outpace the indexes prove a fork. This
-    // detects a member that started without its data, even if the WAL no longer has the entry.
+    // Each entry creates at most one revision. So the histories must have forked if the revision fell between `point`
+    // and `mark`, or rose by more than the number of entries between them. This detects a member that started without
+    // its data, even if the WAL no longer has the entry.
     let revisions = u64::try_from(mark.revision.0.saturating_sub(point.revision.0));
     match revisions.is_ok_and(|revisions| revisions <= mark.index.since(point.index)) {
         true => Ok(mark),

@@ -25,7 +25,7 @@ pub struct Worker<'a> {
     pub cluster: &'a dyn Cluster,
     /// The member's WAL. Keep the reader between actions, because it remembers its position.
     pub wal: &'a mut CommittedReader,
-    /// The settings that a replay has to follow.
+    /// The member settings that affect the results of entries, and that a replay therefore has to reproduce.
     pub rules: Rules,
     /// Returns the index ranges of entries that had no effect, such as refused writes, in ascending order. These
     /// entries are uploaded without their content.
@@ -88,7 +88,8 @@ impl Worker<'_> {
             .archive
             .store_log(folder, header, entries, &options.recipients, work_dir)?;
         if *prunes {
-            // Ignore errors, because a leftover receipt is harmless and is deleted when its file expires.
+            // Ignore errors. A receipt only records that a log file exists, so a leftover receipt is harmless, and it
+            // is deleted when that file expires.
             let _ = self.archive.delete_receipts_before(&file);
         }
         Ok(Outcome::Uploaded(file))

@@ -14,7 +14,7 @@ use crate::replayer::Rules;
 /// An archived entry.
 pub(crate) struct Archived {
     pub(crate) entry: Entry,
-    /// The first mark at or after the entry.
+    /// The first time mark at or after the entry, which tells us by when the entry had been applied.
     pub(crate) mark: Mark,
     pub(crate) rules: Rules,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Entries<'a, Open> {
     files: Vec<&'a LogFile>,
     current: Option<(&'a LogFile, Decoder)>,
     index: LogIndex,
-    /// The fingerprint that the next file must have where the current one ends.
+    /// The fingerprint of the current file's last entry. The next file must have the same fingerprint at that index.
     fingerprint: u64,
 }
 

@@ -39,8 +39,8 @@ pub struct Mark {
     pub term: Term,
     /// The revision after the entry.
     pub revision: Revision,
-    /// Whether the entries since the previous mark may be much older than `time`, for example because the member was
-    /// down.
+    /// Whether the entries since the previous mark may have been written long before `time`. This happens, for example,
+    /// when a member catches up after being down.
     pub is_late: bool,
 }
 

@@ -34,7 +34,7 @@ pub struct LogFile {
     pub folder: Folder,
     /// The state after the last entry.
     pub to: Point,
-    /// The state before the first entry. The first file of a chain has no entries.
+    /// The state before the file's first entry. The first file of a chain has no entries, so there this equals `to`.
     pub from: Point,
     /// The size that was uploaded.
     pub bytes: u64,
@@ -71,7 +71,8 @@ impl LogFile {
         self.to_string().replace('/', "_")
     }
 
-    /// The file that a receipt names. It has a listed size of 0, so it does not count as complete.
+    /// Parses the name of a receipt into the log file that it stands for. The result has a listed size of 0, so it does
+    /// not count as a complete file.
     pub(crate) fn of_receipt(name: &str) -> Option<LogFile> {
         let (folder, name) = name.split_once('_')?;
         LogFile::parse(Folder::parse(folder)?, name, 0)

@@ -16,12 +16,13 @@ use crate::checksum::{Hashing, copy};
 use crate::error::Error;
 use crate::paced_file::{PacedFile, RESERVE_BYTES};
 
-/// Chosen so that a full folder fits into one page of a bucket listing.
+/// The number of log files per folder, chosen so that a full folder fits into one page of a bucket listing.
 const FOLDER_FILES_MAX: usize = 500;
 /// How much of a log file is buffered in memory. The rest spills to the work directory.
 const MEMORY_BYTES_MAX: u64 = 8 << 20;
-/// The smaller disk reserve for a log file that covers a single second. Such a file can't be split any further, and
-/// uploading it is the only way to release the WAL segments that fill the disk.
+/// The disk space that we leave free while writing a log file that covers a single second. This is less than the usual
+/// reserve, because such a file can't be split any further, and uploading it is the only way to release the WAL
+/// segments that are filling the disk.
 const SECOND_RESERVE_BYTES: u64 = 8 << 20;
 const ENCODE_BYTES: usize = 64 << 10;
 
@@ -81,8 +82,8 @@ impl Archive {
         let written = self.location.target.write(&path, &mut content);
         written.map_err(self.location.failed("write", &path))?;
         let checked = self.check_log(&file);
-        // Delete the file only if it seems damaged and also fails a second check. Otherwise it has to stay, because
-        // another member may already have continued the chain from it.
+        // Delete the uploaded file only if it looked damaged and a second check fails too. In all other cases the file
+        // has to stay, because another member may already have uploaded the next file after it.
         if matches!(checked, Err(Error::Damaged { .. })) && self.check_log(&file).is_err() {
             let _ = self.location.target.delete(&path);
         }
@@ -91,8 +92,11 @@ impl Archive {
         Ok(file)
     }
 
-    /// Deletes the receipts made redundant by the newly stored `file`. We keep each chain's first receipt, and the
-    /// receipts of later files, which may be the only evidence that the target has lost those files.
+    /// Deletes the receipts that are no longer needed now that `file` is stored. A receipt is an empty file that
+    /// records that a log file exists.
+    ///
+    /// We keep the first receipt of each chain. We also keep the receipts of log files after `file`, because they may
+    /// be the only evidence that the target has lost those files.
     pub(crate) fn delete_receipts_before(&self, file: &LogFile) -> Result<(), Error> {
         let place = |file: &LogFile| (file.folder.chain, file.to.index);
         let begins_chain = file.from == file.to;

@@ -27,8 +27,8 @@ impl Restorer<'_> {
                 found(time, change);
             }
         };
-        // Don't start at a manual backup inside a span. It can't be replayed from, so we would miss the exact times in
-        // the log files that follow it.
+        // Choose the backup at which the search starts. It must not be a manual backup from a period that log files
+        // cover. A replay can't start from such a backup, so we would miss the exact times in the log files after it.
         let is_start = |entry: &Entry| match base_of(&spans, entry) {
             Some((_, point)) => point.time < since,
             None => {
@@ -68,7 +68,8 @@ impl Restorer<'_> {
         Ok(notes)
     }
 
-    /// Finds the time and revision of a key's last change. The search goes back twice as many backups in each round.
+    /// Finds the time and revision of a key's last change. The search starts at the newest backup, and doubles the
+    /// number of backups that it goes back in each round.
     pub(super) fn last_change(&self, key: &[u8]) -> Result<(i64, Revision), Error> {
         let entries = self.inventory.catalog.entries.iter().rev().zip(1usize..);
         let starts = entries.filter(|(_, number)| number.is_power_of_two());
@@ -102,7 +103,7 @@ impl Restorer<'_> {
     }
 }
 
-/// The newest span whose replay can begin at a backup.
+/// Finds the newest span that can be replayed from the backup `entry`, and the point at which that replay begins.
 fn base_of<'a, 'b>(spans: &'a [Span<'b>], entry: &Entry) -> Option<(&'a Span<'b>, crate::point::Point)> {
     let span = spans
         .iter()

@@ -111,7 +111,8 @@ impl Restorer<'_> {
     fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
         let (inventory, mut spans) = (self.inventory, spans);
         let newest = inventory.catalog.select("latest")?;
-        // Check the log archive for a reset too, since comparing backups misses lost data that is only in log files.
+        // Also look for a drop in the revision across gaps in the log archive. Comparing backups alone would miss lost
+        // data that exists only in log files.
         for gap in inventory
             .gaps()
             .iter()
@@ -152,7 +153,8 @@ impl Restorer<'_> {
         }
         let mut best =
             best.ok_or_else(|| Error::Unreachable(format!("no backup is intact. {}", notes.join(" "))))?;
-        // A manual backup can't start a replay, but it may be newer than the damage that stopped ours.
+        // Damage stopped our replay early. A manual backup can't be the start of a replay, but it may hold a newer
+        // state than the one we reached, so try it on its own.
         if best.is_partial
             && let Some(entry) = inventory.backup_after(Some(best.point()), time)
         {
@@ -194,8 +196,8 @@ impl Restorer<'_> {
         }
     }
 
-    /// Checks that the cluster was idle between `closest`, the last known state, and `time`. This takes a later backup
-    /// with the same state. The absence of log files proves nothing, because uploads may have failed.
+    /// Checks that the cluster was idle between `closest`, the last known state, and `time`. We require a later backup
+    /// with the same state as proof. The absence of log files proves nothing, because uploads may have failed.
     fn check_unchanged(&self, closest: Point, time: i64) -> Result<(), Error> {
         let inventory = self.inventory;
         // If the newest log files are lost, the gap also affects every time after them.
@@ -359,15 +361,15 @@ impl Restorer<'_> {
             .rev()
             .filter(|(point, _)| point.index <= goal.index && point.revision <= goal.revision)
             .collect();
-        // Prefer any other backup to an unverified backup for which a member reported a different hash.
+        // Try a backup last if it is unverified and some member reported a different hash for it.
         bases.sort_by_key(|(_, entry)| {
             entry
                 .manifest()
                 .is_some_and(|manifest| manifest.comparison.is_contradicted())
         });
         for (point, entry) in bases {
-            // Check that the log files really continue this backup. After `--force-new-cluster`, a chain may continue
-            // from an entry that precedes the old history's last backup.
+            // Check that the log files really continue this backup. After `--force-new-cluster`, the log files may
+            // branch off before the old history's last backup, which then doesn't belong to their history.
             match Entries::new(self.archive, &span.files, *point, |file| self.open(file)).next_entry() {
                 Err(Error::Fork { .. }) => {
                     notes.push(format!(
@@ -441,7 +443,7 @@ impl Restored {
         }
     }
 
-    /// The index, the revision and the time.
+    /// The index, revision and time of the restored state.
     pub fn point(&self) -> Point {
         let content = &self.snapshot.content;
         Point {

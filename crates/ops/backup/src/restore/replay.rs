@@ -41,7 +41,7 @@ type Open<'a> = Box<dyn Fn(&LogFile) -> Result<Decoder, Error> + 'a>;
 
 pub(super) struct Replay<'a> {
     pub(super) replayer: Replayer,
-    /// The state of the replayer, without a fingerprint.
+    /// The point that the replay has reached. Its fingerprint isn't filled in.
     pub(super) reached: Point,
     entries: Entries<'a, Open<'a>>,
 }

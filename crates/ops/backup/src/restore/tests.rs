@@ -182,7 +182,7 @@ impl Run {
         }
     }
 
-    /// Backups at the steps 0 and 15, and three log files of ten steps.
+    /// The standard scenario, with backups at steps 0 and 15, and three log files that cover ten steps each.
     fn standard(seed: u64) -> (Run, [PathBuf; 2], [PathBuf; 3]) {
         let mut run = Run::new(seed);
         let backups = [0, 15].map(|step| run.back_up(step, true));
@@ -695,7 +695,8 @@ fn a_time_after_the_end_needs_a_later_backup_that_shows_no_change() {
 
 #[test]
 fn retention_keeps_the_whole_history_from_before_a_start_without_data() {
-    // With one backup, only the log files show that the revision went back.
+    // In the cases with only one old backup, the backups alone don't show that the revision went back. Only the log
+    // files do.
     for (old_backups, has_new_chain) in [(&[0, 15][..], false), (&[0], false), (&[0], true)] {
         let mut old = Run::new(0);
         for step in old_backups {

@@ -1,4 +1,4 @@
-//! The calls `space` and `traffic`, which show the figures of the crate `usage-stats`.
+//! The API calls `space` and `traffic`, which return the statistics that the `usage-stats` crate collects.
 
 mod names;
 pub(crate) mod space;

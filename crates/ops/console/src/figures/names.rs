@@ -14,7 +14,7 @@ pub(super) fn key_text(key: &[u8]) -> String {
     }
 }
 
-/// A key or a prefix with its exact bytes, unless they are secret.
+/// The JSON form of a key or prefix. It includes the exact bytes, unless the key name is itself a secret.
 pub(super) fn key(key: &[u8]) -> Value {
     match console_values::has_secret_name(key) {
         true => json!({"text": key_text(key), "b64": null}),
@@ -60,7 +60,7 @@ pub(super) fn client_id(client: &Client) -> Id {
     Id(hasher.finish())
 }
 
-/// `None` for an empty text.
+/// Escapes a text for display. Returns `None` if the text is empty.
 pub(super) fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| escape(text.as_bytes()))
 }

@@ -46,7 +46,7 @@ enum Sort {
     GrowthDay,
 }
 
-/// The sum of some prefixes of the census.
+/// A row of the Space page, which adds up the space used by one or more prefixes.
 #[derive(Default)]
 struct Row<'a> {
     name: String,
@@ -129,8 +129,8 @@ fn may_read(context: &Context<'_>, key: &[u8], is_prefix: bool) -> bool {
         .is_ok()
 }
 
-/// The group that a prefix belongs to. The catch-all groups are in parentheses, so they can't clash with a Kubernetes
-/// name.
+/// The name of the group in which a prefix is shown. Catch-all groups have names in parentheses, so that they can't
+/// clash with a Kubernetes name.
 fn group_of<'a>(prefix: &'a [u8], tally: &Tally, by: By) -> &'a [u8] {
     match (by, prefix::kubernetes(prefix)) {
         (By::Prefix, _) => prefix::two_segments(prefix),
@@ -142,7 +142,8 @@ fn group_of<'a>(prefix: &'a [u8], tally: &Tally, by: By) -> &'a [u8] {
     }
 }
 
-/// One row for each group, or for each prefix in the group `open`.
+/// Adds up the prefixes into one row per group. If the user has opened a group (`open`), returns one row for each
+/// prefix in that group instead.
 fn group<'a>(prefixes: &[(&'a [u8], &Tally)], by: By, open: Option<&[u8]>) -> Vec<Row<'a>> {
     let mut rows = BTreeMap::<&[u8], Row<'a>>::new();
     for &(prefix, tally) in prefixes {
@@ -225,7 +226,8 @@ fn ranked(context: &Context<'_>, keys: &[RankedKey], measure: &str) -> Value {
 /// A breakdown of the data file, and advice on making it smaller.
 fn file(context: &Context<'_>, census: &Census) -> (Value, Vec<String>) {
     let (db, total) = (&context.view.db, census.total());
-    // The census is older than the file sizes, so clamp its numbers to make the parts add up.
+    // The totals come from an earlier scan of the store, while the file sizes are current. Clamp the totals so that the
+    // parts add up to the size of the file.
     let live = total.bytes.min(db.size_in_use());
     let old = total.old_bytes.min(db.size_in_use() - live);
     let free = db.size().saturating_sub(db.size_in_use());

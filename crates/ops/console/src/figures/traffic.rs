@@ -120,7 +120,7 @@ pub(crate) fn traffic(context: &Context<'_>, request: TrafficRequest) -> Result<
         .get(&context.caller, &request, || respond(context, &request)))
 }
 
-/// The slow requests, for another member.
+/// This member's slow requests, as a report for another member's console.
 pub(crate) fn slow_report(member: &dyn Member) -> Value {
     let mut requests = member.usage().slow_requests();
     requests
@@ -130,7 +130,7 @@ pub(crate) fn slow_report(member: &dyn Member) -> Value {
     json!(requests)
 }
 
-/// The watchers, for another member.
+/// This member's watchers, as a report for another member's console.
 pub(crate) fn watchers_report(member: &dyn Member) -> Value {
     let mut watchers = member.usage().watchers(None);
     for group in &mut watchers.groups {
@@ -260,7 +260,8 @@ impl<'a> Sums<'a> {
             let found = self.clients.iter().find(|(client, _)| is_selected(client));
             found.map_or_else(Load::default, |(_, load)| *load)
         });
-        // The sample of writers covers all clients and members, so it would mislead in a filtered view.
+        // The sample of Kubernetes writers covers all clients and members, so it would be misleading when the page is
+        // filtered by client or member.
         let is_whole = request.client.is_none() && request.member.is_none();
         let writes = self
             .prefixes
@@ -302,9 +303,11 @@ impl<'a> Sums<'a> {
         )
     }
 
-    /// Builds a table with one row for each entry of `all`. Rows are prefixes and their partners in `pairs` are
-    /// clients, or the other way round, and each row names its busiest partner. If the user has selected one partner,
-    /// `selected` is that partner's total load and the rows come from `pairs` instead.
+    /// Builds a table of traffic by prefix or by client, with one row for each entry of `all`.
+    ///
+    /// `pairs` breaks each row down by the other dimension (`P`), so that a prefix's row can name its busiest client,
+    /// and a client's row its busiest prefix. If the user has filtered the table by one `P`, the rows come from `pairs`
+    /// instead of `all`, and `selected` is the total load of that `P`.
     fn table<K: Copy + Eq, P: Copy>(
         &self,
         all: &BTreeMap<K, Load>,

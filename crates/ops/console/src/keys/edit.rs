@@ -107,8 +107,8 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
     })
 }
 
-/// The put that the user saw. If `expected` is above 0 and there is no such put, the transaction will report a
-/// conflict.
+/// Looks up the put at revision `expected`, which is the value that the user was looking at. Returns `None` if there is
+/// no such put. Unless `expected` is 0 (a new key), the write will then report a conflict.
 fn original(store: &Store<'_>, key: &Key, expected: Revision) -> Result<Option<Change>, Error> {
     match store.change(&key.0, Some(expected)) {
         Err(error) if error.kind == Kind::Compacted => Ok(None),

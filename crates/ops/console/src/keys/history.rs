@@ -20,7 +20,8 @@ const EVENTS_MAX: usize = 2000;
 const EVENT_KEY_BYTES_MAX: usize = 256 << 10;
 /// How many events in one response get a summary of the change.
 const SUMMARIES_MAX: usize = 100;
-/// Omitted events are counted by prefix. These limit the number of prefixes and their length.
+/// Events that don't fit into a response are counted by prefix. These are the limits on the number of such prefixes and
+/// on their length.
 const COUNTED_PREFIXES_MAX: usize = 50;
 const COUNTED_PREFIX_BYTES_MAX: usize = 512;
 
@@ -44,7 +45,7 @@ pub(crate) struct CompareRequest {
 pub(crate) struct WatchRequest {
     prefix: Option<Key>,
     key: Option<Key>,
-    /// The first revision. Without it, the watch begins after the current one.
+    /// The first revision to report. If it is missing, the watch begins after the current revision.
     from: Option<Revision>,
 }
 
@@ -153,7 +154,7 @@ pub(crate) fn watch(context: &Context<'_>, request: WatchRequest) -> Result<Json
     }))
 }
 
-/// Counts a key one level below the watched prefix.
+/// Adds an omitted event to `counts`, under the folder one level below the watched prefix that contains its key.
 fn count_by_prefix(counts: &mut BTreeMap<Vec<u8>, u64>, key: &[u8], watched: &[u8]) {
     let end = parts::folder_end(key, watched.len() + 1, b"/").filter(|end| *end <= COUNTED_PREFIX_BYTES_MAX);
     let prefix = end.map(|end| &key[..end]);

@@ -88,8 +88,8 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
     let store = Store::new(context);
     let mut lifetimes = Lifetimes::new(context);
     let first = request.cursor.unwrap_or_default();
-    // For each lease on this page, the number of its keys and the first few of them. One extra lease provides the
-    // cursor.
+    // Collect the number of keys and the first few keys of each lease on this page. We collect one lease more than fits
+    // on the page, and use it as the cursor for the next page.
     let mut page: BTreeMap<Id, (usize, Vec<Key>)> = BTreeMap::new();
     let mut add = |lease: LeaseId, key: Option<&[u8]>| {
         if Id::from(lease) >= first {
@@ -136,7 +136,8 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
 /// The keys of one lock or election.
 #[derive(Default)]
 struct Queue {
-    /// The first few parties, ordered by create revision. The earliest one holds the lock.
+    /// The first few clients in the queue, ordered by the create revision of their keys. The first client holds the
+    /// lock.
     parties: Vec<Party>,
     length: usize,
 }
@@ -149,13 +150,13 @@ struct Party {
     name: Option<String>,
 }
 
-/// Locks and elections of etcd's clients, leader keys of Patroni, and Lease objects of Kubernetes.
+/// Lists the locks and elections of etcd's clients, along with Patroni's leader keys and Kubernetes' Lease objects.
 pub(crate) fn locks(context: &Context<'_>, _: IgnoredAny) -> Result<Json, Error> {
     let store = Store::new(context);
     let mut rows = Vec::new();
     let mut is_cut = false;
     for root in console_values::KUBERNETES_ROOTS {
-        // The leases of nodes are heartbeats, not locks.
+        // Kubernetes nodes use Lease objects as heartbeats instead of locks, so we leave those out.
         let heartbeats = format!("{root}leases/kube-node-lease/");
         let unread = store.visit(
             &Span::of(format!("{root}leases/").as_bytes()),
@@ -193,7 +194,8 @@ pub(crate) fn locks(context: &Context<'_>, _: IgnoredAny) -> Result<Json, Error>
     Ok(json!({"uncertain": lifetimes.has_failed, "cut": is_cut, "rows": rows}))
 }
 
-/// The queues by their prefixes. A client waits with the key `PREFIX/LEASE` (etcd: client/v3/concurrency/mutex.go).
+/// Finds the queue of clients for each lock or election, indexed by its prefix. A client joins a queue by creating the
+/// key `PREFIX/LEASE` (etcd: client/v3/concurrency/mutex.go).
 fn queues(
     context: &Context<'_>,
     store: &Store<'_>,

@@ -15,14 +15,14 @@ const ROWS_DEFAULT: usize = 200;
 const ROWS_MAX: usize = 500;
 const SEPARATOR_BYTES_MAX: usize = 16;
 const QUERY_BYTES_MAX: usize = 512;
-/// The characters of an excerpt, and how many of them may stand before the match.
+/// The length of a search result's excerpt in characters, and how many of those characters may come before the match.
 const EXCERPT_CHARS: usize = 160;
 const EXCERPT_LEAD_CHARS: usize = 40;
 
 #[derive(Deserialize)]
 pub(crate) struct ListRequest {
     prefix: Option<Key>,
-    /// `/` by default. An empty one gives a flat list.
+    /// The separator between the folders in a key, which is `/` by default. An empty separator gives a flat list.
     separator: Option<String>,
     revision: Option<Revision>,
     cursor: Option<String>,
@@ -156,7 +156,7 @@ pub(crate) fn search(context: &Context<'_>, request: SearchRequest) -> Result<Js
     }))
 }
 
-/// If the text contains all pieces in order, returns the offset of the first.
+/// If `text` contains all of `pieces` in order, returns the offset of the first piece.
 fn find(text: &str, pieces: &[&str]) -> Option<usize> {
     let text = text.to_ascii_lowercase();
     let (mut first, mut end) = (None, 0);

@@ -1,4 +1,4 @@
-//! The calls behind the pages Keys, Watch and Leases.
+//! The API calls behind the Keys, Watch and Leases pages.
 //!
 //! The handlers read keys only through [`store::Store`], which checks permissions and masks values. They need no
 //! quorum, except for changes and for the remaining time of leases.

@@ -33,7 +33,8 @@ pub(crate) fn key(context: &Context<'_>, request: KeyRequest) -> Result<Json, Er
     let older = change.and_then(|change| store.older(change));
     let value = match (put, older) {
         (Some(put), _) => Some(store.value(put).with_revision(put.revision)),
-        // The last value of a deleted key shows whether it belongs to Kubernetes.
+        // The key has been deleted. Load its last value anyway, because that shows whether the key belongs to
+        // Kubernetes.
         (None, Some(_)) => store.change(key, older)?.map(|last| store.value(&last)),
         (None, None) => None,
     };

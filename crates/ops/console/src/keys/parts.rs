@@ -10,7 +10,7 @@ use crate::wire::{Key, escape};
 
 /// A value's text is truncated to this length, unless the user asks for all of it.
 pub(super) const SHOWN_BYTES_MAX: usize = 64 << 10;
-/// Even then, it is truncated to this length.
+/// The length to which a value's text is truncated even if the user asks for all of it.
 const WHOLE_BYTES_MAX: usize = 4 << 20;
 const CUT_NOTE: &str =
     "The console shows only the first 4 MiB of a value. Use 'etcdctl get' to see all of it.";
@@ -43,7 +43,7 @@ pub(super) fn value(value: &Value, bytes: Option<usize>, is_whole: bool) -> Json
     })
 }
 
-/// The value of a put.
+/// The JSON form of the value that a put stored, or `None` if the change is a deletion.
 pub(super) fn value_of(store: &Store<'_>, change: &Change) -> Option<Json> {
     change
         .is_put()

@@ -17,10 +17,11 @@ use crate::context::Context;
 use crate::error::{Error, Kind};
 use crate::wire::escape;
 
-/// How much work one call may do. A unit is one step in the key index or one decoded byte, which takes some tens of
-/// nanoseconds.
+/// How many units of work one API call may do. A unit is one step in the key index or one decoded byte, and takes some
+/// tens of nanoseconds.
 const BUDGET: usize = 3_000_000;
-/// The units charged for each byte of a key that goes into a response. This keeps responses to about 1 MiB.
+/// How many units of a call's work budget we charge for each byte of a key in the response. This keeps responses to
+/// about 1 MiB.
 pub(super) const SENT_BYTE_COST: usize = 12;
 /// How much history one call may read.
 const HISTORY_LIMITS: HistoryLimits = HistoryLimits {
@@ -33,7 +34,7 @@ pub(super) struct Store<'a> {
     context: &'a Context<'a>,
     reader: mvcc::Reader<'a>,
     mask: Mask,
-    /// Sorted and disjoint.
+    /// The key ranges that the user may read, sorted and disjoint.
     readable: Vec<Span>,
     spent: Cell<usize>,
 }
@@ -43,7 +44,7 @@ pub(super) struct Change {
     pub key: Bytes,
     pub revision: Revision,
     pub created: Revision,
-    /// 0 for a deletion.
+    /// The key's version after this change, or 0 for a deletion.
     pub version: i64,
     pub lease: LeaseId,
     value: Bytes,
@@ -207,8 +208,9 @@ impl<'a> Store<'a> {
         wants_more.map(|_| next)
     }
 
-    /// The last change of a key at or before a revision, where `None` and 0 mean the current revision. A put that has
-    /// survived a compaction can still be found by its own revision, although that revision is compacted.
+    /// The last change of a key at or before `revision`, where `None` and 0 mean the current revision.
+    ///
+    /// This also works for a compacted revision, provided that the change itself has survived the compaction.
     pub fn change(&self, key: &[u8], revision: Option<Revision>) -> Result<Option<Change>, Error> {
         self.check_key(key)?;
         let wanted = revision
@@ -266,7 +268,8 @@ impl<'a> Store<'a> {
         Some(high)
     }
 
-    /// The changes of the readable keys that are `wanted` in `from..=to`, and the first revision that was not read.
+    /// Reads the changes in the revisions `from..=to`, for the keys that the user may read and that `wanted` accepts.
+    /// It may stop early, so it also returns the first revision that it did not read.
     pub fn changes(
         &self,
         from: Revision,
@@ -294,7 +297,8 @@ impl<'a> Store<'a> {
         value
     }
 
-    /// The value with its secrets, if the operator allows that. The server log records it.
+    /// Returns the value with its secrets unmasked, if the member's settings allow that, and records this in the server
+    /// log.
     pub fn reveal(&self, change: &Change) -> Result<Value, Error> {
         if !self.context.settings.reveal {
             return Err(Error::new(
@@ -423,7 +427,7 @@ pub(super) struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Reads the put of the key, which may need the disk.
+    /// Reads the put that stored this key's value, which may require a disk read.
     pub fn read(&self) -> Result<Change, Error> {
         self.store.read(self.info.modified)
     }

@@ -11,13 +11,13 @@ use super::store::Store;
 use crate::context::Context;
 
 const PREFIXES_MAX: usize = 5;
-/// The history is read backwards in steps. Each step takes only a few changes per prefix, to spread the sample over
-/// time.
+/// Limits for sampling the history, which is read backwards in steps. Each step takes only a few changes per prefix, so
+/// that the sample is spread over time.
 const STEPS_MAX: usize = 10;
 const STEP_REVISIONS: i64 = 100;
 const STEP_CHANGES_MAX: usize = 5;
 
-/// The most frequent writer of a prefix, which made `writes` of the `sampled` puts.
+/// The program that writes most often to a prefix. Of the `sampled` puts, `writes` came from this program.
 #[derive(Serialize)]
 pub(crate) struct Writer {
     name: String,
@@ -25,7 +25,8 @@ pub(crate) struct Writer {
     sampled: usize,
 }
 
-/// The main writers of the Kubernetes prefixes with the most writes.
+/// Finds the most frequent writer for each of the busiest Kubernetes prefixes. `writes` has the write count of each
+/// prefix.
 pub(crate) fn of_busiest<'a>(
     context: &Context<'_>,
     writes: impl Iterator<Item = (&'a [u8], u64)>,

@@ -20,7 +20,7 @@ use crate::state::State;
 #[derive(Default)]
 pub struct Observer {
     last: Option<Observation>,
-    /// The last observation with a leader.
+    /// The most recent observation in which the cluster had a leader.
     led: Option<Observation>,
     reading: Option<(Instant, Reading)>,
 }
@@ -39,7 +39,7 @@ struct Observation {
     installed: u64,
 }
 
-/// Takes the kind, the severity, the text and the cause of an event.
+/// A callback that records an event, given its kind, severity, text and cause.
 type Add<'a> = &'a dyn Fn(EventKind, Severity, &str, &str);
 
 impl Observer {
@@ -147,7 +147,8 @@ impl Observation {
         named.map_or_else(|| format!("Member {id:x}"), |member| member.name.clone())
     }
 
-    /// Why the member that was the leader in the observation `led` no longer is, as far as this member can tell.
+    /// Explains, as far as this member can tell, why the previous leader lost its leadership. `led` is the last
+    /// observation in which it was still the leader.
     fn cause(&self, led: &Observation) -> String {
         let old = led.name(led.leader);
         let connection = self.connected.get(&led.leader);
@@ -163,7 +164,8 @@ impl Observation {
         } else if connection.is_none() || connection != led.connected.get(&led.leader) {
             format!("The connection to the previous leader {old} was lost.")
         } else if self.find(self.own).is_some_and(|own| own.is_learner) {
-            // A learner receives no vote requests, so it cannot rule out a transfer.
+            // Give no cause. A learner receives no vote requests, so it can't tell whether the leadership was
+            // transferred on purpose.
             String::new()
         } else {
             format!(

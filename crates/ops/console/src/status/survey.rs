@@ -17,10 +17,10 @@ use crate::source::{Examined, Member, PeerState};
 use crate::state::State;
 use crate::wire::{Id, Key, escape};
 
-/// The name of [`report`] for other members.
+/// The name under which other members request [`report`].
 pub(crate) const REPORT: &str = "status";
 
-/// The facts of one member. Missing fields have defaults, because it may run another release.
+/// One member's report about itself. Missing fields get default values, because the member may run another release.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Report {
@@ -48,7 +48,7 @@ struct Stage {
 struct Row<'a> {
     info: &'a MemberInfo,
     report: PeerReport<Report>,
-    /// How many committed entries it has not applied yet.
+    /// How many committed entries the member has not applied yet.
     behind: Option<u64>,
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn report(_: &State, member: &dyn Member) -> Value {
 fn own_report(member: &dyn Member) -> Report {
     let (config, shared, view) = (member.config(), member.shared(), member.view());
     let [writes, _] = member.usage().latency(usage_stats::Window::Minute);
-    // With separate HTTP URLs, the advertised URLs serve only gRPC.
+    // If the member has separate URLs for HTTP, its advertised URLs serve only gRPC, so they don't lead to the console.
     let url = config
         .advertise_client_urls
         .first()
@@ -117,8 +117,8 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         .iter()
         .filter_map(doctor::seconds_until_full)
         .reduce(f64::min);
-    // To find out what a user without the root role may see, run the checks again without the facts about machines. A
-    // finding that doesn't appear in that run has its details withheld.
+    // Users without the root role must not see facts about machines. To find out which findings depend on such facts,
+    // run the checks again without them. We withhold the details of every finding that is missing from this second run.
     let mut hostless = cluster.clone();
     hostless.members.iter_mut().for_each(|member| member.host = None);
     let public = doctor::examine(&hostless, Scope::Cluster).findings;
@@ -161,8 +161,8 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
 /// Gathers one row per member. Also returns the highest index that is known to be committed.
 fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) -> (Vec<Row<'a>>, LogIndex) {
     let shared = member.shared();
-    // Compare each member with an index that was read before its report was made. Otherwise the time that the request
-    // takes would look like lag.
+    // To measure a member's lag, we compare it with a commit index that was read before the member made its report.
+    // With a later index, the time that our request takes would look like lag.
     let before = shared.raft_status.committed();
     let mut reports: Vec<PeerReport<Report>> = state.peers.ask(member, REPORT);
     let newest = reports
@@ -221,7 +221,7 @@ impl Row<'_> {
         }
     }
 
-    /// The member as the checks read it.
+    /// Converts this row into the description of a member that `doctor`'s checks take as input.
     fn facts(&self, local: &dyn Member, committed: LogIndex) -> doctor::Member {
         let (id, examined) = (self.info.id, self.current().and(self.examined()));
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -311,7 +311,7 @@ impl Row<'_> {
     }
 }
 
-/// Adds the page that has the details of a finding.
+/// Converts a finding to JSON, and adds the name of the console page that has more details.
 fn describe(finding: &Finding) -> Value {
     let mut described = json!(finding);
     described["growth"] = Value::Null;
@@ -357,8 +357,8 @@ fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
     }))
 }
 
-/// Explains write latency, with the worst finding about a disk or the network if there is one, and otherwise with the
-/// longest stage on the slowest member.
+/// Explains where write latency comes from. The explanation is the worst finding about a disk or the network. If there
+/// is no such finding, it names the longest stage of a write on the slowest member.
 fn latency_verdict(rows: &[Row<'_>], findings: &[Finding]) -> Option<String> {
     let is_cause = |finding: &&Finding| {
         finding.severity > Severity::Note && matches!(finding.check, "disk-sync" | "round-trip")

@@ -38,7 +38,8 @@ pub(super) const STARTED_EMPTY: Check = Check {
                 Some(other) if other.has_namesake => {
                     text += &format!(" Those backups have the cluster ID {:x}, so a peer URL or the cluster token has changed too.", other.id);
                 }
-                // Several clusters may share a target, so this is only a suspicion.
+                // The data belongs to another cluster ID. That could be this cluster's former ID, but several clusters
+                // may also share a target, so we only warn.
                 Some(other) if severity == Severity::Error => {
                     severity = Severity::Warning;
                     text = format!(
@@ -105,7 +106,8 @@ pub(super) const VOLATILE: Check = Check {
         each(cluster.hosts(), |(member, host)| {
             let target = host.backup_file_system.as_ref()?;
             let place = super::machine::volatile(target)?;
-            // If the data is just as volatile, someone is only trying Mainstay out, and `disk-kind` already reports it.
+            // If the data directory is on the same kind of volatile storage as the backups, someone is only trying
+            // Mainstay out. The `disk-kind` check already reports that.
             let is_trial = host
                 .file_systems
                 .iter()
@@ -311,7 +313,7 @@ pub(super) fn is_scheduled(cluster: &Cluster) -> bool {
     highest(cluster, INTERVAL).is_some()
 }
 
-/// Runs a check that has one result for the cluster. `None` if no metrics are known.
+/// Runs a check once for the whole cluster, instead of once per member. Returns `None` if we have no member's metrics.
 fn once(cluster: &Cluster, check: impl Fn() -> Option<Finding>) -> Option<Vec<Finding>> {
     each(cluster.measured().take(1), |_| check())
 }
@@ -330,7 +332,7 @@ fn command(cluster: &Cluster, words: &str) -> String {
     let mut command = format!("mainstay ctl backup {words}");
     if let Some((target, id)) = cluster.hosts().find_map(|(_, host)| host.backup_target.as_ref()) {
         command += &format!(" --backup-target={}", super::quoted(target));
-        // A new backup gets its cluster ID from the member.
+        // `backup now` learns the cluster ID from the member that it copies, so only the other commands need the flag.
         if words != "now" {
             command += &format!(" --cluster-id={id:x}");
         }

@@ -66,7 +66,7 @@ fn percentiles<'a>(cluster: &'a Cluster, histogram: &str) -> impl Iterator<Item 
     })
 }
 
-/// `None` if the member has too few samples.
+/// A member with its 99th percentile in seconds and the period that this covers, or `None` if it has too few samples.
 type Timed<'a> = Option<(&'a Member, f64, &'static str)>;
 
 fn slow<'a>(

@@ -5,13 +5,15 @@ use crate::facts::Member;
 use crate::finding::{Action, Finding, Severity};
 use crate::host::FileSystem;
 
-/// A member needs space for two WAL segments.
+/// The least free space that a member needs, which is enough for two WAL segments.
 const FREE_BYTES_MIN: u64 = 128 << 20;
 
-/// Larger disks are treated as if they had this size, because 2 % of a huge disk is still plenty of free space.
+/// When we compute the share of free space, larger disks are treated as if they had this size, because 2 % of a huge
+/// disk is still plenty.
 const DISK_BYTES_MAX: u64 = 100 << 30;
 
-/// One minute's worth of scheduling periods. With fewer, the burst of work at startup could cause a finding.
+/// We only judge CPU throttling after this many cgroup scheduling periods, which is one minute's worth. With fewer, the
+/// burst of work at startup could cause a finding.
 const PERIODS_MIN: u64 = 600;
 
 pub(super) const FREE: Check = Check {
@@ -74,7 +76,7 @@ pub(super) const KIND: Check = Check {
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             host.file_systems.iter().filter_map(|system| {
-                // The numbers are in Linux's include/uapi/linux/magic.h.
+                // The file system type numbers come from Linux's include/uapi/linux/magic.h.
                 let place = match system.magic {
                     0x6969 | 0x517b | 0xff53_4d42 | 0xfe53_4d42 | 0x0102_1997 => "on a network file system, which may lose synced writes and locks",
                     0x6573_5546 => "on a FUSE file system, which may lose synced writes",

@@ -19,7 +19,8 @@ pub(super) const NO_LEADER: Check = Check {
     name: "no-leader",
     about: "Reports an error if the cluster has no leader, because writes and linearizable reads need one.",
     run: |cluster| {
-        // A learner never campaigns, so it still names a leader that has died.
+        // Ignore learners. A learner never starts an election, so it keeps reporting the old leader even after that
+        // leader has died.
         let mut running = cluster
             .running()
             .filter(|(member, _)| !member.is_learner)
@@ -109,7 +110,8 @@ pub(super) const PEER_URL: Check = Check {
         each(cluster.hosts(), |(member, host)| {
             let (listed, advertised) = (&member.peer_urls, &host.advertised_peer_urls);
             let is_in = |urls: &[String]| listed.iter().any(|url| urls.contains(url));
-            // The flag is ignored after the first start, so many installations leave it at its default.
+            // `--initial-advertise-peer-urls` is ignored after the first start, so many installations leave it at its
+            // default.
             let is_default = advertised == &["http://localhost:2380"];
             if advertised.is_empty() || is_default || is_in(advertised) || is_in(&host.listen_peer_urls) {
                 return None;
@@ -202,7 +204,8 @@ pub(super) const DOWN: Check = Check {
             );
             // Membership changes need a leader, so we only suggest them if there is one.
             match has_leader {
-                // This member may have the only good copy and must not be replaced. `data-lost` gives the advice.
+                // This member may have the only good copy of the data, so we must not suggest replacing it. The
+                // `data-lost` check tells the operator what to do.
                 _ if member.has_met_other_history => finding,
                 true if member.is_learner => finding.run(
                     format!("etcdctl member remove {:x}", member.id),
@@ -339,8 +342,8 @@ pub(super) const CHOOSE_DATA: &str = "The majority can be wrong, for example if 
     you replace a member, save a snapshot from each side and check which has your keys. See \
     docs/runbooks/corruption.md.";
 
-/// The name of the check that needs hashes of all keys. They are only collected on request, because members of etcd
-/// accept no writes while they compute them.
+/// The name of the check that compares the members' key hashes. The hashes are only collected on request, because a
+/// member that runs etcd accepts no writes while it computes its hash.
 pub const DATA_DIFFERS_NAME: &str = "data-differs";
 
 pub(super) const DATA_DIFFERS: Check = Check {
@@ -403,7 +406,7 @@ pub(super) const ELECTIONS: Check = Check {
                 )
             })
         })?;
-        // All members see the same changes.
+        // All members see the same changes, so one finding is enough.
         findings.truncate(1);
         Some(findings)
     },

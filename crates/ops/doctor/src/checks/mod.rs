@@ -38,7 +38,7 @@ pub struct Check {
     pub name: &'static str,
     /// What the check looks for, and its thresholds. `doctor --explain` prints this text.
     pub about: &'static str,
-    /// Returns `None` if it lacks facts.
+    /// Runs the check. Returns `None` if the facts that it needs are missing.
     pub(crate) run: fn(&Cluster) -> Option<Vec<Finding>>,
 }
 
@@ -114,7 +114,8 @@ pub const CHECKS: &[Check] = &[
     members::MANY,
 ];
 
-/// The checks that compare members or send requests to them, which a single member can't run for `GET /doctor`.
+/// The checks that compare members or send requests to them. A single member can't run these, so `GET /doctor` leaves
+/// them out.
 const ONLY_CLUSTER: &[Check] = &[
     members::UNCHECKED,
     members::RUNS_ETCD,
@@ -200,7 +201,7 @@ impl Scope {
     }
 }
 
-/// Runs a check on each member whose machine is known. `None` if there is no such member.
+/// Runs a check on each member for which we have facts about its machine. Returns `None` if there is no such member.
 fn on_hosts<'a, I: Iterator<Item = Finding>>(
     cluster: &'a Cluster,
     check: impl Fn(&'a Member, &'a Host) -> I,
@@ -214,7 +215,8 @@ fn on_hosts<'a, I: Iterator<Item = Finding>>(
     )
 }
 
-/// Runs a check on each fact, and keeps the findings. `None` if there is no fact.
+/// Runs `check` on each item of `facts`, and collects the findings. Returns `None` if `facts` is empty, which marks the
+/// check as skipped.
 fn each<T>(facts: impl Iterator<Item = T>, check: impl FnMut(T) -> Option<Finding>) -> Option<Vec<Finding>> {
     let mut facts = facts.peekable();
     facts.peek()?;

@@ -96,9 +96,10 @@ pub(super) const UNSTEADY: Check = Check {
     },
 };
 
-/// Whether the member with these metrics had no connection to the running peer `to` in both readings. Counting failed
-/// messages would miss this, because followers don't talk to each other, and a peer that can still dial out keeps
-/// receiving entries.
+/// Whether the member with these metrics had no connection to the running peer `to` in either of the two readings.
+///
+/// Counting failed messages wouldn't be enough to detect this. Followers send each other no messages, and a peer that
+/// can still open outgoing connections keeps receiving entries.
 fn is_cut_off(metrics: &Window, to: &Member) -> bool {
     let has_settled = |metrics: &Window| super::usage::uptime(metrics).is_some_and(|up| up > CONNECT_SECONDS);
     let lacks = |metrics: &crate::Metrics| {

@@ -53,8 +53,9 @@ pub(super) const PEER_ACCESS: Check = Check {
     },
 };
 
-/// Finds a URL that other machines can use without a certificate. If the member doesn't report its listeners, we can
-/// only be sure about advertised URLs that don't use TLS.
+/// Finds a URL that other machines can use without a certificate. `listening` has the URLs on which the member reports
+/// that it needs no certificate. If it doesn't report them, we fall back to its advertised URLs, where we can only be
+/// sure about those without TLS.
 fn open_url<'a>(listening: Option<&'a [String]>, advertised: &'a [String]) -> Option<&'a String> {
     match listening {
         Some(urls) => urls.iter().find(|url| is_remote(url)),

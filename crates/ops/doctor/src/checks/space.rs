@@ -102,7 +102,8 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
     let is_compacted = |(_, metrics): (_, &crate::Window)| {
         metrics.now("etcd_debugging_mvcc_compact_revision") == Some(revision as f64)
     };
-    // A second compaction at the same revision would fail.
+    // If the store is already compacted at its current revision, don't suggest another compaction, because it would
+    // fail.
     let compacted = match cluster.measured().any(is_compacted) {
         true => full.advise(
             "There are no old revisions left to compact. Delete some keys, and then run 'doctor' \
@@ -164,7 +165,7 @@ fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
 /// The quota of a member in bytes. `None` if it has no limit.
 fn quota(member: &Member, status: &StatusResponse) -> Option<f64> {
     let reported = match status.db_size_quota {
-        // Older releases report it only as a metric.
+        // Older etcd releases report the quota only as a metric.
         0 => member
             .metrics
             .as_ref()
@@ -181,7 +182,8 @@ fn quota(member: &Member, status: &StatusResponse) -> Option<f64> {
 /// The share of its quota that a member uses. `None` if it has no limit or does not respond.
 fn used_share(member: &Member) -> Option<f64> {
     let status = member.status.as_ref()?;
-    // etcd compares the size of the file, Mainstay the part in use.
+    // etcd applies the quota to the size of the data file, while Mainstay applies it to the part of the file that is in
+    // use.
     let used = match member.is_mainstay() {
         Some(true) => status.db_size_in_use,
         _ => status.db_size,
@@ -194,8 +196,8 @@ pub(super) const QUOTA: Check = Check {
     about: "Checks how much of --quota-backend-bytes is in use. Reports a note above 65 %, a warning above 75 % and \
             an error above 85 %. At 100 %, the cluster refuses writes.",
     run: |cluster| {
-        // Only the fullest member matters, because it stops writes for everyone. Once that has happened, the `alarm`
-        // check takes over.
+        // Only the fullest member matters, because reaching its quota stops writes for the whole cluster. Once writes
+        // have stopped, the `alarm` check reports the problem instead.
         let share_of = |member: &Member| used_share(member).unwrap_or(0.0);
         let fullest = cluster
             .running()
@@ -232,7 +234,8 @@ pub(super) const QUOTA: Check = Check {
     },
 };
 
-/// The time until a member reaches its quota. `None` if it has reached it, does not grow, or does not report its growth.
+/// The time until a member reaches its quota. Returns `None` if the member has already reached it, isn't growing, or
+/// doesn't report its growth.
 pub fn seconds_until_full(member: &Member) -> Option<f64> {
     let (status, growth) = (
         member.status.as_ref()?,
@@ -313,7 +316,7 @@ pub(super) const COMPACTION: Check = Check {
                 - metrics.now("etcd_debugging_mvcc_compact_revision")?;
             let keys = metrics.now("etcd_debugging_mvcc_keys_total")?;
             let last = metrics.now("etcd_debugging_mvcc_db_compaction_last")?;
-            // A member that restarts forgets the time of the last compaction.
+            // A restart makes a member forget when it last compacted, so we count from its start if that is later.
             let started = metrics.now("process_start_time_seconds").unwrap_or(0.0);
             Some((member, kept, keys, now - last.max(started)))
         });
@@ -329,7 +332,7 @@ pub(super) const COMPACTION: Check = Check {
                 )
             })
         })?;
-        // All members have the same revisions.
+        // All members have the same revisions, so one finding is enough.
         findings.truncate(1);
         Some(findings)
     },

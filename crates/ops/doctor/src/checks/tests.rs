@@ -714,7 +714,8 @@ fn each_problem_is_found() {
             *name == "unchecked" || finding.steps.iter().any(|step| !step.command.is_empty()),
             "{name} has no command"
         );
-        // A command and its explanation are both strings, so nothing else would notice if they changed places.
+        // Check that each command starts with a known program. A step's command and its explanation are both strings,
+        // so the compiler wouldn't notice if they were swapped.
         for step in found.iter().flat_map(|finding| &finding.steps) {
             let program = step.command.split(' ').next().unwrap_or_default();
             assert!(
@@ -796,9 +797,9 @@ fn a_member_is_removed_only_while_there_is_a_leader() {
 #[test]
 fn states_that_only_resemble_a_problem_have_no_findings() {
     let states: [Change; 7] = [
-        // The status of the leader was read first.
+        // The leader can appear to lag if its status was read before the others.
         |c| status(c, 0).raft_applied_index -= 50,
-        // A deposed leader cannot make a linearizable read.
+        // A deposed leader can lag too. It can't serve a linearizable read, so `leader_commit` is unknown.
         |c| (status(c, 0).raft_applied_index, c.leader_commit) = (999_950, None),
         |c| c.members[1].clock = clock(-0.1, 9.0),
         |c| (c.members[1].status, c.members[1].is_connected) = (None, true),

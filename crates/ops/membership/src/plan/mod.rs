@@ -73,8 +73,8 @@ pub struct Joiner<'a> {
     pub name: &'a str,
     /// `--initial-advertise-peer-urls`.
     pub peer_urls: &'a [String],
-    /// The peer URLs at which this server has managed to reach itself. A listed member with such a URL must have run on
-    /// this machine.
+    /// The peer URLs at which this server has managed to reach itself. If an entry in the member list has one of these
+    /// URLs, that member must have run on this machine.
     pub verified_urls: &'a [String],
     /// `--join-replaces`: the name or ID of a lost member, or empty.
     pub replaces: &'a str,
@@ -118,10 +118,11 @@ impl Joiner<'_> {
         }
     }
 
-    /// The next step if `listed` has a peer URL of this server.
+    /// The next step when `listed`, an entry in the member list, already has one of this server's peer URLs.
     fn succeed(&self, cluster: &Observation, listed: &Member) -> Step {
         let urls = listed.peer_urls.join(",");
-        // This server has bound its ports already, so it is the one that accepts connections at its own URLs.
+        // An open port doesn't mean that the listed member is running if the port is ours. This server has already
+        // bound its ports, so it accepts the connections at its own URLs.
         let is_own_port = matches!(listed.health, Health::Listening(_))
             && (listed.has_any_of(self.verified_urls) || !listed.has_started());
         if !listed.is_down() && !is_own_port {
@@ -189,15 +190,18 @@ pub struct Replacement {
 }
 
 impl Replacement {
-    /// Finds the old member by its name or ID, in the first observation.
+    /// Begins a replacement by finding the old member, by name or ID, in the first observation.
     ///
-    /// An interrupted replacement can look just like a typo, so in two cases the operator has to confirm with
-    /// `resumes`. The first is that both members are already voters, because the next step would remove one. The second
-    /// is that no member has the given name and the next step would add or promote a member, because a mistyped name
-    /// must never change the membership.
+    /// An interrupted replacement can look just like a typo in the command, so there are two cases in which the
+    /// operator has to confirm with `resumes`.
+    ///
+    /// In the first case, the old and the new member are both voters already, so the next step would remove a voter. In
+    /// the second, no member has the given name and the next step would add or promote a member. A mistyped name must
+    /// never change the membership.
     ///
     /// # Errors
-    /// The reason for a refusal, with the operator's next step.
+    ///
+    /// Returns the reason for a refusal, along with what the operator should do next.
     pub fn begin(
         cluster: &Observation,
         old: &str,
@@ -243,7 +247,8 @@ impl Replacement {
             .filter(|member| Some(member.id) != self.old)
     }
 
-    /// The next step. If the old member is healthy and already has the new peer URLs, [`Step::Done`] carries its ID.
+    /// Chooses the next step of the replacement. If the old member is healthy and already has the new peer URLs, there
+    /// is nothing to replace, and the result is [`Step::Done`] with the old member's ID.
     pub fn next(&self, cluster: &Observation) -> Step {
         let urls = &self.peer_urls;
         if let Some(other) = self
@@ -344,8 +349,8 @@ fn wait_until_caught_up(member: &Member) -> Option<Step> {
     }
 }
 
-/// Waits unless the healthy voters form a quorum. If they do, they still will after we remove a voter that is down or
-/// add a healthy one.
+/// Returns a step that waits, unless the healthy voters form a quorum. That one check is enough, because they still
+/// form a quorum after we remove a voter that is down or add a healthy voter.
 fn wait_for_quorum(cluster: &Observation) -> Option<Step> {
     let (healthy, others): (Vec<_>, Vec<_>) = cluster.voters().partition(|voter| voter.is_healthy());
     (healthy.len() <= others.len()).then(|| {

@@ -11,9 +11,11 @@ fn urls(hosts: &str) -> Vec<String> {
     hosts.chars().map(|host| format!("http://{host}:1")).collect()
 }
 
-/// A member is `NAME[@HOSTS][:MARKS]`, and its host is its name by default. IDs count from 1, and the first member
-/// leads. The marks are `l`earner, `d`own, `u`nwell, `b`ehind, `c`onnected to the leader, `o`pen port, `n`ever started,
-/// and `?` for a health that is not steady.
+/// Builds a cluster from a space-separated list of members, each written as `NAME[@HOSTS][:MARKS]`. The host defaults
+/// to the name. IDs count from 1, and the first member is the leader.
+///
+/// The marks are `l` (learner), `d` (down), `u` (unwell), `b` (behind), `c` (connected to the leader), `o` (open port),
+/// `n` (never started) and `?` (health not yet steady).
 fn cluster(text: &str) -> Observation {
     let members = text.split_whitespace().zip(1..).map(|(word, id)| {
         let (word, marks) = word.split_once(':').unwrap_or((word, ""));
@@ -147,14 +149,14 @@ fn a_replacement_continues_from_each_state() {
         ("p q r:d", "x", "Remove(3)"),
         ("p q:u r:d", "x", "Wait quorum"),
         ("p q x", "x", "Done(3)"),
-        // The new member has its name and its URL.
+        // The new member reuses the old member's name and URL.
         ("p q r:d", "r", "Remove(3)"),
         ("p q r:ld", "r", "Wait receiving"),
         ("p q r:l", "r", "Promote(3)"),
         ("p q r", "r", "Done(3)"),
         ("p q r:u", "r", "Wait stop it"),
         ("p q r", "rx", "Wait stop it"),
-        // The old member runs.
+        // The old member is still running.
         ("p q r", "x", "Add"),
         ("p q r:u", "x", "Add"),
         ("p q r:c", "x", "Add"),

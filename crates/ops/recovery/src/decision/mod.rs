@@ -21,23 +21,25 @@ pub struct Situation {
     pub cluster_id: Option<u64>,
     /// The member on this machine.
     pub local: Local,
-    /// The peer URLs in the settings of this machine. The old member with one of them has run here.
+    /// The peer URLs in this machine's settings. If an old member has one of these URLs, it used to run on this
+    /// machine.
     pub peer_urls: Vec<String>,
     /// The members according to the local files, the backups and the members that respond.
     pub members: Members,
-    /// One for each URL at which a member may listen.
+    /// The result of probing each URL at which an old member may be listening.
     pub probes: Vec<Probe>,
-    /// The commit index of the leader among [`Situation::urls_with_leader`], after a linearizable read.
+    /// The commit index of the leader that was found at one of [`Situation::urls_with_leader`], read after a
+    /// linearizable read.
     pub leader_commit: Option<LogIndex>,
     /// URLs that, according to the operator, now belong to some other program.
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
     pub backup: Option<(LogIndex, Term)>,
-    /// The Unix time, in seconds, before which that entry was committed.
+    /// The Unix time, in seconds, before which the backup's last entry was committed.
     pub backup_time: i64,
-    /// Whether the local WAL is known to continue that backup, although the local files are damaged.
+    /// Whether the local WAL is known to continue the restored backup, although the local files are damaged.
     pub wal_continues_backup: bool,
-    /// Whether the operator has selected that backup.
+    /// Whether the operator explicitly selected the restored backup.
     pub backup_is_selected: bool,
     /// The IDs of the clusters that earlier recoveries have made from the old one.
     pub successors: Vec<u64>,
@@ -97,7 +99,8 @@ pub struct Plan {
     pub cluster_id: u64,
     /// The origin of the data.
     pub source: Source,
-    /// The labels of all other members. A learner counts, because it may have been promoted.
+    /// The labels of all other members. Learners are included, because they may have been promoted without our
+    /// knowledge.
     pub others: BTreeSet<String>,
     /// The IDs of the clusters from earlier recoveries, in hexadecimal.
     pub successors: BTreeSet<String>,
@@ -106,15 +109,16 @@ pub struct Plan {
 /// What the operator has confirmed.
 #[derive(Debug, Default)]
 pub struct Answers {
-    /// The members and successor clusters whose data, the operator promises, will never be started or recovered again.
+    /// The members, and the clusters from earlier recoveries, that the operator has declared gone. That is a promise
+    /// that their data will never be started or recovered again.
     pub gone: BTreeSet<String>,
-    /// The ID of the cluster that the statement is about.
+    /// The ID of the cluster that the operator's confirmation refers to.
     pub cluster_id: Option<u64>,
 }
 
 /// Why the recovery is refused. Nothing has been changed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // The texts describe the cases.
+#[allow(missing_docs)] // The error messages document the variants.
 pub enum Refusal {
     #[error("the cluster has a leader")]
     HasLeader,
@@ -149,7 +153,8 @@ pub enum Refusal {
 }
 
 impl Situation {
-    /// Refuses if any member of the old cluster, or of a successor, may be running.
+    /// Refuses the recovery if any member may still be running, either in the old cluster or in a cluster that an
+    /// earlier recovery made from it.
     pub fn check_stopped(&self) -> Result<(), Refusal> {
         let (mut running, mut unclear, mut any_leader) = (BTreeSet::new(), None, false);
         for probe in &self.probes {
@@ -203,8 +208,10 @@ impl Situation {
         }
     }
 
-    /// The client URLs of the old members that have a leader. A restore can keep a member's ID while changing the
-    /// cluster ID, so we skip a member whose peer URL reports a different cluster than our local files.
+    /// The client URLs of the old members that report a leader.
+    ///
+    /// We skip a member whose peer URL reports a different cluster ID than our local files have. Its member ID proves
+    /// nothing, because a restore can keep member IDs while changing the cluster ID.
     pub fn urls_with_leader(&self) -> impl Iterator<Item = &str> {
         let is_foreign = |member: &str| {
             self.local.cluster_id.is_some() && self.probes.iter().any(|probe| {
@@ -247,7 +254,8 @@ impl Situation {
             .is_none_or(|survivor| index > survivor.commit)
     }
 
-    /// Chooses the source that has all entries which are known to be committed, unless the operator has selected one.
+    /// Plans the recovery. Unless the operator has selected a backup, it chooses between the local data and the backup
+    /// by taking whichever has all the entries that are known to be committed.
     pub fn plan(&self) -> Result<Plan, Refusal> {
         self.check_stopped()?;
         let is_damaged = matches!(self.local.files, Files::Damaged(_));
@@ -258,8 +266,9 @@ impl Situation {
             (Some(survivor), backup) if backup.is_none_or(|(index, term)| survivor.has(index, term)) => {
                 Source::Survivor
             }
-            // The backup is longer, but it may still be older, because a restore resets the indexes. A later request or
-            // a higher term on this member gives that away, since terms never decrease within one history.
+            // The backup has a higher index than the local data, but it may still be older, because a restore resets
+            // the indexes. We can tell that this happened if the local member has a request from after the backup, or a
+            // higher term than the backup (terms never decrease within one history).
             (Some(survivor), Some((_, term)))
                 if survivor.has_request_after(self.backup_time)
                     || (term > Term::ZERO && survivor.applied.1 > term) =>
@@ -299,9 +308,10 @@ impl Situation {
 }
 
 impl Plan {
-    /// Checks that the answers cover every copy of the data from which a second cluster could arise. Extra names are
-    /// refused too. An extra name could be this member's own, and then the same command line would also succeed on
-    /// another machine and create a second cluster.
+    /// Checks that the operator has declared gone every copy of the data from which a second cluster could arise.
+    ///
+    /// We also refuse answers with extra names. An extra name could be this member's own, in which case the same
+    /// command line would also succeed on another machine and create a second cluster.
     pub fn accept(&self, answers: &Answers) -> Result<(), Refusal> {
         if let Some(successor) = self.successors.difference(&answers.gone).next() {
             return Err(Refusal::Recovered(successor.clone()));

@@ -14,10 +14,10 @@ const DISASTERS: u64 = 10_000;
 const EVENTS: usize = 30;
 const OLD: u64 = 100;
 
-/// The number of a machine is its member ID.
+/// A simulated machine. Its position in the list of machines is also its member ID.
 #[derive(Clone, Default)]
 struct Machine {
-    /// `None` after the loss of the disk.
+    /// The ID of the cluster whose data is on this machine, or `None` if its disk was lost.
     cluster: Option<u64>,
     entries: Vec<Entry>,
     commit: u64,
@@ -31,9 +31,10 @@ struct Machine {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operator {
-    /// Gives only true answers, though often incomplete ones, and keeps the promises.
+    /// An operator who gives only true answers, though often incomplete ones, and never restarts a machine after
+    /// declaring it gone.
     Truthful,
-    /// Copies the names from the question, and starts any machine at any time.
+    /// An operator who confirms whichever names the command asks about, and starts any machine at any time.
     Careless,
 }
 
@@ -44,7 +45,7 @@ struct World {
     committed: Vec<Entry>,
     members: BTreeSet<usize>,
     voters: BTreeSet<usize>,
-    /// The number of entries in the target, if there is one.
+    /// The number of entries in the backup target, or `None` if the cluster has no backups.
     archived: Option<usize>,
     recovered: Vec<u64>,
 }
@@ -93,7 +94,7 @@ impl World {
         let machine = |_| {
             let shared = rng.usize(first..committed.len() + 4).min(committed.len());
             let mut entries = committed[..shared].to_vec();
-            // A leader without a quorum has appended these.
+            // Add uncommitted entries, as a leader that has lost its quorum would.
             for _ in 0..rng.usize(..3) {
                 append(
                     &mut entries,
@@ -283,7 +284,8 @@ fn true_answers_never_lead_to_two_clusters() {
 #[test]
 fn wrong_answers_overrule_no_observation() {
     let forks = (0..DISASTERS).filter(|seed| World::new(*seed, Operator::Careless).forks());
-    // The real assertions are in `recover`. This one only shows that the model is able to fork.
+    // The safety assertions are in `recover`. This assertion only checks that the model can produce a split brain at
+    // all.
     assert!(forks.count() > 0);
 }
 

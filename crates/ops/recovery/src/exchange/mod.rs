@@ -64,7 +64,7 @@ impl Directories {
         all.iter().try_for_each(|dir| self.create(dir))
     }
 
-    /// Stages a member without data that starts only with `--join`.
+    /// Stages the files for an empty member, which will refuse to start without `--join`.
     pub fn stage_join(&self) -> Result<(), Error> {
         self.create(&self.staged_wal_dir().join(wal::JOIN_MARKER))
     }
@@ -85,10 +85,12 @@ impl Directories {
         self.exists(&self.wal_dir().join(EXCHANGE_MARKER))
     }
 
-    /// Begins the exchange. The staged files must be durable. The old files will be in a directory with the name `old`.
+    /// Commits to swapping the member's files for the staged files, which must already be durable. The old files will
+    /// be moved to a directory named `old`.
     ///
     /// # Errors
-    /// On any I/O error, and if the WAL directory is a mount point. In the latter case, nothing has changed.
+    ///
+    /// Fails on any I/O error. Also fails, without changing anything, if the WAL directory is a mount point.
     pub fn commit(&self, old: &str) -> Result<(), Error> {
         let marker = self.wal_staging().join(EXCHANGE_MARKER);
         // The marker is a directory, and the name of its only entry records where the old files will go.
@@ -118,8 +120,8 @@ impl Directories {
         if self.exists(&self.staged_snap_dir())? {
             self.check_unused(&self.data_file())?;
             self.move_content(&wal_dir, old_wal.as_ref().unwrap_or(&old_member.join("wal")))?;
-            // A member that tries to start in between recreates this directory, so it may have to be moved more than
-            // once.
+            // If a member tries to start during the exchange, it recreates the snap directory, so we may have to move
+            // that directory more than once.
             if self.exists(&snap_dir)? {
                 self.create(&old_member)?;
                 self.rename(
@@ -130,9 +132,10 @@ impl Directories {
             self.rename(&self.staged_snap_dir(), &snap_dir)?;
         }
         self.move_content(&self.staged_wal_dir(), &wal_dir)?;
-        // A member that has just opened the old data file must not find the new WAL.
+        // A member may have opened the old data file just before we moved it. Check that none has, because it would
+        // combine that file with the new WAL.
         self.check_unused(&old_member.join("snap/db"))?;
-        // A killed process may not have synced its last rename.
+        // An earlier attempt may have been killed before it synced its last rename, so sync the directories again.
         for dir in [&self.data.join("member"), &wal_dir] {
             self.disk.sync_dir(dir).map_err(Error::at(dir))?;
         }

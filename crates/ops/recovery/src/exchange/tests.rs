@@ -28,8 +28,8 @@ fn directories(disk: &MemDisk, wal: Option<&str>) -> Directories {
     }
 }
 
-/// Performs the same steps as the command. Each member gets its ID as its revision, so we can tell whose data file we
-/// see.
+/// Performs the same steps as the `recover` command. We set each data file's revision to its member's ID, so that the
+/// test can tell which member a data file belongs to.
 fn recover(dirs: &Directories, aim: Start) -> Result<Vec<PathBuf>, Error> {
     if !dirs.is_committed()? {
         dirs.prepare()?;

@@ -16,7 +16,7 @@ const PREFIXES_MAX: usize = 4000;
 /// When the table is full, sibling prefixes are folded into their parent's row, provided that there are at least this
 /// many.
 const FOLDED_MIN: usize = 32;
-/// The number of earlier sizes for each period.
+/// How many earlier sizes we keep for each [`Period`], in order to compute growth.
 const SAMPLES: usize = 5;
 
 /// The period over which growth is measured.
@@ -53,7 +53,7 @@ pub struct Tally {
     /// The revision of the last stored change.
     pub last_revision: Revision,
     pub(super) earlier: [u64; 2 * SAMPLES],
-    /// Whether the row includes all longer prefixes.
+    /// Whether this row also counts the keys of all longer prefixes that begin with its prefix.
     is_folded: bool,
 }
 
@@ -68,7 +68,8 @@ impl Tally {
         self.total() as i64 - self.earlier[period.samples().start] as i64
     }
 
-    /// Whether the row includes all longer prefixes, because the table was full.
+    /// Whether this row also counts the keys of all longer prefixes that begin with its prefix. Rows are merged in this
+    /// way when the table is full.
     pub fn is_folded(&self) -> bool {
         self.is_folded
     }
@@ -101,7 +102,7 @@ pub struct Census {
     pub(super) largest: Ranking,
     pub(super) most_revised: Ranking,
     prefixes: BTreeMap<Box<[u8]>, Tally>,
-    /// The table is full, and nothing can be folded.
+    /// Whether the table is full and has no more rows that could be merged to make room.
     is_full: bool,
     sampled_at: [Instant; 2 * SAMPLES],
 }
@@ -116,12 +117,12 @@ impl Census {
         }
     }
 
-    /// The rows by [`prefix::of`], in the order of the keys.
+    /// One row for each prefix, as defined by [`prefix::of`], in key order.
     pub fn prefixes(&self) -> impl ExactSizeIterator<Item = (&[u8], &Tally)> {
         self.prefixes.iter().map(|(prefix, tally)| (&prefix[..], tally))
     }
 
-    /// The rows by [`prefix::two_segments`].
+    /// The rows, added up by their shorter [`prefix::two_segments`] prefix.
     pub fn by_two_segments(&self) -> BTreeMap<&[u8], Tally> {
         let mut sums = BTreeMap::<_, Tally>::new();
         for (prefix, tally) in self.prefixes() {
@@ -137,7 +138,7 @@ impl Census {
         sum
     }
 
-    /// The keys with the largest pairs.
+    /// The keys that take the most space, counting both key and value.
     pub fn largest(&self) -> &[RankedKey] {
         self.largest.shown()
     }
@@ -152,7 +153,7 @@ impl Census {
         self.sampled_at[period.samples().start]
     }
 
-    /// Changes the row of a key.
+    /// Applies `change` to the row in which `key` is counted.
     pub(super) fn change(&mut self, key: &[u8], change: impl FnOnce(&mut Tally)) {
         let own = prefix::of(key);
         if let Some(tally) = self.prefixes.get_mut(own) {
@@ -215,8 +216,8 @@ impl Census {
         (self.largest, self.most_revised) = Default::default();
     }
 
-    /// Samples the current sizes for each period that is due. After a long pause, the current sizes also fill in for
-    /// the missed samples.
+    /// Records the current sizes as a sample for each period whose next sample is due. If samples were missed during a
+    /// long pause, they get the current sizes too.
     pub(super) fn sample(&mut self) {
         for period in [Period::Hour, Period::Day] {
             let Range { start, end } = period.samples();

@@ -19,7 +19,8 @@ pub use census::{Census, Period, Tally};
 pub use ranking::RankedKey;
 use scan::Scan;
 
-/// The rate at which the budget refills, which is about 0.4% of one core.
+/// The rate at which the CPU budget for scans refills. A unit is about a microsecond, so this is about 0.4% of one
+/// core.
 const UNITS_PER_MS: i64 = 4;
 /// The initial budget, which is enough to keep a small store up to date from the start.
 const UNITS_AT_START: i64 = 100_000;
@@ -35,22 +36,22 @@ const OUTDATED_BYTES_MIN: u64 = 512 << 10;
 
 /// The space by prefix.
 pub struct Space {
-    /// The last complete count.
+    /// The result of the last complete scan.
     pub census: Option<Arc<Census>>,
     /// The progress of the running scan from 0 to 1, if there is one.
     pub progress: Option<f64>,
-    /// Whether the store has grown or shrunk so much since that count that its figures would mislead.
+    /// Whether the store has grown or shrunk so much since the last complete scan that its results would be misleading.
     pub is_outdated: bool,
 }
 
-/// Decides when to count.
+/// Decides when to scan the store.
 pub(crate) struct Counter {
     census: Arc<Census>,
     scan: Option<Scan>,
     /// The remaining budget. It is negative after a scan that cost more than had accumulated.
     units: i64,
     units_at: Instant,
-    /// The size in use when the last complete count began, and when the running one did.
+    /// The database's size in use at the start of the last complete scan, and at the start of the running scan.
     counted_bytes: u64,
     scan_bytes: u64,
 }
@@ -67,8 +68,10 @@ impl Counter {
         }
     }
 
-    /// Starts a scan if one is due, and runs one step. `is_wanted` means that a user is waiting for the result. Such a
-    /// call may run a new scan's first step, but leaves the rest to the background.
+    /// Starts a scan if one is due, and runs one step of it.
+    ///
+    /// `is_wanted` means that a user is waiting for the result. Such a call only runs the first step of a new scan, and
+    /// leaves all further steps to the background calls.
     pub(crate) fn step(&mut self, view: &View, now: Instant, is_wanted: bool) -> Space {
         let earned = now.saturating_since(self.units_at).as_millis() as i64 * UNITS_PER_MS;
         (self.units, self.units_at) = ((self.units + earned).min(UNITS_MAX), now);
@@ -83,8 +86,8 @@ impl Counter {
             match scan.step(view, &mut self.units) {
                 Ok(true) => (self.census, self.counted_bytes) = (Arc::new(scan.finish()), self.scan_bytes),
                 Ok(false) => self.scan = Some(scan),
-                // Abandon the scan. After a compaction the next scan starts over, and I/O errors are reported by client
-                // requests.
+                // Abandon the scan. If a compaction caused the error, the next scan will start over. We needn't report
+                // an I/O error here, because client requests will report it.
                 Err(_) => {}
             }
         }
@@ -112,7 +115,8 @@ impl Counter {
             IDLE_PAUSE
         };
         match is_wanted {
-            // The budget doesn't apply, because the writes that cause such a change cost far more than the count.
+            // If the store's size has changed a lot, scan regardless of the CPU budget. The writes that caused such a
+            // change cost far more than the scan does.
             true if self.is_outdated(view) => true,
             true => self.units > 0 && (!census.is_counted || now >= census.at + pause),
             // Only scan in the background if that leaves enough budget for a scan that a user asks for.

@@ -25,7 +25,7 @@ pub struct RankedKey {
 pub(super) struct Ranking {
     /// Highest first.
     keys: Vec<RankedKey>,
-    /// No key outside of the list has a higher value.
+    /// An upper bound on the values of all keys that are not in `keys`.
     floor: u64,
 }
 

@@ -6,7 +6,7 @@ use types::Revision;
 
 use super::census::Census;
 
-/// A step ends after this many units. A row costs one.
+/// A step of a scan ends after this many units of work. Reading one row costs one unit.
 const STEP_UNITS: i64 = 20_000;
 /// Reading this many bytes costs one unit.
 const BYTES_PER_UNIT: u64 = 2048;
@@ -17,14 +17,15 @@ pub(super) struct Scan {
     census: Census,
     /// The previous scan covered the rows up to this revision. It is 0 for a full scan.
     counted: Revision,
-    /// In the first scan, the revision at which the member started. Rows up to it form the baseline for growth.
+    /// For the first scan, this is the revision at which the member started. Growth is measured against the size of the
+    /// rows up to this revision.
     initial: Revision,
     next: Rev,
     expected_units: i64,
     spent_units: i64,
 }
 
-/// The estimated units of the next count.
+/// Estimates the cost of the next scan, in units of work.
 pub(super) fn cost(census: &Census, view: &View) -> i64 {
     cost_to_continue(census, view).unwrap_or_else(|| cost_of_all(view))
 }
@@ -106,7 +107,7 @@ impl Scan {
     fn add(&mut self, reader: &Reader<'_>, row: RevKey, pair: &[u8]) -> Result<(), Error> {
         let (rev, bytes) = (row.rev, pair.len() as u64);
         self.spent_units += 1 + (bytes / BYTES_PER_UNIT) as i64;
-        // A restore with a raised revision leaves a row without a key.
+        // Skip rows without a key. A restore that raises the revision writes such a row.
         let Some(record) = Record::decode(pair).filter(|record| !record.key.is_empty()) else {
             return Ok(());
         };
@@ -114,12 +115,13 @@ impl Scan {
         let is_live = !row.tombstone && newest_at(self.census.revision) == Some(rev);
         let compacted = reader.compact_revision();
         if !is_live && rev.main <= compacted && newest_at(compacted) != Some(rev) {
-            // A compaction is about to delete the row.
+            // Don't count this row, because a compaction is about to delete it.
             return Ok(());
         }
         if self.counted > Revision::ZERO
             && let Some(replaced) = newest_at(rev.main - 1).filter(|before| before.main <= self.counted)
-            // A transaction can change a key twice. Only its last change counts.
+            // A transaction can change a key twice. We handle the replaced row only at the last change, so that it
+            // isn't counted twice.
             && newest_at(rev.main) == (!row.tombstone).then_some(rev)
         {
             self.replace(

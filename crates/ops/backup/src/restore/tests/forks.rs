@@ -24,7 +24,7 @@ struct World {
     states: Vec<Model>,
     /// The end of the log archive in the present history.
     archived: Option<Point>,
-    /// The last archived seconds of the histories that the cluster has discarded.
+    /// For each history that the cluster has discarded, the last second that was archived.
     discarded: Vec<i64>,
 }
 
@@ -241,7 +241,8 @@ impl World {
                 Err(Error::Unreachable(_)) if !required.contains(&second) => continue,
                 Err(error) => return Err(format!("second {second}: {error}")),
             };
-            // A backup may include the changes of the second in which it began.
+            // A backup may include changes from the second in which it began, so the state of the following second is
+            // accepted too.
             let is_inexact = restored.notes.concat().contains("are not known");
             let first = if is_inexact { 0 } else { second as usize };
             if !self.states[first..=second as usize + 1].contains(&Model::of(restored.snapshot)) {
@@ -256,14 +257,14 @@ impl World {
             .map(|latest| Model::of(latest.snapshot))
         {
             Ok(latest) if self.states.last() == Some(&latest) => Ok(()),
-            // The operator has to choose between the histories.
+            // With several histories in the target, the restore may rightly refuse and ask the operator to choose one.
             Err(Error::Settings(_)) if !self.discarded.is_empty() => Ok(()),
             other => Err(format!("the latest state is wrong: {:?}", other.err())),
         }
     }
 }
 
-/// `cargo xtask archive` runs 40 seeds, and restores every second.
+/// Runs a few seeds and restores every fifth second. `cargo xtask archive` runs 40 seeds and restores every second.
 #[test]
 fn each_second_restores_to_its_own_history_or_is_refused() {
     let (seeds, stride) = std::env::var("MAINSTAY_ARCHIVE_MINUTES").map_or((4, 5), |_| (40, 1));

@@ -142,26 +142,27 @@ fn txn(rng: &mut fastrand::Rng, value: String) -> TxnRequest {
     }
 }
 
-/// The progress of a workload until the disk stopped, or until its end.
+/// How far a workload got before the simulated disk crashed, or before the workload ended.
 #[derive(Debug, Default)]
 struct Outcome {
     /// The number of requests that were sent.
     submitted: usize,
-    /// The requests that were answered: their numbers, and the revisions in the responses. `None` if a request was
-    /// refused.
+    /// For each request that was answered, its position in the workload and the revision in its response. The revision
+    /// is `None` if the request was refused.
     answered: Vec<(usize, Option<Revision>)>,
     finished: bool,
 }
 
 impl Outcome {
-    /// The number of requests that must have survived.
+    /// How many requests, counted from the start of the workload, must survive a crash: all up to the last one that was
+    /// answered.
     fn acknowledged(&self) -> usize {
         self.answered.iter().map(|&(n, _)| n + 1).max().unwrap_or(0)
     }
 }
 
-/// Runs the workload on a disk and then shuts down gracefully. With `one_by_one`, it waits for each reply and then
-/// calls `each`.
+/// Runs the workload on a member that uses `disk`, and then shuts the member down gracefully. If `one_by_one` is set,
+/// waits for the reply to each request and calls `each` before sending the next request.
 fn run(
     disk: &Arc<dyn Disk>,
     work: &[Vec<Op>],
@@ -330,7 +331,8 @@ fn judge(disk: &MemDisk, outcome: &Outcome, reference: &Reference) -> Result<(),
     }
 }
 
-/// Members of 3.5 and 3.6 start only if the newest snapshot record has its snapshot file.
+/// Checks that the newest snapshot record in the WAL has a matching snapshot file, because etcd 3.5 and 3.6 won't start
+/// without that file.
 fn check_snapshot_file(disk: &dyn Disk) -> Result<(), String> {
     let (marks, _) =
         wal::valid_snapshot_records(disk, &config().wal_dir()).map_err(|error| error.to_string())?;
@@ -351,8 +353,9 @@ fn is_full() -> bool {
     std::env::var_os("CRASH_FULL").is_some()
 }
 
-/// etcd issues 13766, 14685 and 11888: a crash at any operation keeps the consistent index and its effects together,
-/// also during a defragmentation, a segment change or a snapshot.
+/// Wherever the member crashes, the consistent index (the last applied entry, as recorded in the data file) must match
+/// the data that was stored. That includes crashes during a defragmentation, a snapshot or a switch to a new WAL
+/// segment (etcd issues 13766, 14685 and 11888).
 #[test]
 fn a_crash_at_any_disk_operation_keeps_acknowledged_writes() {
     let (seeds, len) = if is_full() { (1..=8, 60) } else { (1..=4, 25) };
@@ -379,8 +382,8 @@ fn a_crash_at_any_disk_operation_keeps_acknowledged_writes() {
     }
 }
 
-/// Labels the sync at trace line `at` by its purpose, leaving out individual file names. For the data file, the label
-/// distinguishes data pages from a meta page.
+/// Describes what the sync at `trace[at]` is for, such as "a log segment", without naming the individual file. Syncs of
+/// the data file get different labels for its data pages and its meta pages.
 fn site(trace: &[String], at: usize) -> String {
     let words: Vec<&str> = trace[at].split(' ').collect();
     let path = match words[3] {
@@ -394,7 +397,7 @@ fn site(trace: &[String], at: usize) -> String {
     format!("{} {} {path}", words[1], words[2])
 }
 
-/// Whether a line of the trace is the write of one of the two meta pages.
+/// Whether this line of the disk trace is a write to one of the data file's two meta pages.
 fn is_meta(line: &str) -> bool {
     let place = line
         .split(" write ")
@@ -447,7 +450,8 @@ fn each_sync_is_necessary() {
         .filter(|site| !site.1)
         .map(|site| site.0.as_str())
         .collect();
-    // The `last-start` file only keeps request IDs unique, which this workload does not depend on.
+    // The only sync that can be skipped without failing the checks is the sync of the `last-start` file. That file
+    // keeps request IDs unique across restarts, which this workload doesn't depend on.
     assert_eq!(
         rest,
         ["sync data /data/member/last-start"],

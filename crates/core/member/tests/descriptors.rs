@@ -20,9 +20,10 @@ const EMFILE: i32 = 24;
 struct Scarce {
     disk: MemDisk,
     used_up: AtomicBool,
-    /// How often a segment could not be opened.
+    /// The number of failed attempts to open a file, which in these tests is a WAL segment.
     segments: AtomicUsize,
-    /// How often a directory could not be opened. The directory of the snapshot files is opened before the file.
+    /// The number of failed attempts to open a directory. Failed snapshots are counted here, because writing a snapshot
+    /// file starts by opening its directory.
     directories: AtomicUsize,
 }
 

@@ -24,7 +24,7 @@ fn transfers(trio: &Trio) -> [usize; 3] {
     [0, 1, 2].map(|at| trio.logged(at, TRANSFERS))
 }
 
-/// Fills the disks of these members, and writes until their data files have noticed it.
+/// Fills the disks of the members listed in `full`, and then proposes writes until their data files run out of space.
 fn fill(trio: &mut Trio, full: &[usize]) {
     let leader = trio.leader();
     for &at in full {
@@ -64,7 +64,8 @@ fn a_leader_with_a_full_disk_transfers_leadership_to_a_member_with_space() {
     for at in others(full) {
         assert_eq!(write(&mut trio, at), Ok(()));
     }
-    // Clients of the full member receive an error. The member follows the new leader, and reads are served.
+    // Writes through the member with the full disk fail. That member now follows the new leader, and still serves
+    // reads.
     assert_eq!(write(&mut trio, full), Err(error::NO_SPACE));
     let asked = trio.ask_read(full);
     trio.settle();
@@ -101,7 +102,8 @@ fn the_member_with_space_is_found() {
     }
 }
 
-/// Each member gets one turn as leader, and after that leadership stays put for a long time.
+/// If every disk is full, each member takes over as leader once, and after that the leader doesn't change for a long
+/// time.
 #[test]
 fn leadership_rarely_moves_if_all_disks_are_full() {
     let mut trio = start();
@@ -122,7 +124,7 @@ fn leadership_rarely_moves_if_all_disks_are_full() {
         trio.settle();
         assert!(trio.read_index(at, asked).is_some(), "led by {reader}");
     }
-    // A member has space again.
+    // Free up one member's disk. That member should become the leader.
     let free = others(reader)[0];
     trio.disks[free].set_space(None);
     trio.until("it leads", |trio| {
@@ -133,8 +135,8 @@ fn leadership_rarely_moves_if_all_disks_are_full() {
     assert_eq!(trio.leader(), free);
 }
 
-/// The `TimeoutNow` message that would start the election is lost. The leader tries each follower once, and carries on
-/// when it has space again.
+/// A leader with a full disk tries to transfer its leadership, but the `TimeoutNow` messages that would start the
+/// election are lost. It should try each follower once, and carry on as leader when it has space again.
 #[test]
 fn a_failed_transfer_does_no_harm() {
     let mut trio = start();

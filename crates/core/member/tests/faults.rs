@@ -45,14 +45,14 @@ fn a_failed_wal_sync_ends_the_member_without_a_reply() {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, &config());
     driver.call(put_sized("a", 10)).unwrap().unwrap();
-    // Let the data file commit first, so that the next sync belongs to the WAL.
+    // Wait for the data file to be committed, so that the sync that we make fail is a WAL sync.
     driver.advance(Duration::from_secs(5));
     disk.fail_sync(disk.syncs() + 1, EIO);
     assert_eq!(driver.call(put_sized("b", 10)), None, "no answer");
     let fatal = driver.queues.fatal.borrow().clone().expect("it ends");
     assert!(fatal.to_string().contains("/data/member/wal"), "{fatal}");
     assert!(driver.member.shared.raft_status.is_stopped());
-    // The disk works again, but the member must not continue.
+    // Although the disk works again, a member that has seen a failed sync must not acknowledge any more writes.
     *driver.queues.fatal.borrow_mut() = None;
     let id = driver.propose(put_sized("c", 10));
     driver.advance(Duration::from_secs(10));
@@ -88,14 +88,16 @@ fn a_frozen_wal_disk_does_not_fill_the_memory() {
     driver.call(put_sized("after", 1)).unwrap().unwrap();
 }
 
-/// Forwarded proposals count towards the same memory limit as local ones, but the excess is dropped without a reply.
+/// Proposals that a follower forwards count towards the same memory limit on the leader as the leader's own proposals.
+/// Forwarded proposals that exceed the limit are dropped without a reply.
 #[test]
 fn a_leader_with_a_frozen_disk_limits_forwarded_proposals() {
     let mut trio = Trio::start(|_| {});
     let leader = trio.leader();
     let follower = (leader + 1) % 3;
     trio.members[leader].wal_is_frozen = true;
-    // Keep the accepted entries from reaching the follower, so that its own limit does not interfere.
+    // Cut the link from the leader to the follower. Otherwise the new entries would count towards the follower's own
+    // memory limit, and we only want to test the leader's.
     trio.cut.insert((leader, follower));
     let revision = |trio: &Trio| revision(&trio.members[leader]);
     let before = revision(&trio);
@@ -229,13 +231,13 @@ fn a_member_with_a_full_wal_disk_stops_in_order() {
 
 #[test]
 fn a_full_disk_refuses_requests_and_loses_no_write() {
-    // There is space in the WAL segment, but not for the data file.
+    // In this case the WAL segment still has room, and the data file runs out of space.
     check_full_disk(40_000, 500_000, wal::SEGMENT_BYTES);
-    // The WAL needs a new segment.
+    // In this case the WAL runs out of space, because it needs a new segment.
     check_full_disk(70_000, 10_000, 30_000);
 }
 
-/// Fills the disk twice. The failure and the recovery must be logged once each time.
+/// Fills and frees the disk twice. Each time, the messages `failed` and `works` must both be logged exactly once.
 fn check_logged_once(config: &Config, room: u64, value_bytes: usize, failed: &str, works: &str) {
     let disk = MemDisk::new();
     let mut driver = ready(&disk, config);
@@ -311,7 +313,8 @@ fn a_member_recovers_from_a_full_copy_on_write_disk() {
     assert_eq!(revision(&ready(&disk, &config())), Revision(3));
 }
 
-/// The commit that hits the full disk carries nothing but a new consistent index, and must still be retried.
+/// A data file commit that fails for lack of space must be retried, even if its only change is a new consistent index
+/// (the index of the last applied entry).
 #[test]
 fn a_member_recovers_if_only_an_index_found_the_disk_full() {
     let disk = MemDisk::new();
@@ -450,7 +453,8 @@ fn enable_downgrade(driver: &mut Driver) {
     driver.advance(Duration::from_secs(10));
 }
 
-/// Without a snapshot, etcd 3.6 would replay the entry that sets version 3.7 and exit.
+/// During a downgrade, the storage version may only be lowered after a snapshot has been taken. Without that snapshot,
+/// etcd 3.6 would replay the old entry that set the cluster version to 3.7, and would exit.
 #[test]
 fn the_storage_is_not_downgraded_before_the_snapshot() {
     let mut driver = ready(&MemDisk::new(), &config());
@@ -501,7 +505,7 @@ fn a_single_member_can_be_downgraded() {
     assert_eq!(info.downgrade_target, None);
     assert_eq!(info.cluster_version.unwrap().to_string(), "3.6.0");
     driver.stop();
-    // With 3.7 again, the storage version is raised at once.
+    // Restart the member as 3.7, which should raise the storage version again straight away.
     let mut driver = ready(&disk, &config());
     driver.advance(Duration::from_secs(5));
     assert_eq!(
@@ -536,14 +540,14 @@ fn the_storage_is_downgraded_after_a_snapshot_of_newer_entries() {
     let refused = place("failed to update storage version");
     let updated = log.iter().rposition(|line| line.msg == "updated storage version");
     assert!(updated.is_some_and(|updated| refused < updated));
-    // The words of etcd 3.7.4: storage/schema/schema.go, UnsafeMigrate.
+    // This is the message that etcd 3.7.4 logs (storage/schema/schema.go, UnsafeMigrate).
     let reason = "cannot downgrade storage, WAL contains newer entries, as the target version (3.6.0) is lower than the \
                   version (3.7.0) detected from WAL logs";
     let fields = format!("{:?}", log[refused].fields);
     assert!(fields.contains(reason), "{fields}");
 }
 
-/// etcd issues 22425 and 9222.
+/// Regression test for etcd issues 22425 and 9222.
 #[test]
 fn defragmentation_shrinks_the_file_while_writes_continue() {
     let disk = MemDisk::new();
@@ -606,7 +610,7 @@ fn a_data_file_that_is_mostly_free_shrinks_in_the_background() {
     driver.call(put_sized("after", 10)).unwrap().unwrap();
 }
 
-/// The start must fail with this text.
+/// Checks that the member refuses to start, with an error that contains `expected`.
 fn check_refused(disk: &MemDisk, config: &Config, expected: &str) {
     match Driver::open(&disk.shared(), config, 1) {
         Ok(_) => panic!("it opens: {expected}"),
@@ -651,7 +655,7 @@ fn an_invalid_configuration_is_refused_with_a_reason() {
         ..config()
     };
     check_refused(&disk, &forced, "--force-new-cluster needs a directory with data");
-    // None of the refused starts has created a cluster.
+    // The failed attempts must not have left a cluster on the disk, so a normal start should still work.
     ready(&disk, &config());
 }
 
@@ -712,7 +716,8 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
     }
     drop(driver);
     disk.remove_file(&config().db_path()).unwrap();
-    // The rebuild works despite snapshots, as long as the WAL reaches back to the first entry.
+    // The data file can be rebuilt from the WAL even if snapshots have been taken, provided that the WAL still starts
+    // at the first entry.
     for _ in 0..2 {
         let driver = ready(&disk, &always_snapshots());
         assert_eq!(revision(&driver), Revision(6));
@@ -739,11 +744,13 @@ fn a_missing_data_file_is_rebuilt_only_from_a_complete_wal() {
     );
 }
 
-/// etcd issues 12237, 11949 and 13521: the disk has lost data that it had reported as synced.
+/// Simulates a disk that loses writes to the data file after reporting them as synced (etcd issues 12237, 11949 and
+/// 13521).
 #[test]
 fn a_data_file_older_than_the_newest_snapshot_catches_up_from_the_wal() {
     let disk = MemDisk::new();
-    // Start without snapshots, because a snapshot taken before the first election would look like a restore.
+    // Use the default settings for the first start. With `always_snapshots`, the member would take a snapshot before
+    // its first election, which would make the directory look as if it had been restored from a backup.
     let mut driver = ready(&disk, &config());
     driver.call(put_sized("early", 10)).unwrap().unwrap();
     driver.stop();
@@ -764,7 +771,8 @@ fn a_data_file_older_than_the_newest_snapshot_catches_up_from_the_wal() {
     }
 }
 
-/// etcd issue 12285. The commit index in the WAL is older than the last acknowledged write.
+/// The commit index stored in the WAL can lag behind the last acknowledged write. `--force-new-cluster` must keep the
+/// writes beyond that index too (etcd issue 12285).
 #[test]
 fn force_new_cluster_keeps_every_acknowledged_write() {
     for forced in [false, true] {
@@ -851,7 +859,7 @@ fn a_received_data_file_replaces_an_older_one() {
     assert_eq!(revision(&driver), Revision(2));
 }
 
-/// etcd issue 11613: the file of an unfinished defragmentation.
+/// A start removes leftover files, such as the temporary file of an interrupted defragmentation (etcd issue 11613).
 #[test]
 fn leftover_files_are_removed_at_the_start() {
     let disk = MemDisk::new();
@@ -865,7 +873,8 @@ fn leftover_files_are_removed_at_the_start() {
     assert!(names.iter().all(|entry| !entry.name.contains("tmp")), "{names:?}");
 }
 
-/// Adds a bucket that etcd does not have and no request reads. Returns the offset of one of its pages.
+/// Adds an extra bucket to the data file, which no request ever reads. Returns the file offset of one of the bucket's
+/// pages.
 fn with_unread_pages(disk: &MemDisk) -> u64 {
     ready(disk, &always_snapshots()).stop();
     let path = config().db_path();
@@ -939,7 +948,8 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
         left.metadata(&placed).unwrap().is_some()
     };
     assert!(survives());
-    // An earlier process was killed between the rename and the sync of the directory.
+    // Simulate a process that was killed after renaming the file but before syncing the directory. Accepting the
+    // snapshot again must make the rename durable.
     disk.remove_file(&placed).unwrap();
     disk.sync_dir(&config().snap_dir()).unwrap();
     disk::copy_file(&disk, &config().db_path(), &disk, received).unwrap();
@@ -972,8 +982,8 @@ fn a_member_without_requests_in_its_wal_does_not_reuse_ids() {
     assert_ne!(first_id(1), first_id(2));
 }
 
-/// Two starts see the same clock time, which is ahead of the WAL, and the first writes no request. Only the
-/// `last-start` file keeps their IDs apart.
+/// A member starts twice at the same wall-clock time, and writes no request to the WAL in between. Neither the clock
+/// nor the WAL can tell the two starts apart, so it takes the `last-start` file to give them different request IDs.
 #[test]
 fn the_next_start_knows_the_ids_and_the_release_line_of_the_last() {
     let (disk, config) = (
@@ -1018,7 +1028,8 @@ fn a_commit_of_the_data_file_waits_for_replaced_entries() {
     let members = shared.cluster_info().members.clone();
     let others: Vec<MemberId> = members.iter().map(|member| member.id).collect();
     let others = others.iter().filter(|id| **id != shared.member_id);
-    // Two leaders in turn. The entries of the first one are never committed.
+    // Receive entries from two successive leaders. The first leader's entries are never committed, and the second
+    // leader replaces them.
     for (&leader, (term, commit)) in others.zip([(Term(2), LogIndex(3)), (Term(3), LogIndex(13))]) {
         driver.wal_is_frozen = term == Term(3);
         driver.file_is_frozen = term == Term(3);

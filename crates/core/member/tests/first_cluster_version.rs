@@ -9,7 +9,7 @@ use types::MemberId;
 
 use crate::driver::trio::Trio;
 
-/// etcd: server.go, monitorVersionInterval.
+/// How often the leader checks the members' versions (etcd: server.go, monitorVersionInterval).
 const ROUND: Duration = Duration::from_secs(4);
 
 const SET: &str = "setting up initial cluster version using v3 API";

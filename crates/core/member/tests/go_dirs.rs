@@ -75,8 +75,8 @@ fn leases(driver: &mut Driver) -> Vec<LeaseId> {
     found.unwrap()
 }
 
-/// Twice opens the directory as `line`, compares its hash with etcd's, writes to it and stops. Returns the final
-/// cluster and storage versions.
+/// Starts a member of release `line` on the golden directory `name`, checks that its hash matches etcd's, writes to it
+/// and stops it. Does all this twice, and returns the final cluster and storage versions.
 fn check_opens(name: &str, line: ReleaseLine) -> (Option<String>, Option<String>) {
     let disk = load_golden(name);
     let shared: Arc<dyn Disk> = disk.shared();
@@ -131,7 +131,8 @@ fn directories_of_etcd_can_be_opened() {
     }
 }
 
-/// The directory must be refused with these texts, and no byte may change.
+/// Checks that a member refuses to start on the golden directory `name` and leaves its files unchanged. The error must
+/// contain every string in `expected`.
 fn check_refused(name: &str, config: &Config, expected: &[&str]) {
     let disk = load_golden(name);
     let before = files(&disk);
@@ -167,7 +168,7 @@ fn a_directory_for_another_release_is_refused() {
             );
         }
     }
-    // A member of a larger cluster opens, and waits for the others.
+    // One member of a three-member cluster can open its directory without the other two, and then waits for them.
     let waiting = Driver::open(
         &load_golden("3.7-three").shared(),
         &config_of(ReleaseLine::V3_7),
@@ -198,8 +199,9 @@ fn force_new_cluster_continues_with_one_of_three_members() {
     driver.stop();
 }
 
-/// The other members committed this member's removal and were then lost before it found out. Entries after the removal
-/// may have been acknowledged, so they must survive.
+/// The other members removed this member from the cluster, but were lost before it learned that the removal was
+/// committed. `--force-new-cluster` must keep the entries that follow the removal, because clients may have seen them
+/// acknowledged.
 #[test]
 fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
     let disk = load_golden("3.7-three");
@@ -243,7 +245,8 @@ fn force_new_cluster_ignores_the_removal_of_the_remaining_member() {
     }
 }
 
-/// Damages a directory of 3.7. It must be refused with this text, and must not be changed.
+/// Applies `damage` to a golden directory from etcd 3.7. Checks that a member then refuses to start, with an error that
+/// contains `expected`, and leaves the files unchanged.
 fn check_damaged(name: &str, damage: impl FnOnce(&MemDisk), expected: &str) {
     let disk = load_golden(name);
     damage(&disk);

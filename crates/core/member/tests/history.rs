@@ -50,7 +50,8 @@ fn etcd_13527_a_leader_with_a_stalled_disk_transfers_leadership() {
     assert_eq!(revisions, [Revision(5); 3]);
 }
 
-/// A stalled leader stays if no other member could lead, or if their disks are stalled as well.
+/// A leader whose disk has stalled keeps its leadership if there is no better candidate, for example because the other
+/// members' disks have stalled too.
 #[test]
 fn etcd_13527_a_stalled_leader_stays_if_all_disks_are_stalled() {
     let mut trio = Trio::start(|_| {});
@@ -69,7 +70,8 @@ fn etcd_13527_a_stalled_leader_stays_if_all_disks_are_stalled() {
     assert!(trio.members[leader].answers[&id].is_ok());
 }
 
-/// Each attempt blocks proposals for an election timeout, so the leader must pause between attempts.
+/// Each attempt to transfer leadership blocks proposals for an election timeout, so the leader must pause between
+/// attempts.
 #[test]
 fn etcd_13527_a_failed_transfer_is_repeated_at_equal_intervals() {
     let mut trio = Trio::start(|_| {});
@@ -98,8 +100,8 @@ fn etcd_13527_a_failed_transfer_is_repeated_at_equal_intervals() {
     });
 }
 
-/// A member can only be elected once its disk has caught up with its writes as a follower. The time that those writes
-/// took must not count as a stall after it becomes leader.
+/// A follower with a slow disk can only be elected once its pending writes have finished. After it becomes leader, it
+/// must not mistake the time that those earlier writes took for a disk stall.
 #[test]
 fn etcd_13527_writes_from_before_the_election_do_not_count_as_stalled() {
     let mut trio = Trio::start(|_| {});
@@ -191,7 +193,7 @@ fn etcd_22214_a_blocked_wal_write_does_not_block_linearizable_reads() {
     for stalled in [leader, follower] {
         trio.members[stalled].wal_is_frozen = true;
         trio.call(leader, put("a", ""));
-        // The read needs only a round trip, so no time passes.
+        // A linearizable read only needs one round of messages, so it must be answered without advancing the clock.
         for at in [leader, follower] {
             let asked = trio.ask_read(at);
             trio.settle();
@@ -207,7 +209,8 @@ fn etcd_22214_a_blocked_wal_write_does_not_block_linearizable_reads() {
     }
 }
 
-/// A stalled leader resumes where it left off, but its decisions about leases must no longer take effect.
+/// A leader that was paused may not realize that it has been replaced. When it resumes, it must not revoke leases that
+/// have only expired by its own clock.
 #[test]
 fn etcd_15247_a_stalled_leader_revokes_no_lease() {
     let mut trio = Trio::start(|_| {});
@@ -244,8 +247,8 @@ fn etcd_15247_a_stalled_leader_revokes_no_lease() {
     }
 }
 
-/// Even a member that leads again must drop its old decisions, because another leader may have renewed the lease in
-/// between.
+/// A lease revocation that a leader decided on in an earlier term must be dropped, even if the same member is leader
+/// again, because another leader may have renewed the lease in between.
 #[test]
 fn etcd_15247_a_leader_drops_its_decisions_of_an_earlier_term() {
     let mut trio = Trio::start(|_| {});
@@ -259,7 +262,8 @@ fn etcd_15247_a_leader_drops_its_decisions_of_an_earlier_term() {
     assert_eq!(trio.members[leader].answers.get(&id), Some(&Err(NOT_LEADER)));
 }
 
-/// Tokens must be revoked because the snapshot may have deleted their user or changed the password.
+/// Installing a snapshot must revoke all simple auth tokens, because the snapshot may have deleted a token's user or
+/// changed that user's password.
 #[test]
 fn a_snapshot_from_the_leader_ends_simple_tokens() {
     let mut trio = Trio::start(|config| {
@@ -280,7 +284,8 @@ fn a_snapshot_from_the_leader_ends_simple_tokens() {
     assert_eq!(shared.tokens.use_token("token", trio.now), None);
 }
 
-/// The lease is revoked, but the old leader does not know it yet. It must not answer that it has renewed the lease.
+/// A new leader revokes a lease while the old leader is paused. When the old leader resumes, it must not tell a client
+/// that it has renewed the lease.
 #[test]
 fn etcd_20615_a_stalled_leader_does_not_renew_a_revoked_lease() {
     let mut trio = Trio::start(|_| {});
@@ -290,7 +295,7 @@ fn etcd_20615_a_stalled_leader_does_not_renew_a_revoked_lease() {
     let new = trio.leader();
     trio.call(new, revoke(7));
     trio.paused.remove(&old);
-    // The renewal arrives before anything else.
+    // Ask the old leader to renew the lease before it has heard about the new leader.
     let asked = trio.ask_renewal(old, 7);
     trio.cut.extend(others(old).map(|at| (old, at)));
     trio.settle();
@@ -310,7 +315,8 @@ fn one_round_trip_confirms_all_renewals_that_arrived_before_it() {
     let leader = trio.leader();
     trio.call(leader, grant(7, 600));
     let asked: Vec<u64> = (0..50).map(|_| trio.ask_renewal(leader, 7)).collect();
-    // The first renewal starts a round trip on its own. The other 49 arrive after that, and share the next round trip.
+    // The leader confirms its leadership with a round of heartbeats before it renews a lease. The first renewal gets a
+    // round to itself, and the other 49, which arrive while that round is in progress, share the second round.
     for expected in [0, 1, 50] {
         for is_leaders_turn in [true, false] {
             (0..3).for_each(|at| trio.members[at].raft_is_frozen = (at == leader) != is_leaders_turn);
@@ -329,7 +335,7 @@ fn a_renewal_does_not_wait_for_entries_that_are_committed_after_it_arrived() {
     let status = trio.members[leader].member.shared.raft_status.clone();
     let asked = trio.ask_renewal(leader, 7);
     for _ in 0..3 {
-        // Under load, the commit index is ahead whenever the apply stage runs.
+        // Simulate constant load, under which more entries have been committed every time the apply stage runs.
         status.set_committed(status.committed() + 1);
         (
             trio.members[leader].raft_is_frozen,
@@ -346,8 +352,9 @@ fn a_renewal_does_not_wait_for_entries_that_are_committed_after_it_arrived() {
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
 }
 
-/// The leader repeats its read index request every 500 ms. Replies to earlier attempts must count too, or no lease
-/// could ever be renewed when a round trip takes longer than that.
+/// Before renewing a lease, the leader confirms its leadership with a read index request, which it retries every 500
+/// ms. It must accept a late reply to an earlier attempt, or renewals would never succeed when a round trip takes more
+/// than 500 ms.
 #[test]
 fn a_slow_quorum_confirms_a_renewal() {
     let mut trio = Trio::start(|_| {});
@@ -358,7 +365,7 @@ fn a_slow_quorum_confirms_a_renewal() {
     }
     let asked = trio.ask_renewal(leader, 7);
     trio.settle();
-    // The first attempt has reached the other members, and the second one does not.
+    // The leader's first read index request has already reached the followers. Cut the links so that its retry is lost.
     trio.cut.extend(others(leader).map(|at| (leader, at)));
     trio.pass(Duration::from_millis(600));
     assert_eq!(trio.renewal(leader, asked), None);
@@ -369,7 +376,7 @@ fn a_slow_quorum_confirms_a_renewal() {
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
 }
 
-/// The grant is committed and not applied yet. A renewal waits for it.
+/// If a lease's grant is committed but not applied yet, a renewal of that lease must wait for the grant.
 #[test]
 fn etcd_13932_a_renewal_waits_for_a_grant_that_is_not_applied() {
     let mut trio = Trio::start(|_| {});
@@ -386,8 +393,8 @@ fn etcd_13932_a_renewal_waits_for_a_grant_that_is_not_applied() {
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
 }
 
-/// A sole voter needs no confirmation from a quorum, but its renewals must still wait for every entry that is already
-/// committed, even if that entry is behind the renewal in the apply stage's queue.
+/// The only voter of a cluster can renew a lease without asking other members. It must still apply all committed
+/// entries first, including those that are queued behind the renewal.
 #[test]
 fn etcd_13932_a_renewal_on_a_lone_voter_waits_as_well() {
     let config = member::Config {
@@ -406,7 +413,8 @@ fn etcd_13932_a_renewal_on_a_lone_voter_waits_as_well() {
     assert_eq!(driver.renewal(asked), Some(Ok(Some(600))));
 }
 
-/// A recorded remaining time survives leader changes, and a renewal clears it.
+/// The remaining TTL that a lease checkpoint has recorded must survive leader changes. Renewing the lease clears the
+/// checkpoint.
 #[test]
 fn etcd_13508_a_recorded_remaining_time_survives_leader_changes() {
     let mut trio = Trio::start(|config| {
@@ -437,7 +445,7 @@ fn etcd_13508_a_recorded_remaining_time_survives_leader_changes() {
     assert!(trio.remaining(leader, 7).unwrap() > 990);
 }
 
-/// A snapshot arrives at any moment of a defragmentation.
+/// A member must catch up correctly no matter how far its defragmentation has got when a snapshot arrives.
 #[test]
 fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
     let mut met = 0;
@@ -454,7 +462,8 @@ fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
             trio.call(leader, put(&format!("k{n}"), ""));
         }
         trio.paused.remove(&behind);
-        // The seed decides how far the defragmentation is when the snapshot arrives. Then it pauses for a while.
+        // Run the defragmentation for a number of steps that depends on the seed, and then pause it while the snapshot
+        // arrives.
         let asked = trio.members[behind].ask(|id| ApplyRequest::Defragment { id });
         for _ in 0..seed % 8 {
             trio.members[behind].now = trio.now;
@@ -484,7 +493,8 @@ fn etcd_20271_a_snapshot_may_arrive_during_a_defragmentation() {
     assert!(met > 10, "defragmentations were over before: {met}");
 }
 
-/// If the old leader lost the first proposal, waiting for it to time out would delay the member's start.
+/// A starting member proposes an entry that publishes its URLs. If the leader changes, that proposal may be lost, so
+/// the member proposes it again instead of delaying its start until the proposal times out.
 #[test]
 fn a_starting_member_publishes_its_urls_again_after_a_leader_change() {
     let mut trio = Trio::start(|_| {});
@@ -525,7 +535,8 @@ fn a_slow_entry_does_not_end_a_lease_that_was_renewed_in_time() {
     assert_eq!(trio.members[leader].renewal(too_late), Some(Ok(None)));
 }
 
-/// If it accepted connections, clients with several endpoints would pick it over a member that can serve them.
+/// A restarted member must not accept connections while it is catching up. Otherwise clients with several endpoints
+/// might pick it instead of a member that can serve them.
 #[test]
 fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     let mut trio = Trio::start(|_| {});
@@ -541,7 +552,8 @@ fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     trio.pass(Duration::from_secs(12));
     let shared = trio.members[follower].member.shared.clone();
     assert!(!shared.is_ready() && !shared.is_readable());
-    // The member makes no progress, as if the leader's disk were full, and so eventually accepts clients.
+    // The member never manages to catch up, as would happen if the leader's disk were full. It should eventually stop
+    // waiting and accept clients anyway.
     trio.pass(Duration::from_secs(20));
     assert!(shared.is_readable());
     trio.paused.extend(others(follower));
@@ -553,7 +565,8 @@ fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     );
 }
 
-/// A restarted member cannot tell how old a replayed login is, and its token may have expired on all other members.
+/// Replaying a login entry after a restart must not make its token valid again. The member can't tell how old the login
+/// is, and the token may already have expired on all other members.
 #[test]
 fn simple_tokens_from_before_a_restart_are_not_granted() {
     use api::etcdserverpb as pb;

@@ -25,7 +25,7 @@ struct Leader {
 }
 
 impl Leader {
-    /// A leader with a learner and a raft log of `entries`.
+    /// Starts a leader that has one learner, and whose raft log is `entries` entries long.
     fn start(entries: u64) -> Leader {
         let config = Config {
             data_dir: PathBuf::from("/data"),

@@ -93,7 +93,7 @@ fn asks(message: &ToPeer) -> Option<MemberId> {
     asks.then_some(message.to)
 }
 
-/// The members that a line of the server log names.
+/// The members named in the first field of each log line whose message is `msg`.
 fn logged_members(driver: &Driver, msg: &str) -> Vec<String> {
     let log = driver.queues.log.borrow();
     let of = |line: &LogLine| (line.msg == msg).then(|| line.fields[0].1.clone());
@@ -112,7 +112,8 @@ fn sorted<const N: usize>(mut ids: [MemberId; N]) -> Vec<MemberId> {
 const PROMOTED: &str = "Syncing member in v3store";
 const REMOVED: &str = "Removing zombie member from v3store";
 
-/// In these directories, B was promoted before the snapshot and C after it.
+/// In these golden directories, member B was promoted from learner to voter before the last snapshot, and member C
+/// after it.
 #[test]
 fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise() {
     for line in [ReleaseLine::V3_5, ReleaseLine::V3_6] {
@@ -150,8 +151,8 @@ fn promotions_are_found_without_a_snapshot() {
 
 #[test]
 fn learners_without_a_promotion_stay_learners() {
-    // C was added after the snapshot. In the second round, the data file still has B as a learner, as 3.5.19 could
-    // leave it.
+    // Member C was added as a learner after the last snapshot. With `forgotten`, the data file also lists B as a
+    // learner although B was promoted, which is a state that etcd 3.5.19 could leave behind.
     for forgotten in [false, true] {
         let disk = load("3.5-learner", &[(B, forgotten)]);
         let mut driver = Driver::open(&disk, &config_of(ReleaseLine::V3_5), 1).unwrap();
@@ -168,7 +169,7 @@ fn learners_without_a_promotion_stay_learners() {
     }
 }
 
-/// Releases of 3.5 before 3.5.26 could leave a member that the cluster does not have.
+/// etcd 3.5 releases before 3.5.26 could leave a member in the data file that is no longer part of the cluster.
 #[test]
 fn members_missing_in_the_raft_configuration_are_removed() {
     let disk = load("3.5-promoted-a", &[(ZOMBIE, false)]);
@@ -180,7 +181,8 @@ fn members_missing_in_the_raft_configuration_are_removed() {
     assert_eq!(stored(&disk), [sorted([A, B, C]), vec![], vec![ZOMBIE]]);
 }
 
-/// etcd issue 19557: a leader of 3.5 may also send such a data file.
+/// A snapshot sent by an etcd 3.5 leader can have an outdated member list too, so it needs the same repair as a local
+/// data file (etcd issue 19557).
 #[test]
 fn the_members_in_a_received_data_file_are_repaired() {
     let mut trio = Trio::start(|config| {

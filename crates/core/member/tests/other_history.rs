@@ -19,11 +19,14 @@ struct Story {
     seed: u64,
     old_writes: usize,
     new_writes: usize,
-    /// The number of entries that members keep in memory. With few, the survivor is sent a snapshot.
+    /// The number of entries that members keep in memory. If it is small, the member that kept its disk (the survivor)
+    /// is sent a snapshot instead of entries.
     kept: u64,
-    /// Whether the survivor is restarted, rather than cut off.
+    /// Whether the member that kept its disk (the survivor) is restarted, instead of just being disconnected for a
+    /// while.
     restarts: bool,
-    /// Whether the survivor returns while the others have no leader, and wins the election.
+    /// Whether the member that kept its disk (the survivor) returns while the others have no leader, and wins the
+    /// election.
     wins: bool,
 }
 
@@ -91,7 +94,8 @@ fn a_survivor_stops_with_its_data_and_the_majority_continues() {
     for (old_writes, new_writes) in [(10, 40), (40, 5)] {
         for kept in [5, 1000] {
             for (restarts, wins) in [(true, false), (false, false), (true, true)] {
-                // Only the longer log can win.
+                // The surviving member can only win the election if its log is the longer one, so skip the other
+                // combinations.
                 if !wins || old_writes > new_writes {
                     play(Story {
                         seed: 0,
@@ -107,7 +111,8 @@ fn a_survivor_stops_with_its_data_and_the_majority_continues() {
     }
 }
 
-/// The two logs can end, and be compacted, at any position relative to each other.
+/// Tries random log lengths and compaction points, because the surviving member's old log and the other members' new
+/// log can overlap in any way.
 #[test]
 fn a_survivor_stops_whatever_the_lengths_of_the_logs() {
     for seed in 0..150 {
@@ -120,14 +125,15 @@ fn a_survivor_stops_whatever_the_lengths_of_the_logs() {
             new_writes,
             kept: rng.u64(1..25),
             restarts,
-            // Members without any keys have nothing to lose, and may follow a survivor that wins.
+            // Only let the survivor win if the other members have written keys. Without keys they have nothing to lose,
+            // so they would be allowed to follow it.
             wins: restarts && new_writes > 0 && old_writes > new_writes + 8 && rng.bool(),
         });
     }
 }
 
-/// Each follower asks the new leader for its last entry with data. The leader must be able to resend that entry even
-/// though its snapshot already covers it.
+/// After a restart, each follower asks the new leader to resend its last non-empty entry. The leader must be able to do
+/// so even if its snapshot already covers that entry, instead of sending the whole data file.
 #[test]
 fn a_restart_right_after_a_snapshot_transfers_no_data_file() {
     let mut trio = Trio::start(|config| config.snapshot_count = 1);
@@ -141,7 +147,8 @@ fn a_restart_right_after_a_snapshot_transfers_no_data_file() {
     }
 }
 
-/// Replaces the files of a member by those of a restore with the old token: keys at index 3 of term 1.
+/// Replaces the files of member `at` with files like those of a backup that was restored under the same cluster token.
+/// The restored data file has keys, and is at index 3 of term 1.
 fn restore(trio: &mut Trio, at: usize, with_its_wal: bool) {
     let (disk, config) = (MemDisk::new(), trio.configs[at].clone());
     let mut fresh = Driver::open(
@@ -174,8 +181,8 @@ fn restore(trio: &mut Trio, at: usize, with_its_wal: bool) {
     trio.disks[at] = disk;
 }
 
-/// The member that was not restored has the longest log, and the restored members have no entry that contradicts it, so
-/// plain Raft would elect it.
+/// Two members are restored from a backup, but the third is not. Plain Raft would elect the third member, because it
+/// has the longest log and none of the restored members' entries contradicts it.
 #[test]
 fn restored_members_do_not_elect_a_member_that_was_not_restored() {
     let mut trio = Trio::start(|_| {});
@@ -206,7 +213,8 @@ fn a_restored_data_file_is_refused_next_to_an_older_wal() {
     );
 }
 
-/// A member that has replaced another at the same address can receive a late heartbeat for its predecessor.
+/// A member that has taken over another member's address can receive a late heartbeat that was meant for its
+/// predecessor. It must drop the heartbeat, instead of concluding from the high commit index that it has lost entries.
 #[test]
 fn a_message_for_another_member_is_no_evidence() {
     let mut trio = Trio::start(|_| {});

@@ -1,5 +1,5 @@
-//! The leader of two members is removed. Until the other member knows that the removal is committed, it believes that it
-//! needs the leader for a quorum, so the leader must not leave before then.
+//! Tests the removal of the leader from a two-member cluster. The leader must keep running until the other member has
+//! learned that the removal is committed, because until then that member still needs the leader for a quorum.
 
 use std::time::Duration;
 
@@ -32,8 +32,8 @@ fn the_last_member_continues_although_it_misses_the_news_of_the_commit() {
     let [last, gone] = others(leader);
     trio.paused.insert(gone);
     propose_removal(&mut trio, leader, gone);
-    // Let the removal reach the other member, but hold back its commit until we are dropping the appends that would
-    // announce it.
+    // Freeze the leader's WAL so that the removal reaches the follower but can't be committed yet. Then start dropping
+    // append messages before unfreezing it, so that the follower isn't told about the commit.
     trio.members[leader].wal_is_frozen = true;
     propose_removal(&mut trio, leader, leader);
     trio.lost = Some(raft::MessageKind::Append);

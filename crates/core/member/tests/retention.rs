@@ -35,7 +35,8 @@ fn minute(driver: &mut Driver, key: &'static str, value_bytes: usize) -> bool {
     result.unwrap().is_ok()
 }
 
-/// The minutes of history that the last compaction has left. `None` before the first compaction.
+/// How many minutes of history the last compaction has kept, given that the test writes one revision per minute.
+/// Returns `None` before the first compaction.
 fn history(driver: &Driver) -> Option<i64> {
     let view = driver.member.fronts[0].views.load();
     (view.compact_revision > Revision::ZERO).then(|| view.revision - view.compact_revision + 1)

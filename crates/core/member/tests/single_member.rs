@@ -124,7 +124,8 @@ fn no_alarm_is_removed_while_a_member_is_corrupt() {
     assert_eq!(driver.member.shared.cluster_info().alarms.len(), 2);
 }
 
-/// Front threads cannot log, so the apply stage logs the alarm, once each time it is raised.
+/// The threads that serve clients can't write to the log, so the apply stage logs the quota alarm. It must do so once
+/// each time the alarm is raised.
 #[test]
 fn an_exhausted_quota_is_logged_once() {
     let mut driver = Driver::open(&MemDisk::new().shared(), &config(), 1).unwrap();
@@ -157,7 +158,8 @@ fn a_member_starts_writes_stops_and_starts_again() {
 fn check_life(disk: &Arc<dyn Disk>, config: &Config) {
     let mut driver = Driver::open(disk, config, 1).expect("a new member");
     assert!(driver.until_ready());
-    // A client that asks at once must find the versions.
+    // The cluster and storage versions must be known as soon as the member is ready, because a client may ask for them
+    // immediately.
     let info = driver.member.shared.cluster_info();
     assert!(info.cluster_version.is_some() && info.storage_version.is_some());
     assert_eq!(revision(driver.call(put("a", "1"))), 2);
@@ -205,8 +207,9 @@ fn acknowledged_writes_survive_a_kill() {
     assert_eq!(revision(driver.call(put("b", "x"))), 52);
 }
 
-/// Here only the lease shows which IDs were used, and neither new process leaves an ID in the WAL. If they used the
-/// same IDs, a client could receive the response to a request that the previous process had forwarded.
+/// The member restarts twice without writing a request to the WAL, so a stored lease ID is the only record of the IDs
+/// that were used before. Both new processes must pick IDs above that lease ID. Their IDs must also differ from each
+/// other, or a client could receive the response to a request that the previous process had forwarded.
 #[test]
 fn each_process_has_its_own_ids_above_existing_leases_after_the_clock_was_set_back() {
     let disk = MemDisk::new().shared();

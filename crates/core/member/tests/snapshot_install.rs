@@ -35,7 +35,7 @@ fn transfer(trio: &mut Trio, from: usize, to: usize) {
     });
 }
 
-/// The number of received data files that have not replaced the present one.
+/// The number of data files that member `at` has received in snapshots but hasn't installed yet.
 fn received(trio: &Trio, at: usize) -> usize {
     let names = trio.disks[at].list(&trio.configs[at].snap_dir()).unwrap();
     let is_received = |name: &str| name.ends_with(".snap.db");
@@ -63,8 +63,8 @@ fn set_index(disk: &MemDisk, path: &Path, index: LogIndex) {
     db.commit(&batch).unwrap();
 }
 
-/// The installation of the first snapshot takes long. In the meantime, the leader changes, and the new one has dropped
-/// the entries after that snapshot.
+/// While a follower is slowly installing a snapshot, a new leader takes over. That leader no longer has the entries
+/// that follow the snapshot, so it sends a second snapshot.
 #[test]
 fn a_newer_snapshot_may_arrive_during_an_installation() {
     let mut trio = Trio::start(short_logs);
@@ -124,7 +124,7 @@ fn a_member_sleeps_while_a_compaction_waits_for_an_installation() {
     trio.until("a snapshot arrives", |trio| {
         trio.logged(behind, "applying snapshot") == 1
     });
-    // This would never return if the member could not sleep.
+    // This call would hang if the member were stuck in a busy loop.
     trio.pass(2 * SECOND);
     trio.members[behind].jobs_are_frozen = false;
     trio.until("it is installed", |trio| {
@@ -132,7 +132,8 @@ fn a_member_sleeps_while_a_compaction_waits_for_an_installation() {
     });
 }
 
-/// Installing a file that is behind its snapshot would silently lose the entries in between.
+/// A member must stop if the data file that it receives is older than the snapshot's index, because installing that
+/// file would silently lose the entries in between.
 #[test]
 fn a_received_data_file_that_is_too_old_ends_the_member() {
     let mut trio = Trio::start(short_logs);
@@ -157,8 +158,9 @@ fn a_received_data_file_that_is_too_old_ends_the_member() {
     );
 }
 
-/// A member crashes after writing the snapshot record but before installing the snapshot. The next start must finish
-/// the install if the received file is at the record's index, and refuse an older file, which would leave a silent gap.
+/// A member crashes after recording a received snapshot in its WAL, but before installing the snapshot's data file. The
+/// next start must finish the installation if that file is at the snapshot's index. If the file is older, the start
+/// must fail, because entries would be missing.
 #[test]
 fn a_start_installs_a_received_data_file_at_the_index_of_its_snapshot_record() {
     let mut trio = Trio::start(short_logs);
@@ -174,7 +176,7 @@ fn a_start_installs_a_received_data_file_at_the_index_of_its_snapshot_record() {
     trio.pass(SECOND);
     let path = received_path(&trio, behind);
     let config = trio.configs[behind].clone();
-    // The disk after a power failure at this moment.
+    // Returns a copy of the disk as a power failure at this moment would leave it.
     let left = || trio.disks[behind].crash(1, CrashMode::LoseUnsynced);
     let disk = left();
     let mark = index(&disk, &path);
@@ -198,7 +200,7 @@ fn a_start_installs_a_received_data_file_at_the_index_of_its_snapshot_record() {
             path.display()
         );
         assert!(refused.contains(&words), "{refused}");
-        // No file has been replaced.
+        // The failed start must have left both data files as they were.
         assert_eq!(index(&disk, &config.db_path()), before);
         assert_eq!(index(&disk, &path), too_old);
     }
@@ -267,8 +269,9 @@ fn an_installation_waits_for_a_compaction_scan() {
     });
 }
 
-/// etcd issue 20271. Entries applied during the defragmentation must not be committed before the install, because the
-/// result of that commit would be delivered to the wrong store.
+/// A snapshot arrives during a defragmentation (etcd issue 20271). The member must not start a commit of the old data
+/// file between the end of the defragmentation and the snapshot's installation, because the result of that commit would
+/// be delivered to the newly installed store.
 #[test]
 fn no_commit_happens_between_a_defragmentation_and_an_installation() {
     let begin = |trio: &mut Trio, leader: usize, behind: usize| {
@@ -284,7 +287,8 @@ fn no_commit_happens_between_a_defragmentation_and_an_installation() {
         while driver.jobs() > 0 {
             driver.turn();
         }
-        // The copy is complete, and the snapshot is not opened yet.
+        // The defragmentation has finished copying the data file. Pause the background jobs again before the received
+        // snapshot is opened.
         driver.jobs_are_frozen = true;
         trio.pass(SECOND);
         trio.members[behind].jobs_are_frozen = false;
@@ -343,7 +347,8 @@ fn a_membership_change_before_a_received_snapshot_is_ignored() {
     });
     assert_eq!(trio.logged(behind, "added member"), 4, "the entry was applied");
 
-    // Make it the leader, so that its heartbeats reveal which members raft knows about.
+    // Make the lagging member the leader, because its heartbeats then show which members its raft configuration
+    // contains.
     transfer(&mut trio, leader, behind);
     trio.members[behind].queues.to_raft(ToRaft::Tick);
     while trio.members[behind].turn() {}

@@ -1,5 +1,5 @@
-//! Tests alarms and defragmentation while a long-running reader pins old pages, and the alarms of members that are
-//! gone.
+//! Tests alarms and defragmentation while a long-running reader keeps old pages of the data file in use. Also tests
+//! what happens to the alarms of members that have left the cluster.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ fn a_write_that_did_not_reach_a_dead_leader_goes_to_the_next_one() {
     trio.paused.insert(dead);
     assert_eq!(write(&mut trio, follower), Ok(()));
     assert_eq!(revision(&trio, follower), before + 1);
-    // The old leader has not received it either.
+    // Resume the old leader, and check that it doesn't cause the write to be applied a second time.
     trio.paused.clear();
     trio.pass(Duration::from_secs(20));
     assert_eq!([0, 1, 2].map(|at| revision(&trio, at)), [before + 1; 3]);

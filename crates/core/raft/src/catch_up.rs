@@ -87,7 +87,7 @@ impl Raft {
         }
         let is_busy = peer.state == PeerState::Replicate && peer.inflights.len() >= CATCH_UP_INFLIGHT_MAX;
         if is_busy && even_empty {
-            // Send an empty append, whose response will reveal it if all the in-flight messages were lost.
+            // Send an append without entries. If all in-flight messages were lost, the follower's response tells us so.
             self.send_entries(position, self.term, Vec::new());
             self.peers[position].paused = true;
             return true;

@@ -108,14 +108,17 @@ const ELECTION_TICKS_MAX: u32 = 86_400_000;
 /// is n.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
-    /// The term, vote and commit index. A crash may have left two of them too low, so they are corrected:
+    /// The term, vote and commit index. A crash may have left the commit index or the term too low, so both are
+    /// corrected on startup.
     ///
-    /// - The commit index is raised to `applied` and to the snapshot's index, since applied entries must be committed.
-    ///   It can lag because a change to it alone doesn't trigger a sync.
-    /// - The term is raised to the last entry's term, since a crash can keep a write's entries but lose its hard state.
-    ///   The member can't have sent a vote in that term, because votes are only sent after the hard state is synced.
+    /// The commit index is raised to `applied` and to the snapshot's index, since applied entries must be committed. It
+    /// can lag because the WAL isn't synced when only the commit index changes.
+    ///
+    /// The term is raised to the last entry's term, since a crash can keep a write's entries but lose its hard state.
+    /// The member can't have sent a vote in that term, because votes are only sent after the hard state is synced.
     pub hard_state: HardState,
-    /// The membership at the snapshot or at the consistent index; see above.
+    /// The membership at the point from which the member restarts: either the snapshot, or the last entry applied to
+    /// the data file.
     pub conf_state: ConfState,
     /// The index of the snapshot that the entries continue.
     pub snapshot_index: LogIndex,
@@ -154,7 +157,8 @@ impl Restored {
             }
             (index, term) = (entry.index, entry.term);
         }
-        // A raft log may have grown beyond the limit for numbers from peers, so twice that limit is accepted.
+        // Indexes and terms from peers are limited to `NUMBER_MAX`, but the log can keep growing from there. We
+        // therefore accept up to twice that limit from our own disk.
         let term = term.max(self.hard_state.term);
         if index.0.max(term.0) > NUMBER_MAX * 2 {
             return refuse(format!("entry {index} or term {term} is out of range"));

@@ -41,8 +41,8 @@ pub struct Raft {
 
     /// The member that leadership is being transferred to.
     pub(crate) transferee: MemberId,
-    /// The highest index at which there may be a membership change. The next change must wait until this index is
-    /// applied.
+    /// An upper bound on the index of the last membership change in the log. The leader accepts no new membership
+    /// change until this index has been applied.
     pub(crate) pending_conf_index: LogIndex,
     /// The total size of the uncommitted proposals that this leader has accepted in its term.
     pub(crate) uncommitted_bytes: u64,
@@ -50,7 +50,8 @@ pub struct Raft {
     /// A reusable buffer that saves [`Raft::reached`] from allocating.
     pub(crate) scratch: Vec<u64>,
 
-    /// Messages to send. `true` means that the message waits for the disk; see [`Raft::send_durably`].
+    /// Outgoing messages, each with a flag that says whether it must be held back until the WAL is synced (see
+    /// [`Raft::send_durably`]).
     pub(crate) messages: Vec<(Message, bool)>,
     pub(crate) read_states: Vec<ReadState>,
     /// Whether the caller does catch-up reads.
@@ -216,7 +217,7 @@ impl Raft {
             .then(|| self.log.commit())
     }
 
-    /// Reports that all writes up to this number ([`Output::write`]) are durable.
+    /// Reports that the WAL write numbered `write` ([`Output::write`]) and all earlier writes are durable.
     pub fn persisted(&mut self, write: u64) {
         if let Some(term) = self.log.persisted(write) {
             self.durable_term = term;
@@ -423,7 +424,8 @@ impl Raft {
         voters.next().is_some_and(|peer| peer.id == self.config.id) && voters.next().is_none()
     }
 
-    /// The highest value of `number` that a quorum has reached.
+    /// The highest value that a quorum of voters has reached, where `number` gives each voter's value. For example,
+    /// this finds the highest index that a quorum has stored.
     pub(crate) fn reached(&mut self, number: impl Fn(&Progress) -> u64) -> u64 {
         self.scratch.clear();
         self.scratch
@@ -517,7 +519,8 @@ impl Raft {
     }
 }
 
-/// Neither term nor commit index ever decreases, and a vote is never changed.
+/// Asserts that a new hard state is a valid successor: the term and commit index must not decrease, and a vote must not
+/// change within a term.
 fn check_successor(before: HardState, after: HardState) {
     let keeps_vote = before.vote == MemberId::NONE || before.vote == after.vote || before.term < after.term;
     invariant!(

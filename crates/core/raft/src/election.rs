@@ -19,7 +19,7 @@ enum Campaign {
     Pre,
     /// Asks for votes in a new term.
     Election,
-    /// Asks for votes in a new term on behalf of the leader, which transfers its leadership.
+    /// Asks for votes in a new term, because the current leader is transferring its leadership to this member.
     Transfer,
 }
 
@@ -143,8 +143,9 @@ impl Raft {
         );
         match (result, self.role) {
             (VoteResult::Won, Role::PreCandidate) => self.start(Campaign::Election),
-            // The other votes can arrive before `persisted` reports our own, because the thread that syncs the WAL
-            // sends the requests right after the sync. Don't lead until that report has arrived.
+            // Only become leader once `persisted` has reported our own vote as durable. The other members' votes can
+            // arrive before that report, because the thread that syncs the WAL sends the vote requests right after the
+            // sync.
             (VoteResult::Won, Role::Candidate) if self.durable_term == self.term => {
                 self.become_leader();
                 self.broadcast_append();
@@ -177,8 +178,8 @@ impl Raft {
         } else {
             MessageKind::VoteResponse
         };
-        // A grant has the term of the request, because the candidate ignores older terms. A refusal has the term of
-        // this member, so that the candidate learns of it.
+        // When granting a vote, reply with the request's term, because the candidate ignores responses from older
+        // terms. When refusing, reply with our own term so that the candidate learns about it.
         let term = if granted { message.term } else { self.term };
         if granted && !pre {
             self.election_elapsed = 0;
@@ -222,8 +223,8 @@ impl Raft {
             own.become_replicate();
             own.recent_active = true;
         }
-        // Any unapplied entry could be a membership change. Holding back new changes until all of them are applied is
-        // cheaper than searching the log.
+        // A new leader accepts no membership change until all of its existing entries are applied, because any of them
+        // could be an earlier membership change. This is cheaper than searching the log for one.
         self.pending_conf_index = self.log.last();
         // Append an empty entry, because entries from earlier terms can only be committed along with an entry of this
         // term.

@@ -32,8 +32,8 @@ pub enum Fatal {
         /// The index of the entry or the snapshot.
         index: LogIndex,
     },
-    /// The leader knows that this member had entries that are missing now: the disk lost acknowledged writes, or the
-    /// data directory is an old copy. The member must be replaced: see docs/runbooks/lost-member.md.
+    /// The leader's commit index shows that this member has lost entries that it had acknowledged. Either the disk lost
+    /// writes, or the data directory is an old copy. The member must be replaced: see docs/runbooks/lost-member.md.
     #[error(
         "commit {commit} is beyond the last entry {last}: the log was damaged, truncated or lost; replace the member \
          (mainstay recover --join)"
@@ -90,7 +90,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the member must stop. All other errors of [`crate::Raft::step`] are worth a debug line at most.
+    /// Whether the member must stop. Any other error from [`crate::Raft::step`] can be ignored, or logged at debug
+    /// level.
     pub fn is_fatal(&self) -> bool {
         matches!(self, Error::Fatal(_))
     }

@@ -3,7 +3,7 @@
 //! A member that breaks one of its own invariants must stop, or it could silently lose data. These assertions are only
 //! for bugs in this crate. A bad file, message or setting must produce a [`crate::Error`] instead.
 
-/// Like [`assert!`], and says what the operator should do.
+/// Like [`assert!`], but the panic message also tells the operator what to do.
 macro_rules! invariant {
     ($holds:expr, $($what:tt)+) => {
         assert!(

@@ -12,7 +12,8 @@ impl Jitter {
         Jitter { state: seed }
     }
 
-    /// Returns a number below `bound`, which must not be 0. The modulo bias is under 2^-37 for bounds of up to 27 bits.
+    /// Returns a random number below `bound`, which must not be 0. The modulo bias is negligible (under 2^-37 for
+    /// bounds below 2^27).
     pub(crate) fn below(&mut self, bound: u32) -> u32 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;

@@ -132,9 +132,10 @@ impl Log {
         (term, index) >= (self.last_term(), self.last())
     }
 
-    /// Given one entry of another member's log, finds the last index at which the two logs could agree. This is the
-    /// highest index up to `index` whose term in our log is at most `term`. Returns that index and its term, or term 0
-    /// if the entry isn't in memory.
+    /// Finds the last index at which our log could agree with another member's log, given that the other log has an
+    /// entry at `index` with `term`. That is our last entry at or before `index` whose term is at most `term`.
+    ///
+    /// Returns that entry's index and term. The returned term is 0 if the entry isn't in memory.
     ///
     /// Terms never decrease along a raft log, so this is a binary search (go: findConflictByTerm).
     pub(crate) fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
@@ -159,8 +160,8 @@ impl Log {
         let found = self.base.0 + low as u64;
         match self.term(found) {
             Some(own) if own <= term => (found, own),
-            // Even the entry at `base` has too high a term, and we don't know the earlier terms. Index 0 always
-            // matches.
+            // Every term that we still know is too high, so the logs can only agree before `base`, in the compacted
+            // part of the log. Return term 0, which stands for an unknown term.
             _ => (found.saturating_sub(1), Term::ZERO),
         }
     }
@@ -214,8 +215,9 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Rejects a leader whose entries contradict committed ones. Every leader has all committed entries, so this one
-    /// belongs to another cluster, or a disk has lost acknowledged writes. (Go would acknowledge the entries.)
+    /// Fails if the leader's entries contradict entries that this member has committed. A legitimate leader has every
+    /// committed entry, so a conflict means that the sender belongs to another cluster, or that a disk has lost
+    /// acknowledged writes. (etcd's Go library would acknowledge the entries.)
     pub(crate) fn refuse_conflict(&self, append: &Message) -> Result<(), Fatal> {
         let previous = (append.index, append.log_term);
         let places = append.entries.iter().map(|entry| (entry.index, entry.term));
@@ -301,8 +303,8 @@ impl Log {
             snapshot.index,
             self.commit
         );
-        // Writes of committed entries still count, because the snapshot includes those entries. Later entries may
-        // differ from the leader's, so forget their writes.
+        // The snapshot includes our committed entries, so pending WAL writes of those entries remain valid. Our later
+        // entries may differ from the leader's, so their pending writes must no longer advance the durable index.
         self.forget_writes_from(self.commit + 1);
         self.base = (snapshot.index, snapshot.term);
         self.entries.clear();
@@ -371,7 +373,8 @@ impl Log {
         self.base.0
     }
 
-    /// The last entry that may be applied. With `own_disk`, it must be on this member's disk first.
+    /// The index of the last entry that may be applied. If `own_disk` is set, entries must be durable on this member's
+    /// disk as well as committed.
     fn appliable(&self, own_disk: bool) -> LogIndex {
         match self.pending {
             Pending::None if own_disk => self.commit.min(self.durable),
@@ -417,7 +420,8 @@ impl Log {
         (snapshot, entries)
     }
 
-    /// Begins a write of everything that was taken so far, and of this term. Returns its number.
+    /// Starts tracking a WAL write that covers `term` and all entries handed to the caller so far. Returns the write's
+    /// number.
     pub(crate) fn begin_write(&mut self, term: Term) -> u64 {
         debug_assert_eq!(self.taken, self.last(), "a write covers all of the log");
         self.writes_begun += 1;

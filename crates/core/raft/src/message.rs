@@ -50,7 +50,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The size that counts against size limits: the size in protobuf, as Go computes it.
+    /// The entry's size when encoded as protobuf, computed as in etcd's Go library. Size limits are checked against
+    /// this value.
     pub fn encoded_bytes(&self) -> u64 {
         let field = |number: u64| if number == 0 { 0 } else { 1 + varint_bytes(number) };
         let data = self.data.len() as u64;
@@ -161,15 +162,17 @@ pub struct Snapshot {
     pub data: Bytes,
 }
 
-/// The kinds of messages between members. [`MessageKind::wire`] gives the numbers of raftpb.MessageType. Go's local
-/// kinds (hup, beat, storage threads and others) are method calls here.
+/// The kinds of messages between members. [`MessageKind::wire`] gives their numbers in raftpb.MessageType. etcd's Go
+/// library also has message types that never leave a member, such as `MsgHup` and `MsgBeat`, for which we use method
+/// calls instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MessageKind {
     /// A proposal that a follower forwards to the leader. It has no term, and its entries have neither term nor index.
     Propose,
     /// Entries that follow the entry (`index`, `log_term`), and the leader's commit index.
     Append,
-    /// Confirms that the raft logs agree up to `index`, or rejects the entries with a hint where the logs may agree.
+    /// Confirms that the follower's log matches the leader's up to `index`, or rejects the entries. A rejection
+    /// includes a hint about the last index at which the logs may still agree.
     AppendResponse,
     /// Asks for a vote in `term`. The last entry of the candidate is (`index`, `log_term`).
     Vote,
@@ -254,7 +257,8 @@ impl MessageKind {
         }
     }
 
-    /// The kind with this number on the wire; `None` for local kinds and unknown numbers, which must be dropped.
+    /// The kind with this number on the wire. Returns `None` if the number is unknown or belongs to a type that is
+    /// never sent between members, in which case the message must be dropped.
     pub fn from_wire(number: u64) -> Option<MessageKind> {
         MessageKind::ALL
             .into_iter()
@@ -285,13 +289,14 @@ pub struct Message {
     pub from: MemberId,
     /// The sender's term. In a vote request it is the election's term, and in proposals and read requests it is 0.
     pub term: Term,
-    /// The term of the entry at `index`; in a rejected append the term of the entry at `reject_hint`.
+    /// The term of the entry at `index`. In a response that rejects an append, it is the term of the entry at
+    /// `reject_hint` instead.
     pub log_term: Term,
     /// An index in the raft log. See [`MessageKind`] for its meaning.
     pub index: LogIndex,
     /// The entries to append or to propose, or one entry with the context of a read.
     pub entries: Vec<Entry>,
-    /// The commit index that the receiver may take over.
+    /// The index up to which the receiver may treat its log as committed.
     pub commit: LogIndex,
     /// The snapshot in a [`MessageKind::Snapshot`] message. The core only fills in the lowest acceptable index and its
     /// term. The caller must replace this with a real snapshot at that index or later.
@@ -300,7 +305,8 @@ pub struct Message {
     pub reject: bool,
     /// In a rejected append, the last index at which the two raft logs may still agree.
     pub reject_hint: LogIndex,
-    /// The context of heartbeats and their responses, and of votes that a leadership transfer asks for.
+    /// Opaque bytes that a follower copies from a heartbeat into its response. In a vote request, they mark the
+    /// election as part of a leadership transfer.
     pub context: Bytes,
 }
 

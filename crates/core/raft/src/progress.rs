@@ -14,7 +14,7 @@ use crate::output::PeerState;
 pub(crate) struct Progress {
     pub(crate) id: MemberId,
     pub(crate) learner: bool,
-    /// The last entry that is known to be durable on the member, and the same as the leader's.
+    /// The last index up to which the member's log is known to be durable and to match the leader's.
     pub(crate) matched: LogIndex,
     /// The index of the next entry to send. Invariant: `matched < next`.
     pub(crate) next: LogIndex,
@@ -25,7 +25,7 @@ pub(crate) struct Progress {
     pub(crate) pending_snapshot: LogIndex,
     /// The index of the last snapshot that was sent. Entries after it may come from the WAL; see `catch_up`.
     pub(crate) catch_up_from: Option<LogIndex>,
-    /// A catch-up read for the entries after this index is under way.
+    /// While a WAL read for this member is in progress, the index just before the first entry being read.
     pub(crate) reading_after: Option<LogIndex>,
     /// Whether the member has responded since the last check for a quorum.
     pub(crate) recent_active: bool,
@@ -34,7 +34,7 @@ pub(crate) struct Progress {
     pub(crate) inflights: Inflights,
     /// The member's vote in the current election, if it has answered.
     pub(crate) vote: Option<bool>,
-    /// The newest read request that the member has confirmed in this term.
+    /// The sequence number of the newest read request for which the member has confirmed our leadership in this term.
     pub(crate) read_ack: u64,
 }
 
@@ -120,13 +120,13 @@ impl Progress {
         }
     }
 
-    /// Whether the member could commit more entries if it got this commit index now.
+    /// Whether sending the commit index `commit` now would let the member commit more of the entries that it was sent.
     pub(crate) fn can_bump_commit(&self, commit: LogIndex) -> bool {
         commit > self.sent_commit && self.sent_commit < self.next - 1
     }
 
-    /// Records that a message with this commit index was sent. The index may be lower than the last one, because a
-    /// heartbeat carries only what the member is known to have.
+    /// Records the commit index that was just sent to the member. It may be lower than the previously sent value,
+    /// because a heartbeat's commit index is capped at the last entry that the member is known to have.
     pub(crate) fn sent_commit(&mut self, commit: LogIndex) {
         self.sent_commit = commit;
     }

@@ -43,7 +43,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Starts the reads that waited for the first commit of the term.
+    /// Starts confirming the read requests that were held back until this leader had committed an entry in its term.
     pub(crate) fn release_reads(&mut self) {
         let held = self.reads.take_awaiting_commit();
         if held.is_empty() {

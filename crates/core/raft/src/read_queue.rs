@@ -24,7 +24,8 @@ pub(crate) struct ReadRequest {
 /// The read requests received during one term as leader.
 #[derive(Debug, Default)]
 pub(crate) struct ReadQueue {
-    /// Requests that came before the first commit of the term. Until then, the leader does not know the commit index.
+    /// Requests that arrived before this leader committed an entry in its term. They have to wait, because until then
+    /// its commit index may be out of date.
     awaiting_commit: Vec<ReadRequest>,
     /// Requests that wait for a quorum, each with its read index.
     awaiting_quorum: VecDeque<(ReadRequest, LogIndex)>,
@@ -74,7 +75,8 @@ impl ReadQueue {
         (number <= self.confirmed + self.awaiting_quorum.len() as u64).then_some(number)
     }
 
-    /// Takes the next request that is confirmed, if a quorum has confirmed all requests up to `number`.
+    /// Removes and returns the oldest waiting request if its sequence number is at most `number`, the newest request
+    /// that a quorum has confirmed.
     pub(crate) fn pop_confirmed(&mut self, number: u64) -> Option<(ReadRequest, LogIndex)> {
         if self.confirmed >= number {
             return None;

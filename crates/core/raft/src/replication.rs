@@ -31,7 +31,8 @@ impl Raft {
         }
         // Do this before the size check, because it may replace a membership change with an empty entry.
         let pending_conf_index = self.gate_conf_changes(&mut entries);
-        // An entry may have any size if nothing else is uncommitted. Empty entries are always taken.
+        // Enforce the limit on uncommitted bytes. As exceptions, accept a proposal of any size if nothing else is
+        // uncommitted, and always accept empty entries.
         let bytes: u64 = entries.iter().map(|entry| entry.data.len() as u64).sum();
         let total = self.uncommitted_bytes.saturating_add(bytes);
         if self.uncommitted_bytes > 0 && bytes > 0 && total > self.config.uncommitted_bytes_max {
@@ -71,7 +72,7 @@ impl Raft {
         }
     }
 
-    /// Counts entries that are now durable on this leader's disk.
+    /// Records how much of the leader's own log is durable, so that those entries count towards the quorum.
     pub(crate) fn acknowledge_own_log(&mut self) {
         let durable = self.log.durable();
         if let Some(position) = self.position(self.config.id)
@@ -82,10 +83,10 @@ impl Raft {
         }
     }
 
-    /// Commits the entries that a quorum has, if the last of them is of this term. Returns whether the commit index has
-    /// moved.
+    /// Advances the commit index to the last entry that a quorum has stored, provided that this entry is from the
+    /// current term. Returns whether the commit index has moved.
     ///
-    /// Counting alone never commits entries of earlier terms (Raft paper, section 5.4.2).
+    /// It isn't safe to commit an entry from an earlier term just because a quorum has it (Raft paper, section 5.4.2).
     pub(crate) fn maybe_commit(&mut self) -> bool {
         let reached = LogIndex(self.reached(|peer| peer.matched.0));
         let before = self.log.commit();
@@ -104,7 +105,8 @@ impl Raft {
         self.broadcast_append();
     }
 
-    /// Whether this leader has committed an entry in its term. Only then is its commit index that of the cluster.
+    /// Whether this leader has committed an entry in its own term. Until it has, its commit index may lag behind what
+    /// earlier leaders committed.
     pub(crate) fn has_committed_in_term(&self) -> bool {
         self.log.term(self.log.commit()) == Some(self.term)
     }
@@ -128,8 +130,8 @@ impl Raft {
         let Some(previous_term) = self.log.term(previous) else {
             return self.send_catch_up(position, even_empty);
         };
-        // With a full window only an empty message is sent. If all in-flight messages were lost, its response opens the
-        // window again.
+        // If the limit on in-flight messages has been reached, send an append without entries. Its response lets
+        // replication resume even if all the in-flight messages were lost.
         let entries = if peer.state == PeerState::Replicate && peer.inflights.is_full() {
             Vec::new()
         } else {
@@ -155,8 +157,9 @@ impl Raft {
         let Some(term) = self.log.term(index) else {
             return false;
         };
-        // Catch-up reads only work after a snapshot from this term, so a new leader waits until its first entry is
-        // applied. The wait is limited, because committing that entry may require this very follower.
+        // A new leader delays snapshots until it has applied an entry of its own term, because only such a snapshot can
+        // be followed by entries read from the WAL. It waits for at most half an election timeout, because it may need
+        // this very follower to commit that entry.
         if self.catch_up_enabled
             && term != self.term
             && self.election_elapsed < self.config.election_ticks / 2
@@ -184,8 +187,8 @@ impl Raft {
                 continue;
             }
             let peer = &mut self.peers[position];
-            // The member may lack committed entries, so the message carries only the commit index that its raft log is
-            // known to cover.
+            // The follower may not have all committed entries yet, so cap the commit index at the last entry that it is
+            // known to have.
             let commit = peer.matched.min(self.log.commit());
             peer.sent_commit(commit);
             let mut message = self.message(MessageKind::Heartbeat, self.peers[position].id);
@@ -214,7 +217,8 @@ impl Raft {
         let first = self.log.first();
         let peer = &mut self.peers[position];
         let news = peer.update(message.index);
-        // A probe also succeeds if it finds that the follower lacks nothing.
+        // A follower in the probe state may confirm only entries that we already knew it had. That still ends the
+        // probing, because it shows where the logs match.
         let probed = peer.matched == message.index && peer.state == PeerState::Probe;
         if !news && !probed {
             return Ok(());
@@ -222,7 +226,8 @@ impl Raft {
         match peer.state {
             PeerState::Probe => peer.become_replicate(),
             PeerState::Snapshot if peer.matched + 1 >= first => {
-                // The follower has a snapshot from which the entries in memory continue.
+                // The follower has caught up far enough that the entries it needs next are in memory, so normal
+                // replication can resume.
                 peer.become_probe();
                 peer.become_replicate();
             }
@@ -244,8 +249,8 @@ impl Raft {
     }
 
     fn handle_rejection(&mut self, position: usize, message: &Message) {
-        // Terms never decrease along a log, so up to the hint, the follower has no entry with a term above `log_term`.
-        // Skip over our entries with higher terms instead of probing each one.
+        // The follower's entry at `reject_hint` has the term `log_term`, so none of its earlier entries has a higher
+        // term. Our entries with higher terms therefore can't match, and we skip them instead of probing each one.
         let hint = if message.log_term > Term::ZERO {
             self.log
                 .find_conflict_by_term(message.reject_hint, message.log_term)
@@ -292,7 +297,8 @@ impl Raft {
         self.log.refuse_conflict(&message)?;
         let mut response = self.message(MessageKind::AppendResponse, message.from);
         if message.index < self.log.commit() {
-            // The entries are known already. The commit index tells the leader how far the raft logs agree.
+            // This append starts within our committed entries, which must match the leader's. Reply with our commit
+            // index so that the leader continues from there.
             response.index = self.log.commit();
             self.send_durably(response);
             return Ok(());
@@ -391,18 +397,19 @@ impl Raft {
         {
             let peer = &mut self.peers[position];
             if !sent {
-                // Probing must not start after a snapshot that did not arrive.
+                // The snapshot didn't arrive, so forget its index. Otherwise `become_probe` would resume after that
+                // index.
                 peer.pending_snapshot = LogIndex::ZERO;
             }
             peer.become_probe();
-            // Pause either way. After a success, the follower's response tells us where to continue. After a failure,
-            // we retry with the next heartbeat.
+            // Pause replication whether or not the snapshot arrived. If it did, the follower's response tells us where
+            // to continue. If it didn't, we retry with the next heartbeat.
             peer.paused = true;
         }
     }
 
-    /// Transfers leadership to a member, if this one is the leader or knows it. The transfer ends when another member
-    /// becomes leader, or after an election timeout.
+    /// Asks for leadership to be transferred to `to`. A follower forwards the request to its leader, or drops it if it
+    /// has no leader. The transfer ends when another member becomes leader, or after an election timeout.
     pub fn transfer(&mut self, to: MemberId) {
         match self.role {
             Role::Leader => self.begin_transfer(to),

@@ -146,8 +146,8 @@ impl Raft {
         }
     }
 
-    /// Compares the term of the message with this member's term, and follows a newer one. Returns whether the message
-    /// is to be handled.
+    /// Compares the message's term with this member's term, and becomes a follower if a newer term has begun. Returns
+    /// whether the message should be processed further.
     fn settle_term(&mut self, message: &Message) -> bool {
         let kind = message.kind;
         let from_leader = matches!(
@@ -174,8 +174,8 @@ impl Raft {
         }
         let guarded = self.config.check_quorum || self.config.pre_vote;
         if guarded && matches!(kind, MessageKind::Append | MessageKind::Heartbeat) {
-            // Tell the stale leader about our newer term. With pre-vote or check-quorum, no other message would, and
-            // this member would be stuck, unable either to win an election or to follow that leader.
+            // Tell the stale leader about our newer term. With pre-vote or check-quorum enabled, it has no other way to
+            // find out, and this member would be stuck: it could neither win an election nor follow that leader.
             let response = self.message(MessageKind::AppendResponse, message.from);
             self.send_durably(response);
         } else if kind == MessageKind::PreVote {
@@ -228,8 +228,8 @@ impl Raft {
             }
             _ => {}
         }
-        // A transfer request may name this member in `from`, as the future leader. The only other messages that may do
-        // so are forwarded proposals and reads, which were handled above.
+        // Reject messages that claim to come from this member. Transfer requests are exempt, because their `from` names
+        // the future leader. (Forwarded proposals and reads may name this member too, but they were handled above.)
         if message.from == self.config.id && message.kind != MessageKind::TransferLeader {
             return Err("it is from this member itself");
         }
@@ -245,9 +245,9 @@ impl Raft {
             MessageKind::ReadIndexResponse if message.entries.len() != 1 => {
                 Err("a read response without context")
             }
-            // Vote requests are deliberately accepted even if the candidate's last entry has the requested term or a
-            // later one. A crash can keep a write's entries but lose its hard state, and Go then restarts in the older
-            // term. Such a candidate needs an answer, or it would keep asking forever.
+            // We deliberately accept a vote request whose term isn't above the term of the candidate's last entry. An
+            // etcd member sends such requests after a crash that kept its new entries but lost its new term. It needs
+            // an answer, or it would keep asking forever.
             _ => Ok(()),
         }
     }

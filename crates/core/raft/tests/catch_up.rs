@@ -96,7 +96,8 @@ fn behind_a_snapshot() -> Leader {
     let mut leader = Leader::new();
     leader.write_to(10);
     leader.sent();
-    // The in-flight messages are lost, and the entries that the learner needs are compacted.
+    // Make the learner reject the appends until the leader has backed up to entries that are already compacted, which
+    // forces it to send a snapshot.
     leader.hear(leader.raft.last_index().0, true);
     leader.hear(0, true);
     leader.raft.report_unreachable(MemberId(2));
@@ -146,7 +147,7 @@ fn catch_up_reads_end_where_the_entries_in_memory_begin() {
     assert!(leader.raft.needs_catch_up_reads(MemberId(2)));
     leader.fetch(28);
     assert!(!leader.raft.needs_catch_up_reads(MemberId(2)));
-    // Entries that were lost on the way are needed again.
+    // The learner rejects an append because earlier messages were lost, so the leader has to read from the WAL again.
     leader.hear(20, true);
     assert!(leader.raft.needs_catch_up_reads(MemberId(2)));
     let newer = incoming(MessageKind::Heartbeat, leader.raft.term() + 1);
@@ -170,7 +171,7 @@ fn lost_catch_up_entries_are_sent_again() {
     leader.raft.step(heard).unwrap();
     leader.settle();
     assert_eq!(leader.sent(), [(MessageKind::Append, 14, vec![])]);
-    // The empty message is not repeated with each proposal.
+    // The leader has already sent an empty append to detect the loss, and must not send another for every new proposal.
     leader.write_to(31);
     assert_eq!(leader.sent(), []);
     leader.hear(14, true);
@@ -242,7 +243,8 @@ fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapsho
         .unwrap();
     leader.settle();
     leader.hear(10, true);
-    // The first entry cannot be committed without this follower.
+    // The new leader delays the snapshot until its first entry is applied, but it can't commit that entry without this
+    // follower. After `ticks` ticks it must send the snapshot anyway.
     for _ in 0..ticks {
         assert!(leader.sent().iter().all(|sent| sent.0 != MessageKind::Snapshot));
         leader.raft.tick();

@@ -80,7 +80,7 @@ struct Stage {
     seed: u64,
 }
 
-/// The reason why a file stopped.
+/// Why a test script stopped before its end.
 #[derive(Debug, PartialEq)]
 enum Stop {
     /// The seed produced different election timeouts than the file asks for, so try another seed.
@@ -154,7 +154,8 @@ fn parse(text: &str) -> Vec<Command> {
     commands
 }
 
-/// The lines that are compared: without log lines and indentation, and without "ok", which stands for no output.
+/// Extracts the lines to compare from a command's output. Drops log lines, indentation, and the word "ok", which the
+/// scripts use for empty output.
 fn compared(text: &str) -> Vec<String> {
     let log = ["DEBUG ", "INFO ", "WARN ", "ERROR "];
     text.replace("EntryConfChangeV2", "EntryConfChange")
@@ -495,7 +496,8 @@ impl Stage {
                 self.raft(ends[0]).transfer(ends[1]);
             }
             "send-snapshot" => self.send_snapshot(first(), command.ids()[1]),
-            // Our election timeouts come from a seed, so the file runs again until a seed fits.
+            // We can't set an election timeout directly, because ours come from a seed. If the timeout isn't the one
+            // that the script asks for, the script is run again with another seed.
             "set-randomized-election-timeout" => {
                 let wanted = command.options().next().unwrap().1[0].to_owned();
                 if u64::from(self.raft(first()).status().election_timeout) != number(&wanted) {

@@ -228,10 +228,11 @@ fn a_lone_voter_is_elected_within_two_election_timeouts() {
 #[test]
 fn a_member_restarts_from_the_snapshot_or_from_the_data_file() {
     let log = || vec![entry(1, 1, ""), entry(1, 2, "a"), entry(2, 3, "b")];
-    // From the snapshot: all entries after it come out again.
+    // When restarting from the snapshot, all entries after it are delivered for applying again.
     let mut raft = lone(state(2, 1, 3), log(), 0);
     assert_eq!(settle(&mut raft).len(), 3);
-    // From the data file, whose consistent index may be ahead of the commit index in the WAL.
+    // When restarting from the data file, its applied index may be ahead of the commit index in the WAL, so the commit
+    // index is raised to match.
     let mut raft = lone(state(2, 1, 1), log(), 3);
     assert_eq!(raft.commit_index(), LogIndex(3));
     let output = raft.poll().unwrap();

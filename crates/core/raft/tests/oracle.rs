@@ -59,7 +59,8 @@ use crate::go::text::{entries_text, ids, is_promise, message_text, normalize, st
 use crate::go::{self, Go, ReleaseLine};
 use crate::harness::{Disk, Node, Restart, decode_change, encode_change};
 
-/// The situations that each run must reach. The long form reaches them millions of times.
+/// The situations that every run must encounter, or the test wouldn't cover enough. The long run (`cargo xtask oracle`)
+/// encounters them millions of times.
 const WANTED: [&str; 27] = [
     "add learner",
     "add voter",
@@ -103,7 +104,8 @@ struct Pair {
     /// Pairs (from, to) whose messages are lost.
     cut: BTreeSet<(MemberId, MemberId)>,
     slow_disks: bool,
-    /// Whether the cluster may shrink to one voter. Then there are no reads.
+    /// Whether the cluster may shrink to one voter. Such runs send no reads, because a lone voter handles them
+    /// differently in Go.
     lone: bool,
     changes: bool,
     /// The IDs of members that were ever removed.
@@ -249,7 +251,8 @@ impl Pair {
         let (state, index) = handed.rsplit_once(' ').unwrap();
         self.handed.insert(id, LogIndex(index.parse().unwrap()));
         *handed = state.to_owned();
-        // Leave responses to forwarded reads alone, since only a leader's own answers can differ in timing.
+        // Go's raft 3.6 may answer reads later than we do, so allow for that. Skip this when the command delivers a
+        // read index response (type 16) to a follower, because only the leader's timing can differ.
         let raft = self.nodes[&id].raft.as_ref().unwrap();
         if self.line == ReleaseLine::V3_6 && !command.starts_with(&format!("step {id:?} 16 ")) {
             self.old_reads.answers(raft, &mut own, &mut other);
@@ -522,7 +525,7 @@ impl Pair {
             6..=8 => (ConfChangeKind::RemoveNode, old),
             9 => (ConfChangeKind::AddNode, gone),
             10 => (ConfChangeKind::AddLearnerNode, gone),
-            // etcd never demotes a voter.
+            // This may demote a voter to a learner, which etcd itself never does.
             11 => (ConfChangeKind::AddLearnerNode, old),
             12 => (ConfChangeKind::AddNode, Some(MemberId::NONE)),
             _ => (ConfChangeKind::UpdateNode, old),

@@ -40,7 +40,7 @@ struct Cluster {
     traces: bool,
     /// Whether network failures last longer than an election.
     long_cuts: bool,
-    /// How often members crash, in eighths. With many crashes there is rarely a leader.
+    /// The crash rate, on a scale of 0 to 8. At high rates the cluster rarely has a leader.
     crashes: u8,
 }
 
@@ -432,8 +432,8 @@ impl Cluster {
             self.next_id += 1;
             MemberId(self.next_id - 1)
         } else {
-            // As in etcd, removed members never return under their ID, and voters are not demoted. So only learners are
-            // added again, as voters.
+            // As in etcd, a removed member never rejoins under its old ID, and voters are never demoted. The only
+            // change that adds an existing ID is therefore the promotion of a learner.
             let members = &self.nodes[&id].app.members;
             if kind == ConfChangeKind::AddNode && members.learners.contains(&old) {
                 old
@@ -624,7 +624,7 @@ impl Cluster {
         }
     }
 
-    /// Each member ticks once, and then everything that follows happens without faults.
+    /// Ticks every running member once, and then lets the cluster process the results without injecting faults.
     fn calm_round(&mut self) {
         for id in self.up() {
             self.nodes.get_mut(&id).unwrap().raft().tick();
@@ -672,8 +672,8 @@ impl Cluster {
                 .any(|id| self.nodes[id].app.members == members)
     }
 
-    /// Ends all faults. Within a bounded time, all members must agree on new proposals. Returns false if the cluster is
-    /// stranded.
+    /// Stops injecting faults, and checks that all members agree on new proposals within a bounded time. Returns false
+    /// if the cluster can't elect a leader because of the Raft limitation that `is_stranded` detects.
     fn calm(&mut self) -> bool {
         self.note(|| "calm".into());
         self.cut.clear();
@@ -689,7 +689,8 @@ impl Cluster {
         for _ in 0..120 {
             self.calm_round();
         }
-        // A removed member may still have been the leader.
+        // Stop the removed members, because one of them may still be the leader, and give the others time to elect a
+        // new leader.
         self.stop_removed();
         for _ in 0..120 {
             self.calm_round();

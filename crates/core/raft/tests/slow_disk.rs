@@ -12,7 +12,7 @@ use crate::harness::{Node, Restart, voters};
 struct Cluster {
     nodes: Vec<Node>,
     network: Vec<Message>,
-    /// The writes of this member do not complete.
+    /// The ID of the member whose disk writes never complete, or 0 for none.
     frozen: u64,
 }
 
@@ -75,7 +75,7 @@ impl Cluster {
     }
 }
 
-/// etcd issue 22214.
+/// Regression test for etcd issue 22214.
 #[test]
 fn a_quorum_commits_while_the_leaders_disk_is_frozen() {
     let mut cluster = Cluster::new(3);
@@ -144,7 +144,8 @@ fn entries_that_a_frozen_disk_lost_come_back_from_the_other_members() {
         cluster.node(leader).raft().tick();
         cluster.settle();
     }
-    // The digest covers all applied entries, including the empty one of the new leader.
+    // The old leader must end up with the same state as the new leader. The digest has changed since the crash, because
+    // it also covers the new leader's empty entry.
     let (own, others) = (cluster.node(1).app.clone(), cluster.node(leader).app.clone());
     assert_eq!(own, others);
     assert!(own.index > index && own.digest != digest);
@@ -191,7 +192,7 @@ fn a_follower_with_a_frozen_disk_does_not_count() {
         index,
         "it has the entry, but not on its disk"
     );
-    // It can neither be elected nor vote before the new term is on its disk.
+    // Member 2 can neither vote nor be elected, because its frozen disk can't store the new term.
     cluster.node(1).crash(0, 0);
     cluster.node(3).start(Restart::FromApplication);
     for _ in 0..30 {
@@ -209,8 +210,8 @@ fn a_follower_with_a_frozen_disk_does_not_count() {
     assert!(cluster.node(2).raft().commit_index() > index);
 }
 
-/// The thread that syncs the WAL sends the messages that waited for it. Responses to them may arrive before `persisted`
-/// is called.
+/// Vote requests are sent by the thread that syncs the WAL, so the responses may arrive before `persisted` is called.
+/// Those votes must count as soon as `persisted` reports the candidate's own vote.
 #[test]
 fn votes_count_as_soon_as_the_candidates_own_vote_is_durable() {
     let members = voters(3);

@@ -65,7 +65,8 @@ impl Stage {
     fn command(&mut self, line: &str) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
-            // new 1 2 3 [learner 4] [name=value ...]: a cluster that has applied its first membership changes.
+            // `new 1 2 3 [learner 4] [name=value ...]` creates a cluster whose members have applied their initial
+            // membership changes.
             ["new", ref rest @ ..] => self.create(rest),
             // join 4: starts member 4 with an empty disk.
             ["join", id] => {
@@ -128,7 +129,8 @@ impl Stage {
                     self.say("nothing to apply");
                 }
             }
-            // deliver [TO]: delivers all messages (to TO) that are under way, in order, once.
+            // `deliver [[FROM] TO]` delivers the messages that are currently in flight, in order. The arguments
+            // restrict it to one receiver, or to one sender and receiver.
             ["deliver"] => self.deliver(|_| true),
             ["deliver", to] => self.deliver(|message| message.to == member_id(to)),
             ["deliver", from, to] => {
@@ -136,7 +138,7 @@ impl Stage {
             }
             ["drop"] => self.network.clear(),
             ["drop", to] => self.network.retain(|message| message.to != member_id(to)),
-            // settle [ID ...]: runs everything that can happen without a tick (between these members).
+            // `settle [ID ...]` runs the listed members, or all members, until nothing more can happen without a tick.
             ["settle"] => self.settle(&self.nodes.keys().copied().collect::<Vec<_>>()),
             ["settle", ref ids @ ..] => self.settle(&ids.iter().map(|id| member_id(id)).collect::<Vec<_>>()),
             ["state"] => {
@@ -242,7 +244,7 @@ impl Stage {
         }
     }
 
-    /// Puts the messages that may leave on the network.
+    /// Moves the messages in a member's outbox onto the network. If `tell` is set, also prints them.
     fn collect(&mut self, id: MemberId, tell: bool) {
         for message in std::mem::take(&mut self.nodes.get_mut(&id).unwrap().outbox) {
             if tell {
@@ -299,7 +301,8 @@ impl Stage {
         }
     }
 
-    /// step 2 Append from=1 term=3 index=5 log_term=2 commit=9 entries=6/3,7/3 ...
+    /// Passes a hand-written message to member `to`. An example of the command is `step 2 Append from=1 term=3 index=5
+    /// log_term=2 commit=9 entries=6/3,7/3`.
     fn step(&mut self, to: MemberId, words: &[&str]) {
         let kind = MessageKind::ALL
             .into_iter()
@@ -319,7 +322,7 @@ impl Stage {
                 "reject" => message.reject = value == "yes",
                 "context" => message.context = Bytes::copy_from_slice(value.as_bytes()),
                 "entries" => message.entries = value.split(',').map(parse_entry).collect(),
-                // snapshot=9/2:1,2,3
+                // The format is `snapshot=INDEX/TERM:VOTERS`, for example `snapshot=9/2:1,2,3`.
                 "snapshot" => {
                     let (place, voters) = value.split_once(':').unwrap();
                     let (index, term) = place.split_once('/').unwrap();

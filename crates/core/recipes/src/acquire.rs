@@ -64,7 +64,8 @@ pub(crate) struct Acquire {
 struct Place {
     created: Revision,
     written: Revision,
-    /// Whether the third rule in the module documentation allows this call to delete the key.
+    /// Whether this call may delete the key. It must not if the key already existed and was the oldest in the queue
+    /// when this call wrote it, because another call may then hold the lock (rule 3 in the module documentation).
     may_delete: bool,
     /// The newest revision at which the key is known to have existed.
     seen: Revision,
@@ -89,7 +90,7 @@ enum State {
     Leaving,
 }
 
-/// What one transaction saw of the queue.
+/// The state of the lock or election queue, as read by a single transaction.
 struct Sight {
     header: ResponseHeader,
     own: Option<KeyValue>,
@@ -123,7 +124,8 @@ impl Recipe for Acquire {
             Input::Cancelled => {
                 self.has_ended = true;
                 match self.state {
-                    // Wait for the write's response, because the deletion has to be conditional on its revision.
+                    // Don't clean up until the pending write has returned, because the deletion must be conditional on
+                    // that write's revision.
                     State::Writing => Next::KeepWaiting.into(),
                     _ => self.leave(cluster),
                 }
@@ -184,7 +186,7 @@ impl Acquire {
         Step::request(Method::Txn, &txn(Some(unchanged), success, reads))
     }
 
-    /// The two reads that make up a [`Sight`]: this call's key, and `other`.
+    /// Builds the two range requests from whose results a [`Sight`] is made: one for this call's key, and `other`.
     fn reads(&self, other: RangeRequest) -> Vec<Op> {
         let other = RangeRequest {
             keys_only: true,
@@ -223,9 +225,9 @@ impl Acquire {
         let seen = sight.own.map(|own| Revision(own.mod_revision));
         let is_oldest = sight.ahead.is_none();
         if !self.has_ended {
-            // Unless the key is the oldest, keep its value for now and set ours in a second write. A single write could
-            // be applied after this call was cancelled and another has won, and would then overwrite the leader's
-            // value.
+            // Only set our value now if the key is the oldest in the queue. Otherwise keep the existing value, and set
+            // ours in a later write. This write might be applied late, after this call was cancelled and another call
+            // has won the election, and it must not overwrite that leader's value.
             let value = self.value.clone().filter(|_| is_oldest);
             return match seen {
                 Some(seen) => self.write(seen, value),
@@ -259,8 +261,8 @@ impl Acquire {
             .own
             .filter(|own| Revision(own.create_revision) == place.created)
         else {
-            // Another call had written the key and has probably deleted it on cancellation. This call still wants its
-            // turn, so it joins the queue again.
+            // Our key is gone. Another call with the same lease had written it too, and probably deleted it when that
+            // call was cancelled. This call is still waiting, so it joins the queue again.
             if place.is_shared {
                 return self.join();
             }
@@ -294,7 +296,8 @@ impl Acquire {
             (None, _) if !is_compacted => Next::KeepWaiting.into(),
             (_, Some(place)) => self.check(place),
             (Some(first), None) if !is_delete(first) => self.join(),
-            // The lease has ended, or somebody has removed the caller from the queue on purpose.
+            // Our key was deleted, either because its lease ended or because somebody deliberately removed the caller
+            // from the queue.
             (_, None) => self.fail(self.gone(), cluster),
         }
     }
@@ -362,8 +365,8 @@ impl Acquire {
         };
         let mut deletion = delete(&self.key);
         if cluster == Cluster::Mixed {
-            // etcd members don't follow the second rule, so a client may hold the oldest key without having rewritten
-            // it. Only delete the key if it isn't the oldest.
+            // Some members may be etcd, which grants a lock without rewriting its key. If the key is the oldest, a
+            // client may therefore hold the lock without our noticing, so only delete the key if it isn't the oldest.
             let is_oldest = none_older(&self.prefix, place.created);
             deletion = Op::RequestTxn(txn(Some(is_oldest), Vec::new(), vec![deletion]));
         }

@@ -120,7 +120,8 @@ impl Observe {
         if !self.has_leader {
             let put = response.events.into_iter().find(|event| !is_delete(event));
             return match put.and_then(|event| event.kv) {
-                // Follow the key from its own revision, because the response header may already be at a later one.
+                // Watch the new leader's key from the revision at which it was written. The revision in the response
+                // header may be later, and starting there could skip changes.
                 Some(kv) => self.follow(
                     ResponseHeader {
                         revision: kv.mod_revision,

@@ -93,7 +93,8 @@ impl Recipe for Release {
         match kv.filter(|_| is_wanted) {
             Some(kv) => self.delete(Some(Revision(kv.mod_revision))),
             None if self.is_deleting => self.released(response.header),
-            // This deletes nothing, but it fails if the caller may not write the key, as the call does in etcd.
+            // There is no key to release. Send a deletion that can't match anyway, so that a caller without write
+            // permission gets an error, as it would from etcd.
             None => self.delete(Some(Revision::ZERO)),
         }
     }

@@ -109,7 +109,7 @@ pub(crate) fn txn(compare: Option<Compare>, success: Vec<Op>, failure: Vec<Op>) 
     }
 }
 
-/// For each range in a transaction's response, the first key-value pair that it found.
+/// The first key-value pair, if any, of each range response in a transaction's response.
 pub(crate) fn found(response: &TxnResponse) -> impl Iterator<Item = Option<KeyValue>> {
     response.responses.iter().filter_map(|op| match &op.response {
         Some(Response::ResponseRange(range)) => Some(range.kvs.first().cloned()),

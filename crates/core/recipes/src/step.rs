@@ -17,7 +17,7 @@ pub enum Input {
     Start,
     /// The outcome of [`Next::Request`]. After a timeout, the request may have been applied, or may still be.
     Response(Result<Bytes, Status>),
-    /// A message of the stream of [`Next::Watch`], or the error that has ended it.
+    /// The next message from the watch stream that [`Next::Watch`] opened, or the error that ended the stream.
     Watched(Result<WatchResponse, Status>),
     /// A [`Next::Pause`] is over.
     Resumed,
@@ -25,12 +25,13 @@ pub enum Input {
     Cancelled,
 }
 
-/// Whether all members are known to follow the rules of this crate.
+/// Whether every member of the cluster is known to run this implementation of locks and elections. If some may run
+/// etcd, a call has to be more careful about deleting its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cluster {
     /// Every member writes a caller's key before it reports that the caller has won.
     Uniform,
-    /// Some member may be etcd, which lets a repeated call win without a write.
+    /// Some members may be etcd, which can grant a lock or leadership to a retried call without rewriting its key.
     Mixed,
 }
 
@@ -94,9 +95,9 @@ impl Step {
         }
     }
 
-    /// Ends the call with an error. The status code becomes `Unknown`, as in etcd, whose services use a client library
-    /// that drops the codes. If the member turned the call away, we keep the code so that the client tries another
-    /// member.
+    /// Ends the call with an error. The status code normally becomes `Unknown`, because etcd's lock and election
+    /// services lose the original code too. If the error means that this member can't serve requests right now, we keep
+    /// the code so that the client tries another member.
     pub(crate) fn failure(status: Status) -> Step {
         let code = if is_turned_away(&status) {
             status.code
@@ -122,7 +123,7 @@ pub(crate) trait Recipe {
 /// learner, or hasn't caught up since it started. Such a request was never proposed.
 pub(crate) fn is_turned_away(status: &Status) -> bool {
     [error::NO_LEADER, error::NOT_CAUGHT_UP, error::TOO_FULL_TO_CATCH_UP].contains(status)
-        // The code of this error depends on the release line.
+        // Compare only the message here, because this error's status code differs between etcd releases.
         || status.message == error::NOT_SUPPORTED_FOR_LEARNER.message
 }
 

@@ -1,8 +1,10 @@
 //! Applies the entries that change the cluster itself: its members, its version and its downgrade state.
 //!
-//! Unlike other entries, these can still have an effect when they are replayed after a restart. Replayed versions,
-//! attributes and downgrades update the membership in memory. Replayed membership changes are only applied, and
-//! replayed entries only written to the data file, if the membership has to be rebuilt (see `Options::seed`).
+//! Most entries are skipped when they are replayed after a restart, but these are not. Replaying a change to the
+//! cluster version, a member's attributes or the downgrade state updates the membership in memory.
+//!
+//! If the membership has to be rebuilt (see `Options::seed`), replay goes further: it also applies changes to the
+//! member list, and writes all of these changes to the data file.
 
 use std::sync::Arc;
 
@@ -32,7 +34,8 @@ impl Machine {
             Request::ClusterVersionSet(set) => {
                 let to = parse_version(index, &set.ver)?;
                 let from = self.shared.membership.version;
-                // Don't check replayed entries, because the cluster may since have been downgraded from that version.
+                // Only check that we support the version if the entry is new. A replayed entry may name a higher
+                // version from which the cluster has since been downgraded.
                 if !is_replay {
                     self.refuse_version(to)?;
                 }
@@ -100,7 +103,8 @@ impl Machine {
                 index,
                 reason: error.to_string(),
             })?;
-        // The members in the data file already include the change, and raft has started from them.
+        // Skip a replayed change. The member list in the data file already includes it, and raft was initialized from
+        // that list.
         if is_replay && !self.rebuilds_membership {
             return Ok(Applied::default());
         }

@@ -44,7 +44,7 @@ pub struct Reply {
 /// The event after which a reply may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReplyAfter {
-    /// The entry is applied and published.
+    /// The reply can be sent once the entry has been applied and its effects are visible to readers.
     #[default]
     Apply,
     /// The compaction up to this revision is finished and committed to the data file (a physical compaction).
@@ -57,8 +57,8 @@ pub enum ReplyAfter {
 #[derive(Debug, Clone, PartialEq)]
 #[allow(missing_docs)]
 pub enum Effect {
-    /// The first entry of a term was applied. Its leader now knows all entries that were committed before, and becomes
-    /// responsible for the expiry of leases (`Lessor::promote`).
+    /// The first entry of a term was applied, so the new leader has applied everything that earlier leaders committed.
+    /// It can now take over the job of expiring leases (`Lessor::promote`).
     TermStarted {
         term: Term,
     },

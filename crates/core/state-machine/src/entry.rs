@@ -44,8 +44,8 @@ pub enum EntryKind {
     ConfChangeV2,
 }
 
-/// The ID of the request in an entry, which [`crate::Machine::apply`] passes to `waits`. `None` if the data has no ID;
-/// `apply` rejects such an entry.
+/// The ID of the request in an entry, which [`crate::Machine::apply`] uses to find out whether a client is waiting.
+/// Returns `None` if the entry has no ID, in which case `apply` rejects it.
 pub fn request_id(data: &Bytes) -> Option<u64> {
     request_id_fast(data).or_else(|| id_of(&go_protobuf::decode(data).ok()?))
 }
@@ -62,7 +62,8 @@ pub fn published_attributes(data: &Bytes) -> Option<(MemberId, membershippb::Att
 pub fn cluster_version(data: &Bytes) -> Option<Version> {
     for field in Fields::of(data.clone()) {
         match field.ok()? {
-            // Skip a leading header. Fields are in ascending order, so only auth and cluster requests come after it.
+            // Skip the header (field 100). Fields are encoded in ascending order, so it precedes the cluster version
+            // request (field 1300).
             (100, _) => {}
             (1300, Payload::Bytes(set)) => {
                 return membershippb::ClusterVersionSetRequest::decode(set)
@@ -89,8 +90,8 @@ pub fn is_v2_write(data: &Bytes) -> bool {
     matches!(converted, Some(Err(Error::V2Request { method, .. })) if ["PUT", "POST", "DELETE"].contains(&&*method))
 }
 
-/// Strips the user name and token from a login entry, keeping only its request ID. Applying the result is equivalent as
-/// far as the data file is concerned, because logins never change it. Returns `None` for any other entry.
+/// Strips the user name and token from a login entry, keeping only its request ID. The stripped entry has the same
+/// effect on the data file as the original, because logins store nothing there. Returns `None` for any other entry.
 pub fn without_token(data: &Bytes) -> Option<Vec<u8>> {
     Fields::of(data.clone())
         .find(|field| matches!(field, Ok((1012, _))))?

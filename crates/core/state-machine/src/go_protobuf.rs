@@ -24,8 +24,8 @@ use prost_types::{FileDescriptorSet, field_descriptor_proto::Type};
 use crate::request::InternalRequest;
 use crate::wire::put_message;
 
-/// The maximum nesting of txns: twice what etcd's decoder accepts since 3.7. Checking and executing such a txn needs
-/// more than the usual stack; see [`APPLY_STACK_BYTES`].
+/// The maximum nesting depth of transactions, which is twice the limit of etcd 3.7's decoder. A transaction this deep
+/// needs a larger stack than usual; see [`APPLY_STACK_BYTES`].
 const TXN_DEPTH_MAX: usize = 10_000;
 
 /// The stack size, in bytes, that a thread needs to apply entries. It is large because nested transactions are checked,
@@ -285,7 +285,8 @@ impl<'a> Walk<'a> {
         Some((number, Payload::Other))
     }
 
-    /// The number and wire type of a field. An invalid number is returned as 0, which no message has.
+    /// Reads a field's key, and returns its field number and wire type. A field number that is too large is returned as
+    /// 0, so that it is treated as an unknown field.
     fn key(&mut self) -> Option<(u32, u64)> {
         let key = self.varint()?;
         let number = u32::try_from(key >> 3).unwrap_or(0);
@@ -376,7 +377,7 @@ mod tests {
 
     #[test]
     fn unknown_fields_may_have_overlong_numbers_as_in_etcd_3_6() {
-        // A key of more than 32 bits, and a varint that is too long.
+        // Build a put with two oddities: a field key that needs more than 32 bits, and an overlong varint.
         let mut put = vec![0x0a, 1, b'k'];
         number((1 << 35) | (2000 << 3), &mut put);
         put.push(7);

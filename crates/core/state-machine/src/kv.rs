@@ -43,8 +43,8 @@ impl From<mvcc::Error> for Stop {
 /// The stored pair that a put replaces. `None` if it does not exist or is not needed.
 type Previous = Option<Bytes>;
 
-/// Checks a put, and reads the pair that it replaces, if the put or its response needs it. The lease is checked first,
-/// as in etcd (txn/put.go).
+/// Validates a put. Also reads the key-value pair that it would replace, if the put or its response needs that pair. As
+/// in etcd (txn/put.go), the lease is checked first.
 pub(crate) fn check_put(
     reader: &Reader<'_>,
     leases: &Leases,
@@ -75,8 +75,8 @@ pub(crate) struct Writer<'a> {
     pub(crate) budget: ResponseBudget,
 }
 
-/// Tracks the size of the key-value pairs in a response against a limit. It must never affect what is written, because
-/// only one member builds the response and all members must write the same data.
+/// Tracks the size of the key-value pairs in a response against a limit. Exceeding the limit must never affect what is
+/// written, because only one member builds the response, while all members must write the same data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseBudget {
     used: usize,
@@ -108,8 +108,9 @@ impl ResponseBudget {
 }
 
 impl Writer<'_> {
-    /// Puts a key, or fails without writing anything. A transaction has been checked as a whole beforehand, but the
-    /// checks are repeated here and see the effects of its earlier operations.
+    /// Puts a key, or fails without writing anything. If the put is part of a transaction, it has already been checked
+    /// against the state before that transaction. We check it again here, this time with the effects of the
+    /// transaction's earlier operations.
     pub(crate) fn put(&mut self, put: &pb::PutRequest) -> Result<Op, Stop> {
         let previous = check_put(&self.txn.reader(), self.leases, put, self.answered)?;
         if put.prev_kv || put.ignore_value || put.ignore_lease {
@@ -179,7 +180,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Adds pairs to the response. If they do not fit, the transaction continues as if no client was waiting.
+    /// Counts `kvs` towards the response size limit. Once the limit is exceeded, the transaction keeps running but
+    /// stops building its response.
     fn charge<'b>(&mut self, kvs: impl IntoIterator<Item = &'b Bytes>) {
         self.answered &= self.budget.charge(kvs);
     }

@@ -24,7 +24,8 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub struct Leases {
     by_id: BTreeMap<LeaseId, Lease>,
-    // Only used for lookups, never iterated: its order cannot matter.
+    // The lease of each key. A `HashMap` is safe here because we never iterate over it, so its random order can't make
+    // members diverge.
     by_key: HashMap<Bytes, LeaseId>,
 }
 

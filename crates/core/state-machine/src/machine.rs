@@ -45,13 +45,13 @@ pub struct Options {
     pub quota: Quota,
     /// The shortest TTL of a lease, in seconds. Shorter ones are raised.
     pub min_ttl: i64,
-    /// Whether the remaining TTLs of lease checkpoints are stored even if the cluster version is below 3.6.
+    /// Whether lease checkpoints are written to the data file even if the cluster version is below 3.6.
     pub checkpoint_persist: bool,
     /// The maximum number of learners.
     pub learners_max: usize,
-    /// The membership from the raft snapshot file. It is only used if the data file lists no members, because the file
-    /// predates etcd 3.5 or was not written completely. The machine then rebuilds the membership from this seed by also
-    /// applying replayed membership changes, both in memory and in the data file.
+    /// The membership from the raft snapshot file, as a fallback for a data file that lists no members. That happens if
+    /// the data file predates etcd 3.5 or was not written completely. The machine then starts from this membership, and
+    /// brings it up to date by applying the membership changes that are replayed from the WAL.
     pub seed: Option<Membership>,
 }
 
@@ -280,8 +280,9 @@ impl Machine {
             Err(Stop::Refused(refusal)) => refusal,
             Err(failed) => return Err(failed),
         };
-        // The other members checked this transaction without its ranges, and may have executed it. To store the same
-        // data we must do likewise, even though our client is told that it was refused.
+        // We are about to refuse this transaction. However, members without a waiting client check it with its range
+        // operations removed (as etcd 3.6 and earlier do), so they may accept and execute it. We must do the same to
+        // keep our data identical to theirs, even though our client still gets the refusal.
         if let Request::Txn(txn) = &mut request
             && drops_ranges
             && context.waits
@@ -291,7 +292,8 @@ impl Machine {
             let checked = self.check_request(&request, caller);
             let stored = checked.and_then(|path| self.run_request(context, request, &path));
             context.waits = true;
-            // Only a fatal error matters here. A quota error has already requested its alarm, as on every other member.
+            // The client gets the original refusal, so only a fatal error needs to be passed on. If the quota was
+            // exceeded, `run_request` has already asked for the NOSPACE alarm, as it does on every other member.
             if matches!(stored, Err(Stop::Failed(_))) {
                 return stored;
             }
@@ -363,8 +365,8 @@ impl Machine {
         if fits {
             return Ok(answer);
         }
-        // Each member raises its own alarm, with or without a waiting client. The alarm is not on yet, or the request
-        // would have been refused.
+        // Ask for the NOSPACE alarm, whether or not a client is waiting, because each member raises its own. The alarm
+        // can't be active already, or this request would have been refused earlier.
         context.effects.push(Effect::RaiseNoSpace);
         context.after = ReplyAfter::NoSpaceAlarm;
         Err(error::NO_SPACE.into())
@@ -415,20 +417,21 @@ impl Machine {
         }
     }
 
-    /// Whether a transaction's ranges are ignored when deciding what to store, even if they would fail a revision or
-    /// permission check.
+    /// Whether a transaction's range operations are ignored when deciding whether to execute its writes. If so, the
+    /// writes happen even when a range would fail a revision or permission check.
     ///
     /// etcd 3.6 and earlier remove the ranges before the checks, on every member except the one whose client is waiting
-    /// (etcd: v3.6 server/etcdserver/server.go, removeNeedlessRangeReqs). We store what that majority stores.
+    /// (etcd: v3.6 server/etcdserver/server.go, removeNeedlessRangeReqs). We store the same data as the members that
+    /// remove them.
     fn strips_ranges(&self) -> bool {
         self.version_of_rules() < Version::new(3, 7, 0)
     }
 
     /// The etcd version whose behaviour we follow where releases differ. It must be the same on all members.
     fn version_of_rules(&self) -> Version {
-        // A new cluster has the minimum version until its leader has learned every member's version. Until then we use
-        // fixed rules rather than our own release line's, because a member of another line may apply the same entry
-        // later.
+        // A new cluster reports the minimum version until its leader has learned every member's version. During that
+        // time we always follow 3.7. Following the release that this member emulates would be unsafe, because a member
+        // that emulates another release may apply the same entry later.
         let version = self.shared.membership.version;
         let decided = version.filter(|version| *version > MIN_CLUSTER_VERSION);
         decided.unwrap_or(ReleaseLine::V3_7.version())
@@ -520,15 +523,15 @@ impl Machine {
         Ok(context.answer(|header| header.response(revision)))
     }
 
-    /// Issues a simple token, which is the same on every member. Its suffix is the index preceding this entry, so a
-    /// member that doesn't know the token yet can tell how far it has to apply.
+    /// Issues a simple auth token, which is the same on every member. The token ends with the index of the previous
+    /// entry, so a member that doesn't recognize it yet knows which index to wait for.
     fn authenticate(&self, context: &mut ApplyContext, request: &Authenticate) -> Answer {
         self.shared.auth.password_hash(&request.name)?;
         let prefix = String::from_utf8_lossy(&request.simple_token);
         let token = format!("{prefix}.{}", self.store.consistent().0);
         let answer = context.answer(|header| header.list_response(self.store.revision(), [&token]));
-        // Members that use signed tokens propose an empty prefix. Don't grant a simple token then, because the index
-        // alone could be guessed.
+        // An empty prefix means that the proposing member uses JWTs. Don't grant a simple token in that case, because
+        // it would consist of nothing but the index and be easy to guess.
         if !prefix.is_empty() {
             let user = request.name.clone();
             context.effects.push(Effect::TokenGranted { user, token });

@@ -16,7 +16,7 @@ use crate::gojson::Object;
 /// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Never 0.
+    /// The member's ID, which is never 0.
     pub id: MemberId,
     /// The URLs for other members.
     pub peer_urls: Vec<String>,
@@ -42,7 +42,8 @@ impl Member {
     pub(crate) fn to_row(&self) -> schema::Member {
         schema::Member {
             id: self.id,
-            // `None` becomes Go's nil, as in the context of a promotion.
+            // Store an empty list as `None`, which is encoded as `null`. etcd does the same, for example in the JSON
+            // that accompanies a learner promotion.
             peer_urls: (!self.peer_urls.is_empty()).then(|| self.peer_urls.clone()),
             is_learner: self.is_learner,
             name: self.name.clone(),
@@ -172,7 +173,8 @@ impl Membership {
                 self.members.remove(id);
                 self.removed.insert(*id);
             }
-            // Only the peer URLs change. The context of an update does not say whether the member is a learner.
+            // Only change the peer URLs. In particular, keep the learner flag, because an update entry doesn't say
+            // whether the member is a learner.
             Change::Update { id, peer_urls } => {
                 if let Some(member) = self.members.get_mut(id) {
                     member.peer_urls.clone_from(peer_urls);

@@ -16,8 +16,8 @@ pub struct MembershipRepair {
     /// Members that the data file lists as learners, although they are voters. etcd before 3.5.20 did not store
     /// promotions (etcd issue 19557).
     pub promoted: Vec<MemberId>,
-    /// Members of the data file that raft does not know. Removals and restorations by some releases of 3.5 left them
-    /// there (etcd: membership/cluster.go, CleanupZombieMembersIfNeeded).
+    /// Members that the data file lists but raft doesn't know. Some etcd 3.5 releases left them behind when removing a
+    /// member or restoring a backup (etcd: membership/cluster.go, CleanupZombieMembersIfNeeded).
     pub zombies: Vec<MemberId>,
 }
 
@@ -25,8 +25,9 @@ impl MembershipRepair {
     /// Compares the data file's `members`, given as (ID, is learner), with raft's voters and learners at the same
     /// entry.
     ///
-    /// If raft knows a member that the data file lacks, no zombies are reported. The cause may just be a refused
-    /// addition, but the two could also belong to different clusters.
+    /// As a precaution, no members are marked for removal if raft knows a member that the data file lacks. That can be
+    /// the harmless result of a refused member addition, but it could also mean that the data file and the raft log
+    /// belong to different clusters.
     pub fn find(
         members: impl IntoIterator<Item = (MemberId, bool)>,
         voters: &BTreeSet<MemberId>,

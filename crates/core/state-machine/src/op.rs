@@ -37,7 +37,7 @@ ops! {
     Authenticate "Authenticate",
     AuthEnable "AuthEnable",
     AuthDisable "AuthDisable",
-    // etcd's dispatch has no name for it.
+    // etcd's metrics have no name for this request, so they report it as "unknown".
     AuthStatus "unknown",
     AuthUserAdd "AuthUserAdd",
     AuthUserDelete "AuthUserDelete",

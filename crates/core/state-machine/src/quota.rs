@@ -6,7 +6,7 @@ use api::etcdserverpb::{self as pb, request_op::Request as Op};
 /// The default quota, in bytes.
 pub const QUOTA_DEFAULT_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
-/// The cost of a key, in addition to its bytes.
+/// The number of bytes that each put is charged against the quota, on top of the size of its key and value.
 const KEY_OVERHEAD: u64 = 256;
 const LEASE_COST: u64 = 64;
 
@@ -46,7 +46,7 @@ pub fn put_cost(put: &pb::PutRequest) -> u64 {
     KEY_OVERHEAD + put.key.len() as u64 + put.value.len() as u64
 }
 
-/// The cost of the more expensive branch of a txn, with nested txns.
+/// The quota cost of a transaction, which is the cost of its more expensive branch, including any nested transactions.
 pub fn txn_cost(txn: &pb::TxnRequest) -> u64 {
     let branch = |ops: &[pb::RequestOp]| ops.iter().map(op_cost).sum::<u64>();
     branch(&txn.success).max(branch(&txn.failure))

@@ -51,8 +51,8 @@ pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
     }
 }
 
-/// Checks the revision of a range in a txn. Unlike in a range outside of a txn, a negative revision counts as compacted
-/// (etcd: txn/range.go, checkRange).
+/// Checks the revision of a range operation inside a transaction. A negative revision is reported as compacted here,
+/// although a standalone range request accepts it (etcd: txn/range.go, checkRange).
 pub fn check_range(reader: &Reader<'_>, range: &RangeRequest) -> Result<(), mvcc::Error> {
     match Revision(range.revision) {
         Revision::ZERO => Ok(()),

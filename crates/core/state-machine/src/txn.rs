@@ -52,15 +52,15 @@ fn next_branch<'a>(txn: &'a TxnRequest, steps: &mut std::slice::Iter<'_, bool>) 
     (succeeded, branch(txn, succeeded))
 }
 
-/// Removes the ranges from both branches, but not from nested txns. Members up to 3.6 do so before any check, if no
-/// client waits for the response (etcd 3.6: removeNeedlessRangeReqs).
+/// Removes the range operations from both branches of a transaction, but not from nested transactions. etcd 3.6 and
+/// earlier do this before any check, unless a client is waiting for the response (etcd 3.6: removeNeedlessRangeReqs).
 pub(crate) fn strip_ranges(txn: &mut TxnRequest) {
     let keep = |op: &RequestOp| !matches!(op.request, Some(Request::RequestRange(_)));
     txn.success.retain(keep);
     txn.failure.retain(keep);
 }
 
-/// Checks the operations on the path against the state before the txn.
+/// Checks the operations in the branches that `path` selects, against the state before the transaction.
 pub(crate) fn check(reader: &Reader<'_>, leases: &Leases, txn: &TxnRequest, path: &Path) -> Result<(), Stop> {
     check_ops(reader, leases, txn, &mut path.steps())
 }
@@ -84,7 +84,7 @@ fn check_ops(
     Ok(())
 }
 
-/// Executes the operations on the path. The caller adds the response header.
+/// Executes the operations in the branches that `path` selects. The caller adds the response header.
 pub(crate) fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &Path) -> Result<Op, Stop> {
     execute_ops(writer, txn, &mut path.steps())
 }
@@ -107,7 +107,7 @@ fn execute_ops(
         if writer.answered {
             responses.push(response);
         } else {
-            // No client waits, or the response has become too large.
+            // Discard the responses so far, because either no client is waiting or the response has become too large.
             responses = Vec::new();
         }
     }

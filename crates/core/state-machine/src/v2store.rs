@@ -96,7 +96,8 @@ fn sorted(mut children: Vec<(String, String)>) -> Vec<String> {
     children.into_iter().map(|(_, node)| node).collect()
 }
 
-/// Writes nodes as `"name":{…}`, and counts them as the v2 store counts its writes.
+/// Encodes v2 store nodes as `"name":{…}`. It also counts them in `index`, in the way that etcd's v2 store counts its
+/// writes.
 struct Writer {
     index: u64,
 }
@@ -129,7 +130,7 @@ impl Writer {
 /// The content of a v2 store document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parsed {
-    /// The membership, without a downgrade: the v2 store never had one.
+    /// The membership. Its downgrade state is always empty, because the v2 store doesn't record downgrades.
     pub membership: Membership,
     /// Whether the document contains keys written by v2 clients. Neither Mainstay nor etcd 3.6 will start in that case.
     pub has_user_data: bool,
@@ -149,7 +150,8 @@ pub fn parse(document: &[u8]) -> Result<Parsed, Error> {
     for (name, node) in children(root)? {
         match name.as_str() {
             "0" => read_meta(node, &mut parsed.membership)?,
-            // Users of the v2 store. Empty directories stay behind when the last user is removed.
+            // The directory `/2` holds the users of the v2 API. Its subdirectories remain after the last user is
+            // removed, so only non-empty ones count as user data.
             "2" => {
                 for (_, child) in children(node)? {
                     parsed.has_user_data |= !children(child)?.is_empty();
@@ -221,7 +223,7 @@ fn parse_id(hex: &str) -> Result<MemberId, Error> {
         .map_err(|_| Error::V2Store(format!("{hex:?} is not a member id")))
 }
 
-/// The children of a node. A file has none.
+/// The children of a v2 store node. A node that isn't a directory has none.
 fn children(node: Value) -> Result<Vec<(String, Value)>, Error> {
     let read = || -> Result<Vec<(String, Value)>, String> {
         let Some(mut node) = Object::from_value(node)? else {

@@ -1,4 +1,4 @@
-//! Unusual encodings, limits, and the facts that other crates read from entries and from the machine.
+//! Tests unusual encodings, limits, and the accessors through which other crates inspect entries and the state machine.
 
 use api::etcdserverpb::{self as pb, InternalRaftRequest as Request};
 use api::membershippb::{Attributes, ClusterVersionSetRequest};

@@ -29,7 +29,8 @@ fn entry(depth: usize) -> Bytes {
         let inner = wrap(&[0x22], &txn);
         txn = match level % 2 {
             0 => wrap(&[0x12], &inner),
-            // A comparison that is false: the key does not exist.
+            // On odd levels, nest in the failure branch instead, behind a comparison that is false because its key
+            // doesn't exist.
             _ => [wrap(&[0x0a], &[0x1a, 1, b'n', 0x20, 1]), wrap(&[0x1a], &inner)].concat(),
         };
     }

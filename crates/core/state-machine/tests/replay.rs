@@ -33,7 +33,8 @@ fn entries() -> Vec<Committed> {
             7 => 10,
             _ => continue,
         };
-        // The request in its field, and a header with the index as ID in field 100.
+        // Encode the entry by hand: first the request, and then a header (field 100) that uses the entry's index as the
+        // request ID.
         let mut entry = vec![field << 3 | 2];
         prost::encode_length_delimiter(data.len(), &mut entry).unwrap();
         entry.extend_from_slice(&data);
@@ -73,7 +74,7 @@ fn keys_of_leases(rig: &Rig) -> Vec<(LeaseId, state_machine::Lease)> {
         .collect()
 }
 
-/// etcd issue 18667.
+/// Regression test for etcd issue 18667.
 #[test]
 fn the_state_does_not_depend_on_whether_a_client_waits() {
     for rules in ["3.6.0", "3.7.0"] {
@@ -97,7 +98,7 @@ fn the_state_does_not_depend_on_whether_a_client_waits() {
     }
 }
 
-/// etcd issue 11935: leases are neither granted nor revoked again.
+/// Replaying entries after a restart must not grant or revoke leases a second time (etcd issue 11935).
 #[test]
 fn a_restart_anywhere_changes_nothing() {
     let entries = entries();
@@ -177,7 +178,7 @@ fn entries_that_come_again_change_the_membership_only_in_memory() {
     assert_eq!(rig.machine.membership().version, Some(Version::new(3, 7, 0)));
 }
 
-/// etcd issue 13196: a removed member does not return because an old snapshot file still has it.
+/// A removed member must not reappear just because an old snapshot file still lists it (etcd issue 13196).
 #[test]
 fn a_data_file_without_members_gets_them_from_the_snapshot_and_the_wal() {
     let mut rig = Rig::new(ReleaseLine::V3_5);
@@ -200,7 +201,7 @@ fn a_data_file_without_members_gets_them_from_the_snapshot_and_the_wal() {
     };
     let mut rig = rig.restart(seeded.clone()).unwrap();
     assert_eq!(rig.machine.membership().members.len(), 1);
-    // The seed is the membership as of entry 1. The later changes are applied again.
+    // The membership from the snapshot file is that of entry 1, so replay the membership changes that came after it.
     rig.index = LogIndex(1);
     let added = rig.apply_conf_change(addition(10, "http://a:1"), false).unwrap();
     assert!(matches!(
@@ -214,12 +215,12 @@ fn a_data_file_without_members_gets_them_from_the_snapshot_and_the_wal() {
     assert_eq!(emptied.node_id, Some(0));
     assert_eq!(rig.machine.membership(), &expected);
     assert_eq!(rows(&mut rig), full);
-    // With members in the data file, the seed is ignored.
+    // Now that the data file lists members, the membership from the snapshot file (`Options::seed`) is ignored.
     let rig = rig.restart(seeded).unwrap();
     assert_eq!(rig.machine.membership(), &expected);
 }
 
-/// etcd issue 19557.
+/// Regression test for etcd issue 19557.
 #[test]
 fn a_membership_repair_is_stored_in_the_data_file() {
     let mut rig = Rig::new(ReleaseLine::V3_5);
@@ -245,7 +246,8 @@ fn a_membership_repair_is_stored_in_the_data_file() {
     // cause that state.
     assert!(find(&rig, &[MEMBER.0], &[10, 11]).is_empty());
     assert!(find(&rig, &[], &[]).is_empty());
-    // Raft has a member that the data file lacks.
+    // Raft knows member 12, which the data file lacks. In that case promotions are still repaired, but no member is
+    // removed.
     assert_eq!(find(&rig, &[MEMBER.0, 10, 12], &[]), repair(&[10], &[]));
     assert_eq!(find(&rig, &[MEMBER.0, 10], &[12]), repair(&[10], &[]));
     let both = find(&rig, &[MEMBER.0, 10], &[]);

@@ -9,8 +9,8 @@ use crate::common::Rig;
 
 const VALUE_BYTES: usize = 1000;
 
-/// The encoded size of one pair in a response: 3 bytes for the one-letter key, 2 for each of three small numbers, and a
-/// 3-byte prefix for both the value and the pair itself.
+/// The encoded size of one key-value pair in a response. In order, the terms are the one-letter key, three small
+/// numbers of 2 bytes each, the value's tag and length, the value, and the pair's own tag and length.
 const PAIR_BYTES: usize = 3 + 3 * 2 + 3 + VALUE_BYTES + 3;
 
 fn put(key: &str, prev_kv: bool) -> Request {

@@ -416,7 +416,7 @@ fn puts_and_deletes() {
     );
 }
 
-/// etcd issue 11689: every member deletes the keys in one revision, in their order.
+/// Every member must delete a lease's keys in sorted order and in a single revision (etcd issue 11689).
 #[test]
 fn a_lease_takes_its_keys_with_it_in_one_revision() {
     check(
@@ -609,7 +609,8 @@ fn a_request_above_the_quota_is_executed_and_gets_an_error() {
 /// etcd issue 18667: the stored data do not depend on whether this member answers the client.
 #[test]
 fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
-    // Members up to 3.6 remove ranges before the checks, so the write succeeds. 3.7 checks them.
+    // Up to cluster version 3.6, range operations are removed before a transaction is checked, so the put succeeds
+    // despite the invalid range. From 3.7 on, the range makes the whole transaction fail.
     let script = "version VERSION
         ?txn put a 1 | range b rev=99
         range a
@@ -626,7 +627,7 @@ fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
         SECOND
         etcdserver: requested lease not found
         THIRD";
-    // A leader sets 3.0.0 as long as it does not know the versions of all members.
+    // Also test 3.0.0, the cluster version that a leader sets until it knows every member's version.
     for (version, results) in [
         (
             "3.6.0",
@@ -647,7 +648,8 @@ fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
     }
 }
 
-/// Every member checks the quota, even if it refuses the client for another reason.
+/// A transaction can be refused to its client and still be stored, to match the other members. It must then raise the
+/// NOSPACE alarm if it exceeds the quota, as it does on those members.
 #[test]
 fn a_refused_txn_that_is_stored_raises_the_alarm() {
     let options = Options {
@@ -761,7 +763,7 @@ fn the_cluster_version_goes_up_and_down() {
     );
 }
 
-/// etcd issue 14239: the key of the row is the ID in eight bytes, which decodes to the same ID.
+/// A lease is stored under its ID as eight bytes, and a negative ID must be read back unchanged (etcd issue 14239).
 #[test]
 fn etcd_14239_a_lease_may_have_a_negative_id() {
     check(
@@ -782,7 +784,7 @@ fn etcd_14239_a_lease_may_have_a_negative_id() {
     );
 }
 
-/// etcd issue 19557.
+/// Regression test for etcd issue 19557.
 #[test]
 fn etcd_19557_a_promotion_survives_a_restart() {
     check(

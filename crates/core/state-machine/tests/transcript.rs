@@ -161,8 +161,8 @@ fn hash(rig: &mut Rig) -> Bytes {
     response.encode_to_vec().into()
 }
 
-/// If the request contains a `keys_only` range, returns the response with its lease IDs cleared, because etcd 3.7.1
-/// omits them there.
+/// If the request contains a `keys_only` range, returns `response` with its lease IDs cleared, because etcd 3.7.1
+/// leaves them out of such responses.
 fn without_leases(record: &Record, response: &Result<Bytes, String>) -> Option<pb::TxnResponse> {
     let range_response = |data: Bytes| pb::ResponseOp {
         response: Some(Response::ResponseRange(Message::decode(data).unwrap())),

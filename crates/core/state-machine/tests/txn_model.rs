@@ -76,7 +76,7 @@ impl Model {
         (succeeded, if succeeded { &txn.success } else { &txn.failure })
     }
 
-    /// Whether all operations on the path of a txn succeed.
+    /// Whether all operations in the branches that a transaction takes would succeed.
     fn passes(&self, txn: &TxnRequest) -> bool {
         self.branch(txn)
             .1
@@ -120,7 +120,7 @@ impl TxnRun<'_> {
     }
 
     fn txn(&mut self, txn: &TxnRequest) -> TxnResponse {
-        // Nested txns, too, compare with the state before the outermost one.
+        // The comparisons of nested transactions also see the state from before the outermost transaction.
         let (succeeded, ops) = self.before.branch(txn);
         let responses = ops.iter().map(|op| {
             let response = match op.request.as_ref().unwrap() {
@@ -281,8 +281,8 @@ impl Dice {
     }
 }
 
-/// Whether a transaction avoids putting a key with `ignore_value` after deleting it. Such a put would find no value, so
-/// members refuse to propose it.
+/// Returns false if a transaction deletes a key and then puts it with `ignore_value`. That put would have no value to
+/// keep, so members refuse to propose such a transaction.
 fn is_sound(model: &Model, txn: &TxnRequest) -> bool {
     fn visit(model: &Model, txn: &TxnRequest, deleted: &mut Vec<(Bytes, Bytes)>) -> bool {
         model
@@ -378,8 +378,8 @@ fn txns_are_atomic_and_do_what_the_model_does() {
     }
 }
 
-/// Clients take locks with such a transaction. If the range weren't sorted, two clients could both believe that they
-/// hold the lock.
+/// Range operations must honour their sort order inside a transaction that also writes. Clients take locks with such
+/// transactions, and without the sorting two clients could both believe that they hold the lock.
 #[test]
 fn a_txn_that_writes_sorts_its_ranges() {
     use api::etcdserverpb::range_request::{SortOrder, SortTarget};

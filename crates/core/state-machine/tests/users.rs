@@ -266,7 +266,7 @@ fn deleted_roles_disappear_from_their_users() {
           passwd a YQ==
           passwd a ? => authentication failed, invalid user ID or password",
     );
-    // The remaining roles, sorted.
+    // The stored row of user `a` lists only the roles that the user still has.
     assert_eq!(row(&rows, "a"), b"\n\x01a\x12\x01a\x1a\x01r\x22\x00");
     // The permission for `a` to `c` came first, and was updated in place. The one for `a` to `d` appears twice, because
     // etcd only looks at the first permission with a matching key.
@@ -296,9 +296,11 @@ const SETTLED: &str = r"enable => root user does not exist
     enable
     ";
 
-/// etcd issue 11651: changes of users count as entries like all others, and a restart in between has no effect.
-/// CVE-2026-33343 and CVE-2026-44283: operations within a txn need permissions, too, including previous values and
-/// leases.
+/// Changes to users advance the applied index like any other entry, so a restart between them makes no difference (etcd
+/// issue 11651).
+///
+/// Operations inside a transaction need permissions too, including those that return previous values or attach leases
+/// (CVE-2026-33343 and CVE-2026-44283).
 #[test]
 fn permissions_are_checked_when_an_entry_is_applied() {
     check(&format!(
@@ -379,8 +381,9 @@ fn ranges_are_permitted_as_by_the_release_of_all_members() {
     ));
 }
 
-/// etcd issue 18667: if no client waits, members up to 3.6 remove the ranges before they check permissions. So a txn
-/// may be stored although the client was refused.
+/// When no client is waiting, etcd 3.6 and earlier remove a transaction's ranges before checking permissions. The other
+/// members may therefore execute a transaction that the client's member refuses, so that member has to store its writes
+/// too (etcd issue 18667).
 #[test]
 fn a_refused_txn_is_stored_as_on_members_without_a_waiting_client() {
     let revision = |script: &str| run(script, false).machine.store().revision();
@@ -536,7 +539,8 @@ fn all_members_make_the_same_token() {
         let answer = answer.map(|answer| pb::AuthenticateResponse::decode(answer.unwrap()).unwrap());
         assert_eq!(answer.map(|answer| answer.token), waits.then_some(token));
     }
-    // A member with signed tokens proposes no prefix. The index alone could be guessed.
+    // A member that uses JWTs proposes logins without a token prefix. They must not grant a simple token, which would
+    // consist of just an index and be easy to guess.
     assert_eq!(login("login a", true).2, []);
     for user in ["b", "z"] {
         let (_, answer, effects) = login(&format!("login {user} abcd"), true);
@@ -568,7 +572,8 @@ fn tokens_are_revoked_with_their_user_or_password() {
     }
 }
 
-/// etcd issue 11651. After a restart, a member gets entries again that its data file already has.
+/// After a restart, a member replays entries that its data file already includes, and they must have no effect (etcd
+/// issue 11651).
 #[test]
 fn etcd_11651_a_change_of_users_is_not_applied_twice() {
     let mut rig = run("role r", false);
@@ -581,7 +586,7 @@ fn etcd_11651_a_change_of_users_is_not_applied_twice() {
     assert_eq!(rig.machine.auth().revision(), revision);
 }
 
-/// etcd issue 14571.
+/// Permissions must be in force as soon as a data file has been loaded, before any entry is applied (etcd issue 14571).
 #[test]
 fn etcd_14571_the_first_view_of_a_data_file_has_its_permissions() {
     let view = run(SETTLED, false)

@@ -44,7 +44,8 @@ pub const SKIP_METRICS_SAN: &str = "client-skip-client-san-verification";
 const CLIENT_INFO: &str = "clienttlsinfo";
 const PEER_INFO: &str = "peertlsinfo";
 
-/// This map has a nested map `client`, which has two nested maps itself (client/v3/config.go, ConfigSpec).
+/// The key of the discovery settings. Its value contains a `client` map, which in turn contains two more maps (etcd:
+/// client/v3/config.go, ConfigSpec).
 const DISCOVERY: &str = "discovery-config";
 
 /// Reads all settings from the text of a configuration file.
@@ -83,8 +84,8 @@ pub fn apply(text: &str, given: &mut Given, notices: &mut Vec<Notice>) -> Result
     Ok(())
 }
 
-/// The nested map in which a TLS flag belongs. etcd ignores such a key at the top level, so we must ignore it too, or
-/// swapping the binary would change the member's TLS settings.
+/// If `flag` is a TLS flag, returns the name of the nested map in which the file has to set it. etcd ignores these keys
+/// at the top level, so we must ignore them too, or swapping the binary would change the member's TLS settings.
 fn map_of_tls_flag(flag: &str) -> Option<&'static str> {
     let (map, name) = match flag.strip_prefix("peer-") {
         Some(name) => (PEER_TLS, name),
@@ -160,7 +161,8 @@ fn apply_map(
             || value.as_vec().is_some_and(Vec::is_empty);
         match (map, key) {
             (CLIENT_INFO | PEER_INFO, _) if is_unset => {}
-            // An empty list in the file allows all names, so don't set the flag, which would allow only "".
+            // In the file, an empty list means that all names are allowed. Leave the flag unset in that case, because
+            // an empty flag would allow only the empty name.
             (_, "allowed-cn" | "allowed-hostname") if is_unset && value.as_vec().is_some() => {}
             (CLIENT_INFO | PEER_INFO, "servername" | "insecureskipverify" | "ciphersuites") => {
                 return Err(ConfigError::Invalid(format!(
@@ -185,7 +187,8 @@ fn apply_map(
     Ok(())
 }
 
-/// The flag for a key in a nested map, or `None` if the key has no effect there, as with wrong indentation.
+/// The flag that corresponds to `key` in the nested map `map`. Returns `None` if the key has no effect in that map,
+/// which usually means that it was indented wrongly.
 fn flag_in(map: &str, prefix: &str, key: &str) -> Option<String> {
     Some(match (map, key) {
         (CLIENT_INFO | PEER_INFO, "crlfile") => format!("{prefix}crl-file"),
@@ -222,7 +225,8 @@ fn apply_one(
     let value = match (target.kind, &as_in_etcd(flag, target.kind, value)) {
         (_, Yaml::Null) => return Ok(()),
         (Kind::Span, Yaml::Integer(nanos)) => Value::Span(*nanos),
-        // As in etcd, the file can't change this flag, so it keeps its first choice whatever the value is.
+        // As in etcd, this flag can't be changed from the configuration file. Ignore the given value, and use the first
+        // of the flag's allowed values.
         (Kind::SomeOf(choices), _) => Value::Text(choices.first().copied().unwrap_or_default().to_string()),
         // Keep the list as it is. Joining and splitting it would break names that contain a comma.
         (_, Yaml::Array(items)) if flag.contains("cert-allowed-") => Value::List(
@@ -261,7 +265,7 @@ fn as_in_etcd(flag: &str, kind: Kind, value: &Yaml) -> Yaml {
             "n" | "no" | "off" => Yaml::Boolean(false),
             _ => value.clone(),
         },
-        // Helm writes large numbers with an exponent.
+        // Accept whole numbers in floating-point notation, because Helm writes large numbers with an exponent.
         (Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Span, Yaml::Real(_)) => {
             let whole = value
                 .as_f64()

@@ -51,7 +51,8 @@ impl Target {
         FLAGS.iter().map(|flag| flag.name).chain(retired)
     }
 
-    /// Whether etcd 3.7 no longer has this flag, and therefore ignores its variable and its key in the file.
+    /// Whether this flag was removed in etcd 3.7, which therefore ignores its environment variable and its key in the
+    /// configuration file.
     pub fn is_retired(self) -> bool {
         self.replacement.is_some()
     }
@@ -67,8 +68,8 @@ impl Target {
                     );
                     return;
                 }
-                // A repeated flag replaces its earlier value, with two exceptions (etcd: pkg/featuregate, and
-                // pkg/flags/unique_urls.go).
+                // Repeating a flag normally replaces its earlier value. The two exceptions below follow etcd's handling
+                // of feature gates and URL lists (pkg/featuregate and pkg/flags/unique_urls.go).
                 match (given.values.get_mut(self.name), value) {
                     (Some(Value::Gates(gates)), Value::Gates(more)) => {
                         gates.retain(|(gate, _)| more.iter().all(|(other, _)| other != gate));
@@ -86,8 +87,8 @@ impl Target {
 /// The warning about a flag that only older releases have.
 pub(super) const REMOVED: &str = "flag was removed in etcd 3.7";
 
-/// Passes the values of removed flags to their replacements. If both are given, the value of the replacement is used. Call it
-/// after all sources are read, so that their order does not matter.
+/// Copies the value of each removed flag to the flag that replaced it, unless the newer flag was given too. Call this
+/// after all sources have been read, so that their order doesn't matter.
 pub fn set_replacements(given: &mut Given, notices: &mut Vec<Notice>) {
     for (name, (replacement, value)) in given.retired.clone() {
         set_replacement(name, replacement, value, given, notices);
@@ -150,7 +151,8 @@ pub fn leftover(name: &str, replacement: Replacement, value: &Value) -> Option<L
     (text != harmless).then_some(Leftover { effect, refusal })
 }
 
-/// The warning about a setting of an older release whose value even that release would refuse.
+/// The warning that we ignored a setting that etcd 3.7 has removed, because its value is invalid even for the releases
+/// that had it.
 pub fn ignored_invalid(setting: &str) -> Notice {
     Notice::warn("ignored an invalid value of a setting that etcd 3.7 no longer has").with("setting", setting)
 }
@@ -230,8 +232,8 @@ fn with_scheme(kind: Kind, text: &str) -> Option<String> {
     url::check_host(&parsed).is_ok().then_some(urls)
 }
 
-/// Parses a value from the command line, where etcd treats an empty `--cors` or `--cipher-suites` as invalid, unlike in
-/// variables and files (etcd: pkg/flags).
+/// Parses a flag's value from the command line. An empty `--cors` or `--cipher-suites` needs special handling, because
+/// etcd rejects it on the command line but accepts it in environment variables and files (etcd: pkg/flags).
 fn parse_given(target: Target, text: &str) -> Result<Value, String> {
     match (target.name, text) {
         ("cors", "") => Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),

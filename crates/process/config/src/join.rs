@@ -28,8 +28,9 @@ impl Join {
 
     /// The TLS settings for connecting to other members' client URLs, given this member's own listener settings.
     ///
-    /// Without `--join-cert`, we present the peer certificate. The exception is when the client port's CA would reject
-    /// that certificate but accept the client port's own, which we then use instead.
+    /// Without `--join-cert`, we normally present this member's peer certificate. If the CA for client connections
+    /// would reject that certificate but accept the certificate of our client listener, we present the listener's
+    /// certificate instead.
     pub fn tls(&self, client_tls: &tls::Info, peer_tls: &tls::Info) -> tls::Info {
         let is_accepted = |(cert, key): (&str, &str)| {
             let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();

@@ -1,6 +1,8 @@
-//! Settings that ask for a feature of etcd 3.5 or 3.6 that Mainstay lacks. They often outlive their purpose in an
-//! environment file, because newer releases of etcd ignore them there. Whether we can ignore them too depends on the
-//! member's data and on the release of its cluster, which the server learns only after it has read its settings.
+//! Handles settings for features of etcd 3.5 or 3.6 that Mainstay lacks. Such settings are often left over in
+//! environment files, because newer etcd releases ignore them there.
+//!
+//! Whether we can safely ignore them too depends on the member's data and on its cluster's version. The server only
+//! learns those after it has read its settings, so the check is a separate, later step.
 
 use api::version::ReleaseLine;
 
@@ -9,9 +11,9 @@ use crate::Config;
 /// When etcd would act on a setting for a feature that Mainstay lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Whenever the member acts as etcd 3.5.
+    /// The setting takes effect whenever the member runs as etcd 3.5.
     In3_5,
-    /// Only at the first start, and only up to this release line.
+    /// The setting only takes effect when a member starts without data, and only in this release line or earlier ones.
     AtFirstStart(ReleaseLine),
 }
 

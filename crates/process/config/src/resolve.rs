@@ -160,7 +160,7 @@ pub fn resolve(
     discovery::check(&config)?;
     config.join.check()?;
     check_times(&config)?;
-    // An empty list counts as set explicitly.
+    // Even an empty `--advertise-client-urls` satisfies this check, because it only asks whether the flag was given.
     if !from_file && given.get("listen-client-urls").is_some() && given.get("advertise-client-urls").is_none()
     {
         return Err(invalid(
@@ -169,8 +169,8 @@ pub fn resolve(
     }
     check_gates(&config, notices)?;
     check_tls(&config)?;
-    // etcd checks this only on the command line, because its sample configuration file has the value `proxy`. In
-    // 3.5 `proxy` is the default.
+    // Reject `--discovery-fallback=proxy`, with two exceptions. etcd allows it in a configuration file, because its own
+    // sample file uses that value. It is also allowed if we may be emulating 3.5, where it is the default.
     let proxies = config.emulated == ReleaseLine::V3_5 || !config.emulated_is_given;
     if !from_file && !proxies && settings.text("discovery-fallback") == "proxy" {
         return Err(invalid(
@@ -184,7 +184,8 @@ pub fn resolve(
         notices.push(Notice::advice("'data-dir' was empty; using default").with("data-dir", &dir));
     }
     if config.emulated == ReleaseLine::V3_5 {
-        // These flags are valid in 3.5, and their replacements do not exist there.
+        // Drop the deprecation warnings, because those flags are still valid in 3.5 and their replacements don't exist
+        // there.
         notices.retain(|notice| !notice.is_deprecation);
     }
     Ok(config)
@@ -657,8 +658,8 @@ fn warn_of_idle_flags(given: &Given, notices: &mut Vec<Notice>) {
     }
 }
 
-/// Replaces default URLs: if a listener accepts on all addresses, the member advertises this machine's address. The
-/// default initial cluster gets the name of the member.
+/// Adjusts URL settings that were left at their defaults. If a listener is bound to all addresses, the member
+/// advertises this machine's address. The default `--initial-cluster` is also updated to use the member's name.
 fn replace_default_urls(
     config: &mut Config,
     default_host: &dyn Fn() -> Option<String>,

@@ -2,7 +2,7 @@
 
 use super::ConfigError;
 
-/// The largest sampling rate: all requests.
+/// The largest sampling rate, at which every request is traced.
 const PER_MILLION_MAX: i64 = 1_000_000;
 
 /// Where traces are sent, and how many.

@@ -39,7 +39,7 @@ pub fn flags() -> String {
     out
 }
 
-/// The server as a sub-command, for shell completion and its man page.
+/// Describes the server's flags as a clap subcommand, from which the shell completions and the man page are generated.
 pub fn command() -> clap::Command {
     let flags = FLAGS.iter().filter(|flag| !flag.section.is_empty()).map(|flag| {
         let action = match flag.kind.is_bare() {

@@ -68,7 +68,7 @@ pub enum Value {
     Nothing,
 }
 
-/// Converts nanoseconds. A negative duration becomes zero.
+/// Converts a number of nanoseconds to a `Duration`. A negative number becomes zero.
 pub fn duration(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
@@ -211,7 +211,7 @@ const fn beta(name: &'static str) -> Gate {
     Gate { name, maturity }
 }
 
-/// The feature gates of etcd 3.7, by name. The gates `AllAlpha` and `AllBeta` set all gates of their stage.
+/// The feature gates of etcd 3.7. `AllAlpha` and `AllBeta` are shortcuts that set every alpha or beta gate at once.
 pub const ALL_GATES: [Gate; 11] = [
     alpha("AllAlpha"),
     beta("AllBeta"),
@@ -226,8 +226,8 @@ pub const ALL_GATES: [Gate; 11] = [
     beta("TxnModeWriteWithSharedBuffer"),
 ];
 
-/// The enabled gates. The setting of a single gate takes precedence over `AllAlpha` or `AllBeta`, and these over
-/// the default.
+/// Returns the names of the enabled gates. A gate's own setting takes precedence over `AllAlpha` and `AllBeta`, which
+/// in turn take precedence over the gate's default.
 pub fn gates_on(given: &[(&'static str, bool)]) -> Vec<&'static str> {
     let last = |name: &str| {
         let found = given.iter().rev().find(|(known, _)| *known == name);

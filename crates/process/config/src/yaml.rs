@@ -29,7 +29,7 @@ struct Collection {
 }
 
 impl Builder {
-    /// `anchor` is 0 for a value that has none.
+    /// Adds a finished value to the document. `anchor` is the ID of the value's YAML anchor, or 0 if it has none.
     fn add(&mut self, value: Yaml, anchor: usize) {
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());

@@ -22,7 +22,8 @@ pub struct Jwt {
     pub ttl_nanos: i64,
 }
 
-/// The reason why a token is invalid. The texts are those of golang-jwt, if it has the same check.
+/// The reason why a token is invalid. Where etcd's JWT library (golang-jwt) makes the same check, we use its error
+/// message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("token is malformed: token contains an invalid number of segments")]
@@ -254,7 +255,7 @@ mod tests {
 
     #[test]
     fn the_fingerprint_is_the_same_as_in_etcd() {
-        // printf %s token | sha256sum
+        // The expected value is the start of the output of `printf %s token | sha256sum`.
         assert_eq!(fingerprint("token"), "3c469e9d6c58");
     }
 }

@@ -192,7 +192,8 @@ fn key_pair(family: Family, pem: &[u8]) -> Option<(Vec<u8>, Sign, ParsedPublicKe
             (public, Box::new(sign))
         }
         Family::Ed25519 => {
-            // Go and OpenSSL do not store the public key with the private one, so there is nothing to check it against.
+            // Go and OpenSSL write Ed25519 private keys without the public key, so we use the parser that doesn't
+            // check the two against each other.
             let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok()?;
             let public = pair.public_key().as_ref().to_vec();
             let sign = move |text: &[u8]| Ok(pair.try_sign(text)?.as_ref().to_vec());
@@ -219,7 +220,7 @@ fn public_key(family: Family, pem: &[u8]) -> Option<(Vec<u8>, ParsedPublicKey)> 
             info.subject_public_key.data.to_vec(),
             ParsedPublicKey::new(algorithm, info.raw),
         ),
-        // Only RSA keys have another encoding, PKCS #1.
+        // The key isn't a `SubjectPublicKeyInfo`, so try it as PKCS #1, an encoding that only exists for RSA keys.
         None => (der.clone(), ParsedPublicKey::new(algorithm, &der)),
     };
     if let Family::Rsa(_, parameters) = family {

@@ -104,7 +104,7 @@ impl OncePerSecond {
 }
 
 impl fmt::Debug for ConfiguredSecrets {
-    /// Omits the keys.
+    /// Leaves out the keys, so that they can't end up in a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConfiguredSecrets")
             .field("bcrypt_cost", &self.bcrypt_cost)
@@ -130,7 +130,8 @@ impl Secrets for ConfiguredSecrets {
             return Err(error::AUTH_FAILED);
         };
         let token = jwt.sign(claims, (self.unix_ms)()).map_err(|error| {
-            // etcd has no gRPC code for these errors (v3rpc/util.go, togRPCError).
+            // Use the code `Unknown`, because etcd doesn't map these errors to a gRPC code (v3rpc/util.go,
+            // togRPCError).
             Status::with(Code::Unknown, error.to_string())
         })?;
         self.log.log(

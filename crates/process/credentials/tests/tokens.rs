@@ -55,7 +55,8 @@ fn open(auth_token: &str, log: &Arc<Lines>) -> Result<Arc<dyn Secrets>, Error> {
         auth_token,
         bcrypt_cost: 4,
     };
-    // The golden tokens expire after five minutes, the default lifetime.
+    // Set the clock so that new tokens, with the default lifetime of five minutes, expire at the same time as the
+    // golden tokens.
     credentials::open(settings, || (EXPIRES_S - 300) * 1000, log.clone())
 }
 

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::tracer::{Tracer, sampler};
 
-/// The number of finished spans that may wait.
+/// The maximum number of finished spans that can be queued for export.
 const QUEUE_MAX: usize = 2048;
 /// The largest number of spans in a request.
 const BATCH_MAX: usize = 512;
@@ -66,7 +66,8 @@ impl Exporter {
 }
 
 impl Drop for Exporter {
-    /// Without this, the SDK would wait for the collector on whichever thread drops the last span.
+    /// Shuts the exporter down without waiting. Otherwise the SDK would wait for the collector on whichever thread
+    /// drops the last span.
     fn drop(&mut self) {
         self.stop(Duration::ZERO);
     }
@@ -126,7 +127,8 @@ struct Collector {
     _running: oneshot::Sender<()>,
     log: Log,
     backlog: Arc<Backlog>,
-    /// Whether the last batch was lost. Only the first of several failures is logged.
+    /// Whether the last batch of spans failed to export. We use this to log only the first of several consecutive
+    /// failures.
     is_failing: AtomicBool,
 }
 
@@ -170,7 +172,7 @@ impl Collector {
 }
 
 impl SpanExporter for Collector {
-    /// The SDK calls this on a thread of its own, which may block.
+    /// Blocking is fine here, because the SDK calls this method on a dedicated thread.
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         self.backlog.spans.fetch_sub(batch.len(), Ordering::Relaxed);
         let mut sent = self.runtime.block_on(self.send(batch));

@@ -11,7 +11,8 @@ const STATE_BYTES_MAX: usize = 512;
 /// Longer attribute values, such as huge keys, are truncated to keep the span queue small.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// Samples as etcd does. A client that sends a parent span decides for itself, and the rate applies to other requests.
+/// Builds a sampler that behaves like etcd's. If a request carries a parent span, we follow that span's sampling
+/// decision. Of all other requests, `per_million` in a million are sampled.
 pub(crate) fn sampler(per_million: u32) -> Sampler {
     Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(f64::from(per_million) / 1e6)))
 }

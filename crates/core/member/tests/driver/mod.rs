@@ -37,7 +37,7 @@ pub fn config_of(line: ReleaseLine) -> Config {
     Config { line, ..config() }
 }
 
-/// Copies a golden directory to a disk in memory.
+/// Copies the etcd data directory `tests/golden/<name>` to an in-memory disk.
 pub fn load_golden(name: &str) -> MemDisk {
     let disk = MemDisk::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -169,7 +169,8 @@ impl Driver {
         })
     }
 
-    /// Runs one of the stages that have something to do. The seed decides which.
+    /// Runs one of the member's stages (raft, WAL, apply and so on), picked at random from those that have work to do.
+    /// Returns false if all of them are idle.
     pub fn turn(&mut self) -> bool {
         let queues = &self.queues;
         let due = |wake: Option<Instant>| wake.is_some_and(|at| at <= self.now);
@@ -297,7 +298,7 @@ impl Driver {
         id
     }
 
-    /// A request ID whose reply this driver receives.
+    /// Allocates a request ID. The reply to a request with this ID will be delivered to this driver.
     pub fn next_id(&mut self) -> u64 {
         self.ids.next_id()
     }
@@ -321,7 +322,8 @@ impl Driver {
         })
     }
 
-    /// The reply to a renewal: the new time to live, no lease, or an error.
+    /// The reply to the lease renewal `asked`, or `None` if it hasn't arrived yet. A successful reply holds the new
+    /// TTL, or `None` if the lease doesn't exist.
     pub fn renewal(&self, asked: u64) -> Option<Result<Option<i64>, String>> {
         self.events.iter().find_map(|event| match event {
             FrontendEvent::Renewed(id, result) if *id == asked => {

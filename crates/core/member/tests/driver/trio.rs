@@ -37,7 +37,8 @@ impl Trio {
         Trio::start_with(0, change)
     }
 
-    /// The seed decides the order of the stages.
+    /// Starts a cluster, after letting `change` adjust each member's configuration. `seed` determines the order in
+    /// which each member's stages run.
     pub fn start_with(seed: u64, change: impl Fn(&mut Config)) -> Trio {
         let url = |at: usize| vec![format!("http://10.0.0.{at}:2380")];
         let initial = (0..3).map(|at| InitialMember {
@@ -100,7 +101,7 @@ impl Trio {
         (0..3).find(|&at| self.id(at) == id)
     }
 
-    /// The leader that a member knows.
+    /// The member that member `at` believes to be the leader.
     pub fn leader_of(&self, at: usize) -> Option<usize> {
         self.place(self.members[at].member.shared.raft_status.leader())
     }
@@ -167,7 +168,8 @@ impl Trio {
                     .queues
                     .to_raft(ToRaft::SnapshotSent { id, arrived });
             }
-            // Forwarding is not simulated, because tests send these requests straight to the leader.
+            // This test cluster doesn't forward requests to the leader, so it reports that no response came. Tests send
+            // such requests straight to the leader instead.
             ToPeer::LeaderRequest { id, .. } => {
                 let answer = member::LeaderResponse::Silent;
                 self.members[from]
@@ -185,7 +187,7 @@ impl Trio {
         }
     }
 
-    /// Delivers a snapshot completely.
+    /// Copies a snapshot to member `to` in one go. Returns whether it arrived.
     fn ship(&mut self, to: usize, transfer: member::SnapshotTransfer) -> bool {
         let mut content = Vec::new();
         let mut stream = transfer.db.stream();
@@ -277,7 +279,8 @@ impl Trio {
         self.members[at].ask_renewal(lease)
     }
 
-    /// The reply to a renewal: the new time to live, no lease, or an error.
+    /// The reply of member `at` to the lease renewal `asked`, or `None` if it hasn't arrived yet. A successful reply
+    /// holds the new TTL, or `None` if the lease doesn't exist.
     pub fn renewal(&self, at: usize, asked: u64) -> Option<Result<Option<i64>, String>> {
         self.members[at].renewal(asked)
     }

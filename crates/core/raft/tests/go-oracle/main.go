@@ -30,7 +30,7 @@ const (
 // write is an append request on its way to disk.
 type write struct {
 	message wire
-	// heavy writes must be synced. Others are complete as soon as those before them are.
+	// heavy is set if the write must be synced. Any other write is complete as soon as the writes before it are.
 	heavy bool
 }
 
@@ -47,8 +47,8 @@ var (
 	out   *bufio.Writer
 )
 
-// start: id election heartbeat prevote checkquorum maxmsg inflight inflightbytes uncommitted term vote commit base baseterm
-// applied voters learners entries
+// start creates a member. The fields of the command are: id election heartbeat prevote checkquorum maxmsg inflight
+// inflightbytes uncommitted term vote commit base baseterm applied voters learners entries.
 func start(f []string) {
 	id := number(f[0])
 	s := &storage{
@@ -94,7 +94,8 @@ func (n *node) poll() {
 	}
 }
 
-// begin starts an append request. The own pre-vote does not wait for it, because it promises nothing.
+// begin queues a write to the simulated disk. The member's pre-vote for itself doesn't wait for the write, because
+// a pre-vote promises nothing.
 func (n *node) begin(m wire, mustSync bool) {
 	own, rest := splitResponses(m, func(kind, to uint64) bool { return kind == kindPreVoteResponse && to == n.id })
 	n.writes = append(n.writes, write{rest, mustSync || hasSnapshot(rest)})

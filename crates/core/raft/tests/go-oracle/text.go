@@ -53,7 +53,7 @@ func parseIDs(text string) (list []uint64) {
 	return list
 }
 
-// kind:term:index:hex, joined by commas; "-" for none.
+// entriesText formats each entry as kind:term:index:hex and joins them with commas. An empty list becomes "-".
 func entriesText(entries []entry) string {
 	if len(entries) == 0 {
 		return "-"
@@ -80,7 +80,8 @@ func parseEntries(text string) (entries []entry) {
 	return entries
 }
 
-// type from to term logterm index commit reject hint context snapshot entries
+// messageText formats a message as these fields: type from to term logterm index commit reject hint context
+// snapshot entries.
 func messageText(m message) string {
 	snap := "-"
 	if s := m.snap; s != nil {

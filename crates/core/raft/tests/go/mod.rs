@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 const MODULE: &str = "go.etcd.io/raft/v3";
 
-/// The version of the module that a release line of etcd requires (server/go.mod).
+/// An etcd release line, which determines the version of the Go raft module to test against (etcd: server/go.mod).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReleaseLine {
     /// etcd 3.6: raft v3.6.0.
@@ -64,7 +64,8 @@ pub fn module(line: ReleaseLine, purpose: &str) -> PathBuf {
     prepare(line, purpose).1
 }
 
-/// Builds the oracle on a copy of the module with one file added.
+/// Builds the Go program that our implementation is compared with. It uses a copy of the Go raft module, to which we
+/// add a file of test hooks.
 pub fn build(line: ReleaseLine) -> PathBuf {
     let (target, module) = prepare(line, "oracle");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/go-oracle");

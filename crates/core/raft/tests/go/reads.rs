@@ -9,10 +9,12 @@ use types::{MemberId, Term};
 
 use super::text::hex;
 
-/// The state for comparing reads. The header of oracle.rs explains the differences.
+/// The state needed to compare our linearizable reads with those of Go's raft 3.6. The module documentation in
+/// oracle.rs explains how they differ.
 #[derive(Default)]
 pub struct OldReads {
-    /// Go's heartbeat contexts by (leader, term, our context), and the reverse.
+    /// Maps (leader, term, our heartbeat context) to the context that Go uses for the same heartbeat. `numbers` is the
+    /// reverse mapping.
     contexts: BTreeMap<(MemberId, Term, String), String>,
     numbers: BTreeMap<(MemberId, Term, String), String>,
     /// For each leader, its term and the answers that our core has given but Go hasn't yet. The first queue holds the
@@ -21,8 +23,9 @@ pub struct OldReads {
 }
 
 impl OldReads {
-    /// Removes from the comparison any answers that our core gives before Go does. Go's matching answers are removed
-    /// when they arrive, provided that they come in the same order.
+    /// Our implementation may answer a read earlier than Go does. This removes such early answers from our output
+    /// (`own`), and later removes the matching answers from Go's output (`other`), provided that they come in the same
+    /// order.
     pub fn answers(&mut self, raft: &raft::Raft, own: &mut Vec<String>, other: &mut Vec<String>) {
         let answer = |line: &String| line.starts_with("r ") || line.starts_with("m 16 ");
         let (id, term) = (raft.id(), raft.term());
@@ -83,7 +86,7 @@ impl OldReads {
         }
     }
 
-    /// The response to a heartbeat with the context that Go expects.
+    /// Returns a copy of the heartbeat response `message`, with our context replaced by the context that Go expects.
     pub fn echo(&self, message: &Message) -> Message {
         let place = (message.to, message.term, hex(&message.context));
         let context = self.contexts.get(&place).map_or(Bytes::new(), |context| {

@@ -68,7 +68,8 @@ pub fn message_text(message: &Message) -> String {
     )
 }
 
-/// Whether a message waits for the disk in both cores. All others are compared as soon as they come out.
+/// Whether both our implementation and Go's hold back this kind of message until the WAL is synced. Messages of other
+/// kinds are compared as soon as they are produced.
 pub fn is_promise(kind: MessageKind) -> bool {
     matches!(
         kind,

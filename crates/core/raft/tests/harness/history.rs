@@ -18,11 +18,12 @@ pub struct History {
     pub committed: BTreeMap<LogIndex, (Entry, Term)>,
     /// The digest of the application after each index.
     pub digests: BTreeMap<LogIndex, u64>,
-    /// The highest index that a leader has committed.
+    /// The highest index that any leader has committed.
     pub acknowledged: LogIndex,
-    /// Waiting reads by (member, context), each with the highest acknowledged index at its start.
+    /// Pending reads, keyed by (member, context). The value is the highest index that any leader had committed when the
+    /// read started, which the read must not miss.
     pub reads: BTreeMap<(MemberId, u64), LogIndex>,
-    /// Counts of the situations that the test must reach.
+    /// How often each interesting situation has occurred, so that the test can check its own coverage.
     pub seen: BTreeMap<&'static str, u64>,
 }
 

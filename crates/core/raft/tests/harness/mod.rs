@@ -62,8 +62,8 @@ impl App {
     }
 }
 
-/// The durable state: a snapshot, the entries after it, the hard state, and the data file of the application, which
-/// lags.
+/// What a member has on disk: the hard state, a snapshot, the entries after that snapshot, and the application's data
+/// file, which may lag behind the log.
 #[derive(Debug, Clone, Default)]
 pub struct Disk {
     pub hard_state: HardState,
@@ -77,7 +77,7 @@ impl Disk {
         self.mark.index + self.entries.len() as u64
     }
 
-    /// Whether the entry is stored, as such or as part of the snapshot.
+    /// Whether the disk holds the entry with this index and term, either in the log or as part of the snapshot.
     pub fn holds(&self, index: LogIndex, term: Term) -> bool {
         if index <= self.mark.index {
             return true;
@@ -149,7 +149,7 @@ pub struct Node {
     pub written: u64,
     /// Messages that wait for a write.
     pub held: Vec<(u64, Message)>,
-    /// Messages that may leave.
+    /// Messages that are ready to be sent.
     pub outbox: Vec<Message>,
     pub to_apply: VecDeque<Entry>,
     pub to_install: Option<Snapshot>,
@@ -376,7 +376,8 @@ impl Node {
         if self.raft().durable_index() < self.app.index || self.app.index <= self.disk.mark.index {
             return;
         }
-        // The data file must not be behind the snapshot. The commit index on disk may lag, because `start` raises it.
+        // Bring the data file up to date, because it must never be older than the snapshot. The stored commit index
+        // needs no update, because it is corrected on restart.
         self.disk.app = self.app.clone();
         self.disk
             .entries

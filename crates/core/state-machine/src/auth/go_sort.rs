@@ -10,7 +10,8 @@
 /// Slices of up to this length are sorted by insertion.
 const INSERTION_MAX: usize = 12;
 
-/// From this length on, the pivot is chosen from nine elements, and a nearly sorted slice is finished by insertion.
+/// The length from which a slice counts as long. For long slices, we choose the pivot from nine elements, and try
+/// insertion sort if they look nearly sorted.
 const LONG: usize = 50;
 
 /// How many out-of-order elements we move before giving up on treating a slice as nearly sorted.
@@ -276,9 +277,10 @@ mod tests {
         assert!(lines > 100);
     }
 
-    /// Elements with the value `len` are undecided. The comparison fixes their values during the sort so that every
-    /// pivot is bad, which forces the fallback to heapsort (McIlroy, "A Killer Adversary for Quicksort"). The expected
-    /// digest is printed by tests/golden/go_sort_worst.go.txt.
+    /// Uses an adversarial comparison function to force the fallback to heapsort (McIlroy, "A Killer Adversary for
+    /// Quicksort"). Elements start with the placeholder value `len`, and the comparison assigns their real values
+    /// during the sort so that every pivot turns out badly. The expected digest is printed by
+    /// tests/golden/go_sort_worst.go.txt.
     #[test]
     fn the_comparisons_are_those_of_go_for_the_worst_inputs() {
         let mut digest = 0_u64;

@@ -47,7 +47,8 @@ impl From<Status> for Refusal {
     }
 }
 
-/// Users and roles as of one entry. Readers share them through their view.
+/// The users and roles after a particular log entry was applied. Readers get them as part of a published view of the
+/// store.
 #[derive(Clone, Debug, Default)]
 pub struct Auth {
     enabled: bool,
@@ -61,7 +62,8 @@ pub struct Auth {
 #[derive(Debug)]
 struct CachedUser {
     user: User,
-    /// One cache for each [`ranges::TieBreak`] rule.
+    /// The cached ranges, once for each [`ranges::TieBreak`] variant, because etcd releases build their range trees
+    /// differently.
     permitted: [OnceLock<permissions::PermittedRanges>; 2],
 }
 
@@ -317,8 +319,9 @@ impl Auth {
         Ok(())
     }
 
-    /// Changes the first permission with this key if it has the same range, and adds a permission otherwise. etcd does
-    /// the same, so the order of permissions with equal keys matters.
+    /// Grants a permission to a role. Like etcd, this only looks at the role's first permission with the same start
+    /// key: it is updated if its range end matches too, and otherwise a new permission is added. The order of
+    /// permissions with equal keys therefore matters.
     fn grant_permission(
         &mut self,
         request: RoleGrantPermission,

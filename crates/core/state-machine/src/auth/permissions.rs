@@ -51,8 +51,8 @@ impl Auth {
         self.checker(caller, None, TieBreak::ByEnd).check_txn(txn)
     }
 
-    /// Checks that the caller may read, or write, each key of a lease. Root has this permission even if the auth
-    /// revision of its token is old.
+    /// Checks that the caller has the requested kind of access to every key that is attached to a lease. A caller with
+    /// the root role always passes, even if its token predates the latest change to users or roles.
     pub fn check_lease_keys<'k>(
         &self,
         caller: &Caller,
@@ -64,7 +64,9 @@ impl Auth {
     }
 
     /// Checks that the caller has the root role if the request needs it. This check runs before the alarm checks.
-    /// `line` is this member's own release line, which may only affect requests that change no state.
+    ///
+    /// `line` is the etcd release that this member emulates. It can differ between members, so it must only affect
+    /// requests that change no state.
     pub(crate) fn check_admin(
         &self,
         request: &Request,
@@ -104,7 +106,7 @@ impl Auth {
             }
             Request::Txn(txn) => checker.check_txn(txn),
             Request::LeaseRevoke(revoke) => checker.check_lease_of(LeaseId(revoke.id)),
-            // Users may see themselves and their roles.
+            // Users may look up their own account and their own roles without being root.
             Request::UserGet(user) => match caller.user == user.name {
                 true => Ok(()),
                 false => self.check_root(caller),

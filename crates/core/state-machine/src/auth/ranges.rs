@@ -89,7 +89,7 @@ impl Ranges {
         ranges
     }
 
-    /// Whether the ranges together contain the whole range.
+    /// Whether the ranges in the tree, taken together, cover all of `wanted`.
     pub(super) fn contains(&self, wanted: &Span) -> bool {
         let mut held: Option<Span> = None;
         let has_no_gap = self.visit(self.root, wanted, &mut |span| {
@@ -110,8 +110,8 @@ impl Ranges {
         has_no_gap && held.is_some_and(is_in)
     }
 
-    /// Whether any range overlaps `wanted`, which for a single key means that it is contained. Like etcd, this follows
-    /// only one path down the tree.
+    /// Whether any range in the tree overlaps `wanted`. If `wanted` is a single key, this is the same as asking whether
+    /// the key is covered. Like etcd, this follows only one path down the tree.
     pub(super) fn intersects(&self, wanted: &Span) -> bool {
         let mut at = self.root;
         while let Some(node) = at.map(|at| &self.nodes[at]) {
@@ -249,7 +249,8 @@ mod tests {
         (TieBreak::ByEnd, include_str!("../../tests/golden/permit/3.7.txt")),
     ];
 
-    /// The same pseudo-random permissions and requests as in the program that made the golden files.
+    /// A pseudo-random generator that produces the same permissions and requests as the Go program that wrote the
+    /// golden files.
     struct Chance(u64);
 
     impl Chance {
@@ -357,13 +358,13 @@ mod tests {
         check(&[("b", "z")], "a", "y", false);
         check(&[("a", "\0")], "b", "\0", true);
         check(&[("a", "z")], "b", "\0", false);
-        // A single key contains the range up to its successor.
+        // A permission for the single key `a` covers the range from `a` to `a\0`, which contains no other key.
         check(&[("a", "")], "a", "a\0", true);
         check(&[("a", "")], "a", "b", false);
-        // The empty key is the greatest one here.
+        // As in etcd's tree, the empty key sorts after all other keys.
         check(&[("a", "\0")], "", "\0", false);
         check(&[("\0", "\0")], "\0", "\0", true);
-        // A range that ends before it begins is permitted if its first key is.
+        // A range whose end comes before its start is permitted if its start key is permitted.
         check(&[("a", "c")], "b", "a", true);
         check(&[("a", "c")], "b", "", true);
         check(&[("a", "c")], "c", "", false);

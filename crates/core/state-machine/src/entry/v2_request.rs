@@ -11,8 +11,8 @@ use crate::error::Error;
 use crate::gojson::Object;
 use crate::wire::{Fields, Payload};
 
-/// The method names of v2 requests. A bare v2 request has its method in field 2, whereas an InternalRaftRequest has a
-/// nested v2 request there.
+/// The method names of v2 requests, which we use to tell two encodings apart. If the entry is itself a v2 request,
+/// field 2 holds one of these names. If it is an `InternalRaftRequest`, field 2 holds a nested v2 request.
 const METHODS: [&[u8]; 6] = [b"PUT", b"POST", b"DELETE", b"GET", b"QGET", b"SYNC"];
 
 /// The encoded v2 request in an entry, if it has one.

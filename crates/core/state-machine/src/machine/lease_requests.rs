@@ -35,7 +35,8 @@ impl Machine {
         Ok(context.answer(|header| header.lease_grant_response(revision, id, ttl)))
     }
 
-    /// Revokes a lease. Its keys are deleted in one revision, in bytewise order, and its row in the same commit.
+    /// Revokes a lease. Its keys are deleted in bytewise order in a single revision, and the lease itself is removed
+    /// from the data file in the same commit.
     pub(super) fn lease_revoke(&mut self, context: &mut ApplyContext, id: LeaseId) -> Answer {
         let Some(lease) = self.leases.remove(id) else {
             return Err(error::LEASE_NOT_FOUND.into());

@@ -106,7 +106,7 @@ impl Rig {
         }
     }
 
-    /// Encodes a request like a proposal. Its ID is the index that it will have.
+    /// Encodes a request as it would be proposed, using the index of the next entry as its request ID.
     pub fn encode(&mut self, mut request: InternalRaftRequest) -> Bytes {
         request.header.get_or_insert_default().id = self.next_index().0;
         request.encode_to_vec().into()

@@ -1,4 +1,4 @@
-// The types of go.etcd.io/raft/v3 v3.6: values.
+// Adapts the oracle to go.etcd.io/raft/v3 v3.6, whose generated types hold plain values.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// The types of go.etcd.io/raft/v3 v3.7: pointers, and fields that may be missing.
+// Adapts the oracle to go.etcd.io/raft/v3 v3.7, whose generated types use pointers and optional fields.
 package main
 
 import (

@@ -61,7 +61,8 @@ type gen struct {
 	leases         []int64
 }
 
-// There are only twelve keys, because Go's sort is not stable for more elements.
+// key returns one of only twelve keys. Go's sort isn't stable for more elements, so with more keys etcd could
+// return ties in a different order than we do.
 func (g *gen) key() []byte { return []byte(fmt.Sprintf("k%02d", g.Intn(12))) }
 
 func (g *gen) end(key []byte) []byte {
@@ -217,7 +218,7 @@ func (g *gen) next() (int, proto.Message) {
 		return kCompact, &pb.CompactionRequest{Revision: g.compacted + g.Int63n(g.rev-g.compacted+3), Physical: g.Intn(2) == 0}
 	case n < 92:
 		id := int64(g.Intn(20))
-		if id == 0 { // chosen by the member, so not the same twice
+		if id == 0 { // 0 would let the member choose the ID, which isn't reproducible
 			id = 1
 		}
 		ttl := int64(100000 + g.Intn(1000))
@@ -293,7 +294,7 @@ func (g *gen) follow(kind int, request proto.Message, answer []byte, err error) 
 	}
 	switch kind {
 	case kPut, kDelete, kTxn, kRevoke:
-		response := &pb.PutResponse{} // the header is field 1 of all
+		response := &pb.PutResponse{} // any type will do, since every response has its header in field 1
 		if proto.Unmarshal(answer[:2+int(answer[1])], response) == nil {
 			g.rev = max(g.rev, response.Header.Revision)
 		}

@@ -26,7 +26,8 @@ func (c *chance) below(n uint64) uint64 {
 	return uint64(*c>>33) % n
 }
 
-// Keys have few letters, so that many are equal. One of the letters is the byte 0, which alone means an open end.
+// key returns a random key from a small alphabet, so that keys are often equal. The alphabet includes the byte 0,
+// which on its own marks a range with no upper limit.
 func (c *chance) key(letters uint64) []byte {
 	key := make([]byte, c.below(3))
 	for i := range key {
@@ -37,7 +38,8 @@ func (c *chance) key(letters uint64) []byte {
 	return key
 }
 
-// The range of a request. A tidy range is one that etcd grants: its key is not empty and comes before its end.
+// span returns a random range. If tidy is set, the range is valid for a permission: its key is not empty and comes
+// before its end.
 func (c *chance) span(letters uint64, tidy bool) (key, end []byte) {
 	key, end = c.key(letters), c.key(letters)
 	switch c.below(12) {

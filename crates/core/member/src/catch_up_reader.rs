@@ -31,7 +31,7 @@ pub(crate) struct CatchUpReader {
 /// Where each follower's last read ended, which is usually where its next read begins. `None` while a read is running.
 type Positions = BTreeMap<MemberId, Option<Position>>;
 
-/// A position in the WAL. It keeps the following segments open, even if they are purged.
+/// A read position in the WAL. It keeps the following segments open, so they stay readable even if they are purged.
 struct Position {
     records: Records,
     term: Term,
@@ -48,7 +48,7 @@ impl CatchUpReader {
         }
     }
 
-    /// Drops the positions of all followers that have caught up.
+    /// Drops the cached read positions of the followers that no longer need them, according to `needs`.
     pub(crate) fn release(&self, needs: impl Fn(MemberId) -> bool, router: &dyn Router) {
         let mut released = Vec::new();
         lock(&self.positions).retain(|id, position| {
@@ -59,7 +59,8 @@ impl CatchUpReader {
             kept
         });
         if !released.is_empty() {
-            // Drop them in a job, because closing the last handle of a deleted file frees its blocks and can be slow.
+            // Drop the positions in a background job. They may hold the last handle of a deleted segment, and closing
+            // that handle frees the file's blocks, which can be slow.
             router.job(Job::new(JobKind::CatchUpRead, move |_: &dyn Router| {
                 drop(released)
             }));
@@ -87,7 +88,7 @@ impl CatchUpReader {
                 });
             }
             let entries = found.map_or_else(Vec::new, |(next, entries)| {
-                // The position may have been released during the read.
+                // Cache the new position, unless `release` has removed this follower during the read.
                 if let Some(position) = lock(&positions).get_mut(&wanted.id) {
                     *position = Some(next);
                 }
@@ -101,8 +102,11 @@ impl CatchUpReader {
     }
 }
 
-/// Reads at least one of the wanted entries and returns them with the position after the last, or `None` if the WAL
-/// does not have them. Filtering by term skips overwritten entries, because each index is written only once per term.
+/// Reads at least one of the wanted entries, and returns the entries with the position that follows them. Returns
+/// `None` if the WAL does not have them.
+///
+/// Only entries of the wanted term are read. This skips entries that were later overwritten, because each index is
+/// written only once per term.
 fn read(mut position: Position, wanted: CatchUpRead) -> Option<(Position, Vec<raft::Entry>)> {
     let mut entries = Vec::new();
     let mut bytes = 0;
@@ -184,7 +188,7 @@ mod tests {
         fn stopped(&self) {}
     }
 
-    /// The indexes that a follower receives after `previous`.
+    /// Reads the entries after index `previous` for follower `id`, and returns their indexes.
     fn fetch(reader: &CatchUpReader, pool: &Pool, id: u64, previous: u64) -> Vec<u64> {
         let wanted = CatchUpRead {
             id: MemberId(id),
@@ -249,7 +253,7 @@ mod tests {
         assert!(disk.used_bytes() > 0);
         assert!(fetch(&reader, &pool, 2, 3).is_empty());
         assert_eq!(fetch(&reader, &pool, 3, 3), [4, 5]);
-        // The position is released during a read.
+        // Release the follower's position while a read for that follower is still running.
         let wanted = CatchUpRead {
             id: MemberId(3),
             term: Term(1),

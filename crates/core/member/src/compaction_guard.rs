@@ -15,12 +15,13 @@ use types::Revision;
 const USED_PERCENT_MIN: u64 = 90;
 /// The guard stays out of the way for this long after anyone else has compacted.
 const IDLE_MIN: Duration = Duration::from_secs(60 * 60);
-/// The history that the first compaction keeps.
+/// How much history the guard keeps when it first compacts.
 const KEPT_FIRST: Duration = Duration::from_secs(60 * 60);
 /// The guard always keeps at least this much history.
 const KEPT_MIN: Duration = Duration::from_secs(10 * 60);
-/// If the store is nearly full again this soon after a compaction, that compaction freed too little. If it already kept
-/// only [`KEPT_MIN`], the next compaction waits this long, because each one reads the whole data file.
+/// If the store is nearly full again this soon after a compaction, the guard concludes that the compaction freed too
+/// little. This is also the pause between compactions that keep only [`KEPT_MIN`] of history, which is needed because
+/// each compaction reads the whole data file.
 const PAUSE: Duration = Duration::from_secs(5 * 60);
 
 /// The compaction guard of a member.
@@ -51,7 +52,7 @@ pub(crate) struct Usage {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Compaction {
     pub(crate) revision: Revision,
-    /// At least this much history stays.
+    /// The compaction keeps at least this much history.
     pub(crate) kept: Duration,
 }
 
@@ -59,8 +60,8 @@ impl CompactionGuard {
     pub(crate) fn new() -> CompactionGuard {
         CompactionGuard {
             revisions: VecDeque::new(),
-            // Compaction times are not stored on disk, so a compaction from before the start is dated to the first
-            // check.
+            // Compaction times are not stored on disk. Starting at zero makes the first check treat any earlier
+            // compaction as if it had just happened.
             compact_revision: Revision::ZERO,
             foreign_at: None,
             proposed: None,
@@ -102,8 +103,8 @@ impl CompactionGuard {
         }
     }
 
-    /// Tracks compactions, and returns true if none has run since the last check. Only then does the size in use
-    /// reflect their full effect.
+    /// Tracks compactions, and returns true if none has run since the last check. Until then, the store's size in use
+    /// may not yet show all the space that a compaction has freed.
     fn record_compaction(&mut self, usage: Usage, now: Instant) -> bool {
         let was_compacting = std::mem::replace(&mut self.was_compacting, usage.is_compacting);
         if usage.compact_revision <= self.compact_revision && !was_compacting && !usage.is_compacting {
@@ -120,7 +121,7 @@ impl CompactionGuard {
     /// Returns a compaction that keeps `kept` of history, or `None` if no history is known to be older than that.
     fn keeping(&self, kept: Duration, now: Instant) -> Option<Compaction> {
         let &(_, revision) = self.revisions.iter().rfind(|(at, _)| now - *at >= kept)?;
-        // Revision 1 is the empty store.
+        // Compacting to revision 1 would free nothing, because that revision is the empty store.
         (revision > self.compact_revision.max(Revision(1))).then_some(Compaction { revision, kept })
     }
 }
@@ -129,8 +130,9 @@ impl CompactionGuard {
 mod tests {
     use super::*;
 
-    /// Checks once a minute until `end`. The revision is the minute. `change` sets the usage, and returns whether the member
-    /// leads. Returns the minute and the revision of each compaction.
+    /// Runs the guard's check once a minute until minute `end`, with the store's revision equal to the minute. Before
+    /// each check, `change` adjusts the usage and returns whether the member is the leader. Returns the minute and the
+    /// revision of each compaction.
     fn run(end: i64, change: impl Fn(i64, &mut Usage) -> bool) -> Vec<(i64, i64)> {
         let mut guard = CompactionGuard::new();
         let mut usage = Usage {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use types::Revision;
 
-/// The interval of the revision mode.
+/// The time between two compactions in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The longest interval between two compactions of the periodic mode.
 const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
@@ -23,7 +23,7 @@ const STEPS: u32 = 10;
 pub struct Compactor {
     mode: Mode,
     is_paused: bool,
-    /// The next check. Unused while a compaction is proposed.
+    /// When to next check whether a compaction is due. Unused while a proposed compaction is in flight.
     next: Instant,
     /// The revision of a compaction whose outcome is not known yet.
     proposed: Option<Revision>,
@@ -38,7 +38,7 @@ enum Mode {
         /// The revision sampled at each recent step. After a full period, the first sample is one period old.
         revisions: VecDeque<Revision>,
         last_success: Instant,
-        /// The next compaction is due this long after the last success.
+        /// How long after `last_success` the next compaction is due.
         base: Duration,
     },
     Revision {
@@ -109,8 +109,8 @@ impl Compactor {
         due
     }
 
-    /// Reports the outcome of a proposed compaction. Pass true for `is_ok` also if the target had already been
-    /// compacted. `revision` is the store's current revision.
+    /// Reports the outcome of a proposed compaction. `is_ok` should also be true if the proposal failed only because
+    /// its revision had already been compacted. `revision` is the store's current revision.
     pub fn finished(&mut self, is_ok: bool, revision: Revision, now: Instant) {
         let Some(target) = self.proposed.take() else {
             return;
@@ -208,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_short_period_is_also_the_interval_of_compactions() {
-        // The revision is that of nine steps before, as in etcd's own test (TestPeriodicMinutes).
+        // Each compaction uses the revision sampled nine steps (here, minutes) earlier, as in etcd's
+        // TestPeriodicMinutes.
         let seen = run(periodic(10), 40, |_| false);
         assert_eq!(seen, [(10, 1), (20, 10), (30, 20), (40, 30)]);
     }

@@ -12,7 +12,7 @@ use api::version::ReleaseLine;
 pub struct InitialMember {
     /// Its `--name`.
     pub name: String,
-    /// Its advertised peer URLs as Go prints them.
+    /// Its advertised peer URLs, formatted the way etcd's Go code formats them.
     pub peer_urls: Vec<String>,
 }
 
@@ -28,10 +28,10 @@ pub struct Join {
 /// `--auto-compaction-mode` and `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AutoCompaction {
-    /// Retention 0.
+    /// No automatic compaction, which is what a retention of 0 means.
     #[default]
     Off,
-    /// Keep this span of time.
+    /// Keep the history of this period.
     Periodic(Duration),
     /// Keep this many revisions.
     Revision(i64),
@@ -89,7 +89,8 @@ pub struct Config {
     /// Whether the advertised peer URLs resolve to the same addresses as those in `--initial-cluster`, even if they are
     /// spelled differently.
     pub advertised_urls_match: bool,
-    /// `--initial-cluster-state=existing`: the answer of the running cluster. Ignored if there is a WAL.
+    /// With `--initial-cluster-state=existing`, the cluster ID and members that the running cluster has reported.
+    /// Ignored if this member already has a WAL.
     pub join: Option<Join>,
     /// `--strict-reconfig-check`.
     pub strict_reconfig_check: bool,
@@ -120,7 +121,8 @@ pub struct Config {
     pub auto_shrink: bool,
     /// `--auto-disarm`: whether this member removes alarms whose cause is gone.
     pub auto_disarm: bool,
-    /// `--auto-compaction-guard`: whether the leader compacts a store that is almost full. Only without `auto_compaction`.
+    /// `--auto-compaction-guard`: whether the leader compacts a store that is almost full. This only applies while
+    /// `auto_compaction` is off.
     pub auto_compaction_guard: bool,
     /// `--bootstrap-defrag-threshold-megabytes`; 0 means that the member never defragments at the start.
     pub bootstrap_defrag_threshold_megabytes: u64,
@@ -134,7 +136,7 @@ pub struct Config {
     pub client_memory_bytes: usize,
     /// The WAL segment size in bytes. Only tests and the simulator use a value other than etcd's.
     pub segment_bytes: u64,
-    /// The number of front threads.
+    /// The number of front threads, which serve client requests.
     pub fronts: usize,
     /// Makes and checks passwords and tokens (`--auth-token`, `--bcrypt-cost`).
     pub secrets: Arc<dyn Secrets>,

@@ -37,7 +37,7 @@ pub const LEASE_TTL_BUCKETS: usize = 24;
 /// The counters of the stages.
 #[derive(Debug, Default)]
 pub struct StageCounters {
-    /// Ranges read by entries of the raft log.
+    /// Range reads performed while applying raft entries.
     pub ranges: Counter,
     /// Keys put.
     pub puts: Counter,

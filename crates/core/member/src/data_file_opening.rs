@@ -59,8 +59,8 @@ pub(crate) fn find_free_pages(db: bbolt::Db, shared: Arc<Shared>) -> Job {
     })
 }
 
-/// Makes the members in the data file agree with the raft configuration, and logs it in etcd's words (etcd:
-/// membership/cluster.go, SyncLearnerPromotionIfNeeded and CleanupZombieMembersIfNeeded).
+/// Makes the members in the data file agree with the raft configuration, and logs each repair with etcd's message
+/// (etcd: membership/cluster.go, SyncLearnerPromotionIfNeeded and CleanupZombieMembersIfNeeded).
 pub(crate) fn repair_membership(machine: &mut Machine, repair: &MembershipRepair, log: &dyn Log) {
     let words = [
         ("Syncing member in v3store", &repair.promoted),

@@ -28,7 +28,8 @@ pub(crate) const REPAIR: &str = "Run 'mainstay recover --plan' on this machine t
 /// Why a member could not be opened. Each message names the file and says what to do next.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Another process has locked the data directory. Try again; warn after 10 s, as etcd does.
+    /// Another process has locked the data directory. The caller should keep trying, and log a warning after 10 s as
+    /// etcd does.
     #[error("{} is in use by another process", path.display())]
     Locked {
         /// The locked file.

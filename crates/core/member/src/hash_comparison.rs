@@ -52,9 +52,10 @@ pub(crate) struct Finding {
     pub(crate) is_final: bool,
 }
 
-/// Compares the leader's hash `first` with the other members' hashes at the same revision. `again` is a second hash of
-/// the leader's store and `current` its revision, both taken after the peers responded and the leader caught up through
-/// a read index.
+/// Compares the leader's store hash, `first`, with the other members' `hashes` at the same revision.
+///
+/// After the peers responded, the leader caught up through a read index and hashed its store a second time. `again` is
+/// that second hash, and `current` is the store's revision at that point.
 pub(crate) fn compare(
     leader: MemberId,
     first: KeyValueHash,
@@ -63,7 +64,7 @@ pub(crate) fn compare(
     hashes: &PeerHashes,
 ) -> Finding {
     let mut finding = Finding::default();
-    // Raises only one alarm per round. The next round finds the other corrupt members.
+    // Log every mismatch, but raise only one alarm per comparison. The next comparison finds any other corrupt members.
     let mut alarm = |lines: &mut Vec<LogLine>, id: MemberId, line: LogLine| {
         lines.push(line);
         if finding.alarms.is_empty() {
@@ -86,7 +87,8 @@ pub(crate) fn compare(
                 .with("hash-2", u64::from(again.hash)),
         );
     }
-    // etcd always blames the follower. But if a quorum agrees on another hash, it is the leader that differs.
+    // etcd always blames the follower for a mismatch. We blame the leader instead if a majority of the members agree on
+    // another hash.
     let comparable = hashes.values().flatten();
     let comparable = comparable.filter(|peer| peer.compact_revision == first.compact_revision);
     let has_quorum =
@@ -250,7 +252,7 @@ mod tests {
         assert_eq!(alarms(OWN, &[(2, good), (3, peer(8, 10, 20))]), [3]);
         // Hashes that are based on an older compaction cannot be compared. A member that does not respond is skipped.
         assert_eq!(alarms(OWN, &[(2, peer(8, 9, 20)), (3, None)]), NONE);
-        // No member can be ahead of a leader that has just been confirmed.
+        // The leader has just confirmed its leadership and caught up, so a member that is ahead of it must be corrupt.
         assert_eq!(alarms(OWN, &[(2, peer(7, 10, 21))]), [2]);
         assert_eq!(alarms(OWN, &[(2, peer(7, 11, 20))]), [2]);
         let later = KeyValueHash {
@@ -259,11 +261,11 @@ mod tests {
             ..OWN
         };
         assert_eq!(alarms(later, &[(2, peer(7, 10, 21))]), NONE);
-        // The leader's own hash differs from its first one at the same revision.
+        // The leader is corrupt if its second hash differs from its first hash of the same revision.
         assert_eq!(alarms(KeyValueHash { hash: 9, ..OWN }, &[(2, good)]), [1]);
         // Only one alarm per round.
         assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(9, 10, 20))]), [2]);
-        // The leader is outvoted.
+        // Both followers agree with each other but not with the leader, so the leader (member 1) gets the alarm.
         assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(8, 10, 20))]), [1]);
     }
 

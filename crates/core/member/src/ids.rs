@@ -22,15 +22,16 @@ const BLOCK: u64 = 1 << 8;
 /// For how many recent blocks we remember which thread reserved them.
 const TAKERS: u64 = 1 << 12;
 
-/// How many IDs an earlier process may have used beyond the newest ID in the WAL, for reads and for requests that were
-/// lost or are still in transit.
+/// How far past the newest request ID in the WAL an earlier process may have got. IDs of reads never reach the WAL, and
+/// neither do those of requests that were lost or are still in transit.
 const UNSEEN_MAX: u64 = 1 << 24;
 
-/// If the clock cannot be trusted, a process starts at one of this many blocks, chosen at random.
+/// If the clock cannot be trusted, a process picks its first block of IDs at random from this many candidates.
 const STARTS: u64 = 1 << 24;
 
-/// If the clock appears more than this (4 years) ahead of the newest ID in the WAL, assume that it was really set back.
-/// The counter wraps every 35 years, so IDs from 1970 can look newer than today's.
+/// If the ID derived from the clock is more than this (4 years' worth) ahead of the newest ID in the WAL, we assume
+/// that the clock was really set back. The counter wraps every 35 years, so a clock that was reset to 1970 can appear
+/// to be ahead.
 const AHEAD_MAX: u64 = 1 << 45;
 
 /// Returns an ID that cannot collide with any request of `member`, because it has a different prefix.
@@ -50,13 +51,14 @@ pub(crate) fn unused_id(member: MemberId) -> u64 {
 #[derive(Debug)]
 pub struct IdSource {
     prefix: u64,
-    /// The number of the first ID.
+    /// The counter value of this process's first ID.
     first: u64,
-    /// The random distance from the newest known ID, if the clock cannot be trusted.
+    /// How far above the newest known ID this process starts if the clock cannot be trusted. It is chosen at random.
     distance: u64,
     /// The number of reserved blocks.
     blocks: AtomicU64,
-    /// A ring over the most recent blocks. Each slot packs the block number with the thread that reserved it.
+    /// A ring buffer that records which thread reserved each of the most recent blocks of IDs. Each slot packs the
+    /// block number together with the thread number.
     takers: Vec<AtomicU64>,
 }
 
@@ -70,8 +72,8 @@ pub enum IdOrigin {
 }
 
 impl IdSource {
-    /// The IDs of a process that started at `unix_ms`. `newest` is the newest ID of this member in its WAL. `seed` is
-    /// the source of randomness.
+    /// Creates the ID source for a process that started at `unix_ms`. `newest` is the newest request ID of this member
+    /// in its WAL, and `seed` is the source of randomness.
     pub fn new(member_id: MemberId, unix_ms: u64, newest: Option<u64>, seed: u64) -> IdSource {
         let by_clock = IdSource::number_at(unix_ms);
         let distance = UNSEEN_MAX + scatter(seed) % STARTS * BLOCK;
@@ -92,12 +94,12 @@ impl IdSource {
 
     /// Moves the starting point above the newest lease ID that this member generated.
     ///
-    /// Generated lease IDs are the low 63 bits of a request ID. A lease can outlive its WAL entries, so they could
-    /// otherwise repeat after the clock is set back. The distance is again random, because the previous process may
-    /// have started above the same lease.
+    /// A generated lease ID is the low 63 bits of a request ID. A lease can outlive its WAL entries, so checking only
+    /// the WAL could repeat a lease ID after the clock is set back. We start a random distance above the lease ID,
+    /// because the previous process may have started above the same lease.
     ///
-    /// Clients can choose lease IDs that look like ours. IDs that are far ahead are ignored, because jumping that far
-    /// would break the wraparound comparison with the next process's IDs.
+    /// Clients can also choose lease IDs that look like ours. We ignore such IDs if they are far ahead, because jumping
+    /// that far would make it impossible to tell which of two IDs is newer on a counter that wraps around.
     pub fn above_leases(mut self, leases: impl Iterator<Item = LeaseId>) -> IdSource {
         const AHEAD_MAX: u64 = NUMBER / 4;
         let of_leases = !NUMBER & i64::MAX as u64;
@@ -112,12 +114,12 @@ impl IdSource {
         self
     }
 
-    /// The first number of this process.
+    /// The counter value of this process's first ID.
     pub(crate) fn first_number(&self) -> u64 {
         self.first
     }
 
-    /// The first number of a process that started at this time.
+    /// The counter value at which a process starts if it goes by the clock, which reads `unix_ms`.
     pub fn number_at(unix_ms: u64) -> u64 {
         unix_ms.wrapping_mul(BLOCK)
     }
@@ -175,7 +177,7 @@ pub struct RequestIds {
     source: Arc<IdSource>,
     thread: usize,
     block: u64,
-    /// How many numbers of the block are used.
+    /// How many IDs of the current block have been used.
     used: u64,
 }
 
@@ -192,7 +194,8 @@ impl RequestIds {
 
     /// The next ID.
     pub fn next_id(&mut self) -> u64 {
-        // A quiet thread must give up an old block before `takers` forgets who reserved it.
+        // `takers` only remembers who reserved the most recent blocks. A thread that rarely needs IDs must therefore
+        // move to a new block before its current one is forgotten.
         let is_old = self.source.blocks.load(Ordering::Relaxed) - self.block > TAKERS / 2;
         if self.used == BLOCK || is_old {
             self.block = self.source.take_block(self.thread);
@@ -219,7 +222,7 @@ mod tests {
 
     #[test]
     fn each_id_is_unique_and_names_its_thread() {
-        // The last process wraps around (on 7 September 2039) after a few IDs.
+        // With the last of these start times (7 September 2039), the counter wraps around after a few IDs.
         for start in [0, NOW_MS, 2 * (NUMBER >> 8) + 1] {
             let source = process(start, None);
             let mut threads: Vec<_> = (0..256).map(|n| RequestIds::new(source.clone(), n)).collect();
@@ -274,7 +277,7 @@ mod tests {
         for seed in 0..100 {
             // The clock is right, and the process is restarted after half a second.
             let by_clock = IdSource::new(MEMBER, NOW_MS + 500 * (seed + 1), newest, 1);
-            // The clock starts from the same time after each boot.
+            // The clock is wrong, and shows the same time after every boot.
             let by_log = IdSource::new(MEMBER, NOW_MS * (seed % 2), newest, seed);
             for source in [by_clock, by_log] {
                 let block = RequestIds::new(Arc::new(source), 0).next_id() / BLOCK;
@@ -299,7 +302,7 @@ mod tests {
             let first = first_after(back, &leases);
             assert!(first & i64::MAX as u64 > new as u64 + UNSEEN_MAX / 2);
         }
-        // Clients may choose any number.
+        // Clients may choose any lease ID. IDs that this member can't have generated must not move the starting point.
         let others = [0, 1, -1, i64::MAX, i64::MIN, new ^ 1 << 48, new ^ 1 << 47];
         assert_eq!(first_after(back, &others), first_after(back, &[]));
     }

@@ -6,8 +6,9 @@ use std::time::Duration;
 /// The slowest write rate that we expect from a working disk. Large commits get extra time at this rate.
 const BYTES_PER_SECOND_MIN: u64 = 8 << 20;
 
-/// The age of the commit in progress. The apply stage starts it, the backend stage ends it, and the raft stage counts
-/// the ticks in between. Using ticks keeps a suspended process from being mistaken for a stalled disk.
+/// The age of the data file commit in progress, in raft ticks. The apply stage records when the commit begins, the
+/// backend stage records when it ends, and the raft stage counts the ticks in between. Counting ticks instead of clock
+/// time keeps a suspended process from being mistaken for a stalled disk.
 #[derive(Debug, Default)]
 pub(crate) struct InflightCommit {
     /// The age that the next tick will report, or 0 if no commit is running.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use types::LeaseId;
 
-/// The interval at which expired leases and due checkpoints are collected.
+/// The interval (called a beat) at which the lessor looks for expired leases and due checkpoints.
 const BEAT: Duration = Duration::from_millis(500);
 /// The revocation rate that a new leader assumes when it spreads out expiries.
 const REVOKES_PER_SECOND: usize = 1000;
@@ -25,7 +25,7 @@ const REVOKES_IN_FLIGHT_MAX: usize = 16;
 const EXPIRED_MAX: usize = 16 * REVOKES_PER_SECOND / 2;
 /// The number of checkpoints per entry.
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
-/// The number of checkpoint entries per beat.
+/// The most checkpoint entries that are proposed per [`BEAT`].
 const CHECKPOINT_ENTRIES_PER_BEAT: usize = 500;
 
 /// The default interval between two checkpoints of a lease. A checkpoint records its remaining time.
@@ -56,12 +56,13 @@ pub enum Renewal {
     Renewed(i64),
     /// There is no such lease.
     NotFound,
-    /// This member is not the primary, so the request must go to the leader.
+    /// This member is not the leader's active lessor (the primary), so the request must go to the leader.
     NotPrimary,
     /// The lease has expired and can no longer be renewed. Use [`Lessor::wait`] to wait for its revocation.
     Expired,
-    /// The lease has a checkpoint, which must be cleared first or the next leader would resume from it. Propose a
-    /// checkpoint of 0, and renew again once that is applied.
+    /// The lease has a checkpoint, which records its remaining time. The checkpoint must be cleared before the renewal,
+    /// or the next leader would go back to that shorter time. Propose a checkpoint of 0, and renew again once that is
+    /// applied.
     ClearFirst,
 }
 
@@ -86,7 +87,7 @@ pub struct Proposals {
 struct Lease {
     ttl: i64,
     remaining: i64,
-    /// `None` unless this member is the primary.
+    /// When the lease expires. Only the leader runs lease timers, so this is `None` on other members.
     expiry: Option<Instant>,
     /// When to look at the lease again: at its expiry, and then after each retry interval.
     look: Option<Instant>,
@@ -95,7 +96,8 @@ struct Lease {
 }
 
 impl Lease {
-    /// The time to live after a renewal: the recorded remaining time, or else the granted time.
+    /// The seconds that the lease gets when its timer restarts: the remaining time from its checkpoint if it has one,
+    /// and otherwise the granted TTL.
     fn seconds(&self) -> i64 {
         if self.remaining > 0 {
             self.remaining
@@ -171,7 +173,7 @@ impl<W> Lessor<W> {
         self.is_primary
     }
 
-    /// The grant of a lease was applied.
+    /// Adds a lease whose grant was applied.
     pub fn granted(&mut self, id: LeaseId, ttl: i64, now: Instant) {
         self.insert(id, ttl, 0);
         if self.is_primary {
@@ -195,8 +197,8 @@ impl<W> Lessor<W> {
         woken
     }
 
-    /// Records an applied checkpoint. The running timer is unaffected: `remaining` takes effect at the next promotion
-    /// or renewal.
+    /// Records an applied checkpoint, which stores a lease's `remaining` seconds. The lease's running timer is
+    /// unaffected. The value is only used when this member next becomes leader or the lease is renewed.
     pub fn checkpointed(&mut self, id: LeaseId, remaining: i64, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
@@ -225,7 +227,8 @@ impl<W> Lessor<W> {
         }
     }
 
-    /// Delays expiries so that no second needs more than three quarters of `REVOKES_PER_SECOND`.
+    /// Delays some expiries, so that the leases expiring in any one second number at most three quarters of
+    /// `REVOKES_PER_SECOND`.
     fn spread(&mut self, now: Instant, extend: Duration) {
         const SECOND: i128 = 1_000_000_000;
         let per_second = (3 * REVOKES_PER_SECOND / 4) as i128;
@@ -250,7 +253,8 @@ impl<W> Lessor<W> {
             if expires <= per_second {
                 continue;
             }
-            // A lease that expires later in the window is moved by that much less.
+            // Give each lease its own slot, counted from the start of the window. The delay is that slot's offset minus
+            // how far into the window the lease would have expired anyway.
             let delay = SECOND * expires / per_second - (remaining - window);
             next_window = window + delay;
             let delay = Duration::from_nanos(u64::try_from(delay).unwrap_or(0));
@@ -361,12 +365,14 @@ impl<W> Lessor<W> {
         self.leases.is_empty()
     }
 
-    /// Compensates for a stall from `since` to `now`, caused for example by a slow entry, so that leases do not expire
-    /// through our own fault.
+    /// Compensates for a stall of this member from `since` to `now`, caused for example by a slow entry, so that leases
+    /// do not expire through our own fault.
     ///
-    /// - Leases granted or renewed at `since` restart, because their clients count from the delayed response.
-    /// - Renewals may be queued here or at followers, so leases due within `grace` are extended to the end of it. A
-    ///   lease gets this extension at most once per renewal.
+    /// Leases that were granted or renewed at `since` restart their timers, because their clients count the TTL from
+    /// the delayed response.
+    ///
+    /// Leases that would expire within `grace` are extended until `now + grace`, because their renewals may be stuck in
+    /// a queue here or on a follower. A lease gets this extension at most once per renewal.
     pub fn excuse_delay(&mut self, since: Instant, now: Instant, grace: Duration) {
         if self.is_primary && self.latest.0 == since {
             for id in std::mem::take(&mut self.latest.1) {
@@ -376,7 +382,8 @@ impl<W> Lessor<W> {
         let until = now + grace;
         let due: Vec<(Instant, LeaseId)> = self.looks.range(..(until, LeaseId(i64::MIN))).copied().collect();
         for (look, id) in due {
-            // If the next check is not at the expiry, the lease has already been found expired and must stay so.
+            // `look` is the time of the lease's next check. If that differs from its expiry, the check is a retry: the
+            // lease was already found expired, and must not be extended.
             let may_move = |lease: &&mut Lease| lease.expiry == Some(look) && !lease.is_excused;
             if let Some(lease) = self.leases.get_mut(&id).filter(may_move) {
                 (lease.expiry, lease.is_excused) = (Some(until), true);
@@ -429,11 +436,11 @@ impl<W> Lessor<W> {
             .into_iter()
             .flatten()
             .min()?;
-        // Wait for the next beat, so that everything due within half a second is handled together.
+        // Wake no earlier than `next_beat`, so that everything due within half a second is handled together.
         Some(next.max(self.next_beat))
     }
 
-    /// Starts the time to live for a grant or a renewal.
+    /// Starts a lease's timer after a grant or a renewal.
     fn begin(&mut self, id: LeaseId, now: Instant) {
         if std::mem::replace(&mut self.latest.0, now) != now {
             self.latest.1.clear();

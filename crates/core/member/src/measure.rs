@@ -98,7 +98,7 @@ pub struct AppliedEntry<'a> {
     pub op: OpKind,
     /// The encoded entry, for the warning about slow requests.
     pub data: &'a [u8],
-    /// Bytes of the reply, if a client of this member waits for it.
+    /// The size of the reply in bytes, if a client of this member is waiting for it.
     pub answer_bytes: Option<usize>,
     /// Why the request was refused.
     pub refused: Option<&'a Status>,

@@ -18,7 +18,8 @@ const SOURCES_MAX: usize = 16_384;
 pub(crate) struct Source {
     /// `None` for a unix socket.
     network: Option<IpAddr>,
-    /// Empty for a user that does not exist, so that a client cannot get a fresh rank by inventing names.
+    /// The user name. It is empty if the user does not exist, so that a client cannot get a fresh place in the ranking
+    /// by inventing names.
     user: String,
 }
 
@@ -72,7 +73,7 @@ impl PasswordSources {
         *rank
     }
 
-    /// A source has given the right password.
+    /// Records that a source has given the right password, which ranks it ahead of sources that haven't.
     pub(crate) fn succeeded(&self, source: &Source) {
         if let Some(rank) = lock(&self.0).ranks.get_mut(source) {
             rank.is_unknown = false;

@@ -13,7 +13,8 @@ use crate::error::Error;
 use crate::message::{ToApply, ToPeer};
 use crate::router::Router;
 
-/// Sends a raft message. The apply stage fills in a snapshot first, because raft does not know the store.
+/// Sends a raft message to a peer. A snapshot message goes to the apply stage first, which adds the snapshot's content,
+/// because raft has no access to the store.
 pub(crate) fn send(message: raft::Message, router: &dyn Router) {
     match message.kind {
         raft::MessageKind::Snapshot => router.to_apply(ToApply::SendSnapshot(Box::new(message))),
@@ -48,13 +49,15 @@ pub fn accept_snapshot(
         // `snap/db.go`, `SaveDBFrom`).
         if disk.metadata(&path).map_err(failed)?.is_some() {
             drop(disk.remove_file(received));
-            // The process that renamed it may have been killed before it synced the directory.
+            // Sync the directory anyway. The process that put the existing file there may have been killed before doing
+            // so.
             names.sync().map_err(failed)?;
             return Ok(path);
         }
         disk.rename(received, &path).map_err(failed)?;
         if let Err(error) = names.sync() {
-            // The rename may not survive a crash, so remove the file to keep the next attempt from relying on it.
+            // The directory sync failed, so the rename may not survive a crash. Remove the file to keep the next
+            // attempt from relying on it.
             drop(disk.remove_file(&path));
             return Err(Error::io(&path, error));
         }

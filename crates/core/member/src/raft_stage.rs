@@ -78,7 +78,7 @@ pub struct RaftStage {
     catch_up_reader: CatchUpReader,
     shared: Arc<Shared>,
     wal_holds: WalHolds,
-    /// Names the WAL in fatal errors of raft.
+    /// The name of the WAL, which is reported as the source of raft's fatal errors.
     fatal_source: String,
     /// How long a proposal may wait for a leader.
     request_timeout: Duration,
@@ -92,12 +92,14 @@ pub struct RaftStage {
     compact_every: u64,
     /// The size of the entries that were committed since applied entries were last dropped.
     committed_bytes: u64,
-    /// Whether the cluster version has been lowered, which leaves an entry with a higher version in the log.
+    /// Whether the cluster version has been lowered. If so, the log may still contain the earlier entry that set the
+    /// higher version.
     was_downgraded: bool,
     heartbeats: Heartbeats,
     /// The role and the term that were logged last.
     logged_role: (raft::Role, Term),
-    /// Delays inputs before they are admitted to `proposals`.
+    /// Holds back proposals on a busy leader so that they are replicated in larger batches, before they enter
+    /// `proposals`.
     gathering: Gathering,
     proposals: ProposalQueue,
     /// The commit index at startup. A sole voter starts an election as soon as it has applied this index.
@@ -128,7 +130,7 @@ struct Promotion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopState {
     Running,
-    /// Proposals are refused. Another voter is asked to lead.
+    /// The member refuses proposals, and is trying to hand leadership to another voter.
     Transferring {
         until: Instant,
         transferee: Option<MemberId>,
@@ -252,7 +254,8 @@ impl RaftStage {
                 if let Err(error) = self.raft.apply_conf_change(index, change) {
                     self.fail(&error, router);
                 }
-                // If this member was promoted, it may serve clients from now on.
+                // Publish the raft status now. If the change has promoted this member from learner to voter, it may
+                // serve clients from now on.
                 self.publish();
             }
             ToRaft::ClusterVersionLowered => self.was_downgraded = true,
@@ -293,12 +296,12 @@ impl RaftStage {
         }
     }
 
-    /// Handles a message from another member. An invalid message is dropped, but a message that shows the cluster to be
-    /// broken stops this member.
+    /// Handles a message from another member. An invalid message is dropped. If a message shows that the cluster is
+    /// broken, this member stops.
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
-        // Drop a forwarded proposal without a reply. The client is connected to the member that forwarded it, and its
-        // request times out there.
+        // If we are refusing proposals, drop a forwarded one without a reply. Its client is connected to the member
+        // that forwarded it, and the request times out there.
         if message.kind == raft::MessageKind::Propose && self.refusal().is_some() {
             return;
         }
@@ -312,8 +315,8 @@ impl RaftStage {
             Verdict::Stop { reason, is_survivor } => {
                 let (shared, fatal) = (self.shared.clone(), Fatal::new(&self.fatal_source, &reason));
                 let write_marker = is_survivor.then(|| self.history.marker_writer());
-                // Write the marker in a job, because this stage must not wait for a disk. The leader stays shunned
-                // meanwhile.
+                // Write the `other-history` marker file in a job, because this stage must not wait for a disk. Until
+                // the job stops the member, we keep dropping this leader's messages.
                 return router.job(Job::new(JobKind::Read, move |router: &dyn Router| {
                     if let Some(write) = write_marker {
                         write();
@@ -330,7 +333,8 @@ impl RaftStage {
             Err(error) if error.is_fatal() => self.fail(&error, router),
             Err(raft::Error::PeerMisbehaved { .. }) => router
                 .log(LogLine::warn("dropped a message that makes no sense").with_id("remote-peer-id", from)),
-            // This is normal around elections and removals. The sender repeats the message or gives up.
+            // Other errors are normal around elections and member removals. The sender either repeats the message or
+            // gives up.
             Err(_) => {}
         }
     }
@@ -363,7 +367,8 @@ impl RaftStage {
                     until,
                 });
             }
-            // Nothing to withdraw: a leader appends proposals immediately, except during a leadership transfer.
+            // There is nothing to withdraw, because the proposal is already in the log. A leader appends proposals
+            // immediately, except during a leadership transfer.
             RaftRequest::Withdraw { .. } if self.leads() && self.proposals.is_empty() => {}
             RaftRequest::Withdraw { id } => self.proposals.withdraw(id, now),
             // If raft drops the request, the front thread repeats it.
@@ -387,8 +392,8 @@ impl RaftStage {
         }
     }
 
-    /// Returns raft's current configuration and a range of indexes, at one of which that configuration was in effect.
-    /// The simulator checks this against the log.
+    /// Returns raft's current configuration, together with a range of log indexes. The configuration was in effect at
+    /// one of those indexes at least, which the simulator checks against the log.
     pub fn members(&self) -> (raft::ConfState, std::ops::RangeInclusive<LogIndex>) {
         // Raft adopts a received snapshot's configuration right away, even before the snapshot is applied.
         let before = self.raft.first_index().saturating_sub(1);
@@ -407,7 +412,8 @@ impl RaftStage {
         })
     }
 
-    /// If this member leads: the last index of its raft log, and the last index that member `id` has acknowledged.
+    /// Returns the last index of our raft log, and the last index that member `id` has acknowledged. Returns `None`
+    /// unless this member is the leader.
     fn progress_of(&self, id: MemberId) -> Option<(LogIndex, LogIndex)> {
         let status = self.raft.status();
         let matched = |id| {
@@ -448,8 +454,8 @@ impl RaftStage {
         }
     }
 
-    /// Returns the reason why a learner cannot be promoted now, or `otherwise` if it has caught up (etcd: `server.go`,
-    /// `isLearnerReady`).
+    /// Returns the reason why a learner cannot be promoted now. If the learner has caught up, returns the `otherwise`
+    /// argument instead (etcd: `server.go`, `isLearnerReady`).
     fn refuse_promotion(
         &self,
         learner: MemberId,
@@ -504,7 +510,7 @@ impl RaftStage {
         }
     }
 
-    /// Dispatches raft's output and offers it queued proposals, until neither is left.
+    /// Dispatches raft's output and passes queued proposals to raft, repeating both until there is nothing left to do.
     fn drain_outputs(&mut self, now: Instant, router: &dyn Router) {
         loop {
             while let Some(output) = self.raft.poll() {
@@ -584,8 +590,8 @@ impl RaftStage {
         raft_status.set_committed(self.raft.commit_index());
         raft_status.set_read_gate(self.raft.lone_commit().is_some());
         raft_status.set_learner(self.raft.is_learner());
-        // The durable index goes down when a new leader replaces entries. A commit of the data file must then wait for
-        // the new ones.
+        // Publish the durable index here too, because it goes down when a new leader overwrites our entries. A commit
+        // to the data file must then wait until the replacement entries are durable.
         self.shared.set_durable(self.raft.durable_index());
     }
 
@@ -640,8 +646,9 @@ impl RaftStage {
     fn compact(&mut self) {
         let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
         if self.was_downgraded && first == LogIndex(1) {
-            // Drop entry 1 so that new members get a snapshot, as in etcd. Replaying the whole log would make a member
-            // of the older release exit at the entry that set the higher version.
+            // After a downgrade, drop entry 1 so that new members are sent a snapshot instead of the whole log, as in
+            // etcd. A member that runs the older release would exit when it replayed the entry that set the higher
+            // cluster version.
             self.raft.compact(LogIndex(1));
         }
         if applied < first + self.compact_every && self.committed_bytes < COMPACT_EVERY_BYTES {
@@ -663,8 +670,9 @@ impl RaftStage {
         }
     }
 
-    /// Tells the apply stage to stop. A sole voter first waits until all of its entries are committed. In a larger
-    /// cluster that might never happen, and waiting is unnecessary because the other members have the entries.
+    /// Tells the apply stage to stop. A sole voter first waits until all of its entries are committed. A member of a
+    /// larger cluster doesn't wait, because its entries might never be committed, and the other members have them
+    /// anyway.
     fn finish_stop(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Draining {
             return;
@@ -682,7 +690,7 @@ fn is_caught_up(matched: LogIndex, last: LogIndex) -> bool {
     matched.0 * 100 >= last.0 * LEARNER_READY_PERCENT
 }
 
-/// Replies that a proposal will never be in the raft log.
+/// Fails the proposal `id` with `status`. Only call this if the proposal will certainly never reach the raft log.
 fn refuse(shared: &Shared, id: u64, status: Status, router: &dyn Router) {
     for front in shared.fronts_of(id) {
         let result = Err(status.clone());

@@ -31,7 +31,7 @@ impl RaftStatus {
         MemberId(self.leader.load(Ordering::Acquire))
     }
 
-    /// The latest term that this member saw started by a leadership transfer, or 0 if there is none.
+    /// The latest term that began with a leadership transfer, as far as this member knows, or 0 if there is none.
     pub fn transfer_term(&self) -> Term {
         Term(self.transfer_term.load(Ordering::Acquire))
     }
@@ -99,7 +99,7 @@ impl RaftStatus {
         self.committed.store(index.0, Ordering::Release);
     }
 
-    /// Whether this member is a learner.
+    /// Records whether this member is a learner.
     pub fn set_learner(&self, learner: bool) {
         self.learner.store(learner, Ordering::Release);
     }
@@ -120,7 +120,7 @@ impl RaftStatus {
         self.data_file_stalled.store(stalled, Ordering::Release);
     }
 
-    /// Nothing is acknowledged from now on.
+    /// Marks the member as stopped. It acknowledges no requests from now on.
     pub fn set_stopped(&self) {
         self.stopped.store(true, Ordering::Release);
     }

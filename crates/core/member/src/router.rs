@@ -23,7 +23,8 @@ pub trait Router: Log {
     fn to_backend(&self, message: ToBackend);
     /// To a front thread, counted from 0.
     fn to_front(&self, front: usize, message: ToFront);
-    /// To another member. If the queue is full, the message is dropped and reported as [`ToPeer`] demands.
+    /// Sends a message to another member. If the queue is full, the message is dropped, and the drop must be reported
+    /// as described for [`ToPeer`].
     fn to_peer(&self, message: ToPeer);
     /// To the thread pool.
     fn job(&self, job: Job);
@@ -50,7 +51,8 @@ pub(crate) fn fail(shared: &Shared, router: &dyn Router, fatal: Fatal) {
 pub enum JobKind {
     /// A read that needs pages from the disk. A client waits for it.
     Read,
-    /// A read of many keys or bytes, or a piece of its response. It must not delay small reads.
+    /// A read of many keys or bytes, or of one piece of a streamed response. This is a separate kind so that it doesn't
+    /// delay small reads.
     LargeRead,
     /// A batch of a compaction.
     Compact,
@@ -64,7 +66,7 @@ pub enum JobKind {
     Defragment,
     /// Opening the data file of a received snapshot.
     Install,
-    /// A read of the WAL for a follower, which waits for it.
+    /// A read of old WAL entries that a lagging follower is waiting for.
     CatchUpRead,
     /// The preallocation of a WAL segment.
     Spare,

@@ -32,11 +32,13 @@ use crate::tokens::Tokens;
 use crate::version_monitor;
 use crate::void_entries::VoidEntries;
 
-/// The leader keeps at most this many bytes of WAL for a follower, or twice the data file's size if that is more.
+/// The limit, in bytes, on the WAL that the leader keeps for a follower that is receiving a snapshot. If twice the data
+/// file's size is more than this, that is the limit instead.
 const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
 
-/// Members, versions and alarms as of the latest applied entries. It is replaced before the matching view is published,
-/// so a reader that has waited for an index always finds information at least that new.
+/// The members, versions and alarms as of the latest applied entries. The apply stage updates this before it publishes
+/// the matching view of the store. A reader that has waited for an index therefore always finds information that is at
+/// least that new.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterInfo {
     /// The members in ascending order of ID.
@@ -103,7 +105,8 @@ pub struct Shared {
     durable_wanted: AtomicU64,
     held_index: AtomicU64,
     held_bytes_max: AtomicU64,
-    /// `None` without a log archive.
+    /// The applied entries that changed nothing, so that the log archive can leave out their content. `None` if no log
+    /// archive is in use.
     void_entries: Mutex<Option<VoidEntries>>,
     /// The oldest entry that a follower needs from the WAL, or 0.
     follower_index: AtomicU64,
@@ -176,18 +179,19 @@ impl Shared {
         self
     }
 
-    /// Returns a request ID generator for a front thread. Pass `fronts` as `thread` for the member's own requests.
+    /// Returns a request ID generator for front thread number `thread`. For the member's own requests, pass
+    /// `self.fronts`, which is one past the last front thread.
     pub fn ids(&self, thread: usize) -> RequestIds {
         RequestIds::new(self.ids.clone(), thread)
     }
 
-    /// Whether this process made a request ID, so that a call may wait for the reply.
+    /// Whether this process generated the request ID `id`. Only then can one of our calls be waiting for the reply.
     pub fn is_local(&self, id: u64) -> bool {
         self.ids.origin(id).is_some()
     }
 
-    /// The front threads that may wait for the reply to a request. All of them if it is no longer known which one made
-    /// the ID.
+    /// Returns the front threads that may be waiting for the reply to request `id`. That is normally one thread, but
+    /// all of them if we no longer remember which thread generated the ID.
     pub fn fronts_of(&self, id: u64) -> Range<usize> {
         match self.ids.origin(id) {
             Some(IdOrigin::Thread(thread)) if thread < self.fronts => thread..thread + 1,
@@ -242,8 +246,9 @@ impl Shared {
             .forget_before(index);
     }
 
-    /// Returns the held entries that changed nothing, such as refused writes, as ascending ranges. Entries applied
-    /// before this process first called [`Shared::hold_wal`] are not tracked.
+    /// Returns the entries that changed nothing, such as refused writes, among those held for the log archive. The
+    /// ranges are in ascending order. Entries applied before this process first called [`Shared::hold_wal`] are not
+    /// tracked.
     pub fn void_entries(&self) -> Vec<Range<LogIndex>> {
         lock(&self.void_entries)
             .as_ref()
@@ -288,7 +293,8 @@ impl Shared {
         LogIndex(self.applied.load(Ordering::SeqCst))
     }
 
-    /// Whether the member has published its attributes: etcd's "ready to serve client requests".
+    /// Whether the member has published its name and client URLs through raft. etcd logs this state as "ready to serve
+    /// client requests".
     pub fn is_ready(&self) -> bool {
         self.ready.load(Ordering::SeqCst)
     }
@@ -322,13 +328,15 @@ impl Shared {
     pub fn want_views(&self, front: usize, wanted: bool) {
         if let Some(flag) = self.wants_views.get(front) {
             flag.store(wanted, Ordering::SeqCst);
-            // Keep the caller's load of the view after the store of the flag. Pairs with the fence in `wants_views`.
+            // Keep the caller's next load of the current view from being reordered before the store above. Pairs with
+            // the fence in `wants_views`.
             fence(Ordering::SeqCst);
         }
     }
 
     pub(crate) fn wants_views(&self, front: usize) -> bool {
-        // Keep the load of the flag after the caller's swap of the view. Pairs with the fence in `want_views`.
+        // Keep the load below from being reordered before the caller's publication of the new view. Pairs with the
+        // fence in `want_views`.
         fence(Ordering::SeqCst);
         self.wants_views[front].load(Ordering::SeqCst)
     }

@@ -13,7 +13,8 @@ use std::time::Duration;
 use api::clock::Instant;
 use bytes::Bytes;
 
-/// Expired tokens are swept once the count reaches this minimum and has doubled since the last sweep.
+/// Expired tokens are removed whenever the number of tokens has doubled since the last sweep, but only if there are at
+/// least this many.
 const SWEEP_MIN: usize = 1024;
 
 /// The granted tokens. The apply stage writes them, and all front threads read them.
@@ -32,7 +33,7 @@ struct Granted {
 #[derive(Debug)]
 struct Grant {
     user: Bytes,
-    /// Milliseconds since the start of the process.
+    /// When the token expires, in milliseconds since the start of the process.
     expires_ms: AtomicU64,
 }
 

@@ -21,13 +21,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 pub(crate) struct VersionMonitor {
     member_id: MemberId,
     known: MemberVersions,
-    /// The term and the downgrade target at the last decision about the cluster version.
+    /// The term and the downgrade target when we last decided what the cluster version should be.
     last_decision: Option<(Term, Option<Version>)>,
     next_check: Instant,
-    /// The term in which this member became leader, and until when a new cluster waits for the other members' versions.
+    /// The term in which this member became leader, and a deadline. A new cluster waits until that deadline for the
+    /// other members' versions before it sets its first cluster version.
     first_version: Option<(Term, Instant)>,
-    /// Whether the leader should propose cluster version 3.5 again. etcd 3.5 reads the version only from the snapshot
-    /// file, which lacks it after a restore with etcd's own tool.
+    /// Whether the leader should propose cluster version 3.5 again, even though it is already set. etcd 3.5 reads the
+    /// cluster version only from the snapshot file, and a snapshot file written by etcd's own restore tool doesn't
+    /// contain it.
     pub(crate) must_repeat: bool,
     /// Zero if downgrades are never checked.
     downgrade_interval: Duration,
@@ -82,13 +84,14 @@ impl VersionMonitor {
         is_due
     }
 
-    /// This member leads in `term` and has applied the first entry of that term.
+    /// Records that this member is the leader in `term`, and has applied the first entry of that term.
     pub(crate) fn term_started(&mut self, term: Term, now: Instant) {
         self.first_version = Some((term, now + CHECK_INTERVAL));
     }
 
     /// Records the versions of the peers that answered. `leads_in` is the current term if this member leads. Returns
-    /// true if a new cluster may now get its first version without waiting any longer for the remaining members.
+    /// true if the cluster is new, and its first cluster version can now be set without waiting any longer for other
+    /// members.
     pub(crate) fn peers_answered(
         &mut self,
         others: BTreeMap<MemberId, Version>,
@@ -124,12 +127,13 @@ impl VersionMonitor {
             return None;
         }
         if let Some(change) = cluster_version(membership, &self.known) {
-            // Cancel the repeat. Even if this proposal times out it may still be applied, and a repeat would then undo
-            // it.
+            // We are changing the version, so drop any plan to propose version 3.5 again. This change may be applied
+            // even if its proposal times out, and proposing 3.5 afterwards would undo it.
             self.must_repeat = false;
             return Some(change);
         }
-        // Repeat only after applying an entry of our own term, because an earlier entry may still raise the version.
+        // Propose version 3.5 again only after we have applied an entry of our own term. Until then, an unapplied entry
+        // from an earlier leader may still raise the version.
         let is_current = self.first_version.is_some_and(|(began, _)| began == term);
         let repeats = self.must_repeat && is_current && target.is_none();
         membership
@@ -137,8 +141,9 @@ impl VersionMonitor {
             .filter(|version| repeats && *version == ReleaseLine::V3_5.version())
     }
 
-    /// Returns until when a new cluster should wait before it gets its first version. As in etcd, the leader asks the
-    /// other members first, and falls back to the minimum version only if one of them does not answer.
+    /// Returns the time until which the leader of a new cluster should wait before it sets the first cluster version.
+    /// As in etcd, the leader asks the other members first, and falls back to the minimum version only if one of them
+    /// does not answer.
     fn first_version_waits(&self, membership: &Membership, term: Term, now: Instant) -> Option<Instant> {
         if membership.version.is_some() || self.known.know_all(membership) {
             return None;
@@ -231,8 +236,8 @@ pub(crate) fn downgrade_target(membership: &Membership) -> Option<Version> {
     target.flatten().map(Version::minor_only)
 }
 
-/// The version that a downgrade request names, `X.Y.0`. etcd accepts "3.6" as well as "3.6.0":
-/// server/etcdserver/cluster_util.go.
+/// Parses the target version of a downgrade request into the form `X.Y.0`. Like etcd
+/// (server/etcdserver/cluster_util.go), we accept "3.6" as well as "3.6.0".
 pub(crate) fn parse_downgrade_target(text: &str) -> Option<Version> {
     let full = if text.matches('.').count() == 1 {
         format!("{text}.0")
@@ -392,7 +397,8 @@ mod tests {
             );
         }
 
-        // The higher version is proposed, and then the other member's version becomes unknown again.
+        // The leader proposes the higher version, and then loses track of the other member's version. It must not fall
+        // back to proposing 3.5.
         let (mut monitor, mut two) = (restored(new), cluster(Some("3.5.0"), None));
         two.members.insert(MemberId(2), state_machine::Member::default());
         monitor.cluster_version(&two, Term(2), now);

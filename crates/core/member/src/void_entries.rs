@@ -7,7 +7,8 @@ use std::ops::Range;
 use state_machine::{Applied, OpKind};
 use types::LogIndex;
 
-/// Caps the list at 4 MiB, which is only reached while uploads are failing. Further entries are then archived in full.
+/// The most ranges of entries that we remember, which takes 4 MiB. The list only gets this long while uploads to the
+/// log archive are failing. Further entries are then archived with their content.
 const RUNS_MAX: usize = 1 << 18;
 
 /// Runs of consecutive entries without an effect, in ascending order.

@@ -41,11 +41,11 @@ pub struct WalStage {
     wal_dir: PathBuf,
     snap_dir: PathBuf,
     shared: Arc<Shared>,
-    /// `None` after the stop or a failure. From then on, nothing is acknowledged.
+    /// `None` once the stage has stopped or failed. From then on, no write is acknowledged.
     wal: Option<Wal>,
     /// Batches that a full disk has refused, in order.
     refused: VecDeque<SaveBatch>,
-    /// The next attempt; `Some` while the disk is full.
+    /// When to retry the refused batches. `Some` only while the disk is full.
     retry_at: Option<Instant>,
     /// Set at shutdown: the deadline until which a leader keeps waiting for disk space so that it can transfer
     /// leadership.
@@ -56,14 +56,14 @@ pub struct WalStage {
     spare_at: Instant,
     /// No new segment is begun before this moment.
     segment_at: Instant,
-    /// When to check that the segments are in place, unless a sync does so first.
+    /// When to next check that the WAL's segment files haven't been moved or deleted. Each sync does this check too.
     check_at: Instant,
     failures: Failures,
     /// The number of the last write that was appended and is not synced yet.
     unsynced: Option<u64>,
-    /// Messages that leave after the sync.
+    /// Peer messages to send after the next sync.
     messages: Vec<raft::Message>,
-    /// A snapshot that is installed after the sync.
+    /// A snapshot from the leader, to be passed on for installation after the next sync.
     snapshot: Option<Box<raft::Snapshot>>,
     /// The index of the newest snapshot that the leader has sent.
     received: LogIndex,
@@ -149,7 +149,8 @@ impl WalStage {
         self.retry_at.into_iter().chain(check_at).min()
     }
 
-    /// Ends the member if a restart would not find the segments that it writes to. Returns `false` in that case.
+    /// Stops the member if its WAL segments have been moved or deleted, since a restart would not find them. Returns
+    /// `false` in that case.
     fn check_in_place(&mut self, now: Instant, router: &dyn Router) -> bool {
         self.check_at = now + PLACE_CHECK_EVERY;
         let Some(Err(error)) = self.wal.as_mut().map(Wal::check_in_place) else {
@@ -189,8 +190,8 @@ impl WalStage {
         }
     }
 
-    /// Whether a stopping member should give up waiting for disk space. Only a leader that has someone to hand over to
-    /// keeps waiting, and only until `until`.
+    /// Whether a member that is shutting down should give up waiting for disk space. Only a leader that could hand over
+    /// to another member keeps waiting, and only up to the time in `until`.
     fn gives_up(&self, until: Instant, now: Instant) -> bool {
         let leads = self.shared.raft_status.leader() == self.shared.member_id;
         let is_alone = self.shared.cluster_info().members.len() < 2;
@@ -294,8 +295,8 @@ impl WalStage {
         }
     }
 
-    /// Writes the snapshot file and WAL record for a received snapshot, ahead of any entries that follow it. Its data
-    /// file is already on disk under a separate name, where a restart from this record will find it.
+    /// Writes the snapshot file and WAL record for a snapshot from the leader, before any entries that follow it. The
+    /// snapshot's data file is already on disk under a separate name, so a restart from this record can find it.
     fn save_received(
         &mut self,
         snapshot: &raft::Snapshot,
@@ -324,8 +325,9 @@ impl WalStage {
             conf_state: Some(conf_state),
         })?;
         failpoint!("raftAfterSaveSnap");
-        // Persist the hard state as well. On restart, a snapshot record beyond the commit index is ignored, and the
-        // entries after it would then look like a gap: the member would refuse to start.
+        // Persist the hard state too, because it has the new commit index. A restart ignores a snapshot record that is
+        // beyond the commit index. The entries after the snapshot would then seem to follow a gap, and the member would
+        // refuse to start.
         wal.append(hard_state, &[])?;
         wal.sync()
     }
@@ -389,9 +391,10 @@ impl WalStage {
         if self.wal.is_none() {
             return;
         }
-        // Refuse a snapshot that a restart could not use. If a newer snapshot has been received, the WAL continues from
-        // there, and starting from this record would hit a gap. If the WAL's commit index is lower (because a full disk
-        // refused the update), a restart would ignore this record although the older files were gone.
+        // Refuse a snapshot that a restart could not use, which can happen in two ways. If we have received a newer
+        // snapshot, the WAL continues from that one, so replaying from this snapshot would hit a gap. And if a full
+        // disk has kept the WAL's commit index below this snapshot, a restart would ignore the snapshot, even though we
+        // had deleted the older files.
         let commit = self
             .wal
             .as_ref()
@@ -465,7 +468,8 @@ impl WalStage {
     }
 
     fn stop(&mut self, router: &dyn Router) {
-        // If a full disk has refused the last sync, its acknowledgements must never be sent.
+        // Drop everything that isn't synced. If the last sync failed on a full disk, the acknowledgements that were
+        // waiting for it must never be sent.
         self.forget();
         let Some(wal) = self.wal.take() else { return };
         match wal.close() {
@@ -521,7 +525,8 @@ mod tests {
     use api::auth::NoSecrets;
     use types::{MemberId, Term};
 
-    /// Keeps the messages to the apply stage and to other members, the fatal errors, and the number of reported stops.
+    /// A router that records the messages to the apply stage and to other members, the fatal errors, and the number of
+    /// reported stops.
     #[derive(Default)]
     struct Kept {
         to_apply: RefCell<Vec<ToApply>>,
@@ -600,7 +605,8 @@ mod tests {
     #[test]
     fn a_snapshot_is_installed_only_after_the_wal_can_start_from_it() {
         let mut refused = 0;
-        // The WAL holds back a new commit index until the sync, but not a new term.
+        // Try with and without a new term, because the WAL writes a new term at once but defers a new commit index
+        // until the sync.
         for (term, step) in (1..20).flat_map(|step| [(0, step), (2, step)]) {
             let disk = MemDisk::new();
             let mut persist = persist(&disk);
@@ -634,7 +640,8 @@ mod tests {
                     "step {step}"
                 );
             }
-            // After a failed sync, the content of the disk is unknown.
+            // If the injected error hit a sync, the member must stop, because the content of the disk is then unknown.
+            // Otherwise the snapshot must be installed.
             let ended = router.errors.borrow();
             assert!(ended.iter().all(|fatal| fatal.reason.contains("a sync failed")));
             assert_eq!(
@@ -690,7 +697,7 @@ mod tests {
     /// Power fails while a snapshot and the first entries after it are written.
     #[test]
     fn the_wal_opens_after_a_power_failure_at_any_write_of_a_received_snapshot() {
-        // Larger than one write of a device.
+        // Make the entries larger than one disk sector, so that a power failure can tear them.
         let large = |index| wal::Entry {
             data: vec![7; 700].into(),
             ..entry(index)
@@ -741,7 +748,8 @@ mod tests {
         ));
     }
 
-    /// A WAL of two entries on a full disk. Entries 3 and 4 are refused; 4 must not be written without 3.
+    /// Returns a WAL stage that has written entries 1 and 2 before its disk filled up. Entries 3 and 4 were refused and
+    /// are waiting, and 4 must not be written without 3.
     fn full(disk: &MemDisk, router: &Kept) -> WalStage {
         let mut persist = persist(disk);
         let own = vec![entry(1), entry(2)];
@@ -799,7 +807,8 @@ mod tests {
                 MemberId(1),
                 Term(2),
             ));
-            // The new commit index is deferred, so the sync has to write before it syncs.
+            // The WAL defers writing the new commit index until the sync, so the sync includes a write that can find
+            // the disk full.
             let mut inputs = vec![ToWal::Save(append), batch(1, Vec::new(), None), ToWal::Stop];
             persist.handle(&mut inputs, Instant::default(), &router);
             assert!(

@@ -28,9 +28,9 @@ const USED_PERCENT_MAX: u64 = 90;
 
 /// Schedules the alarm checks. Members can differ in free space, so each normally removes only its own NOSPACE alarm.
 pub(super) struct AlarmChecks {
-    /// The next check. `None` without an alarm.
+    /// When the next check is due. `None` while no alarm is raised.
     check_at: Option<Instant>,
-    /// When the current unbroken run of checks that found space began.
+    /// Since when every check has found free space. A check that finds none resets this to `None`.
     space_since: Option<Instant>,
     /// Alarms that came with a restored snapshot. They describe the old cluster, even if the member IDs are the same.
     inherited: Vec<AlarmMember>,
@@ -38,7 +38,8 @@ pub(super) struct AlarmChecks {
 
 impl AlarmChecks {
     pub(super) fn new(machine: &mut Machine) -> AlarmChecks {
-        // No leader is ever elected in term 1, so an alarm in a store at that term must come from a restored snapshot.
+        // A restore leaves the store at term 1, in which no leader is ever elected. Any alarm in a store at that term
+        // must therefore have come with the restored snapshot.
         let is_restored = machine.store().consistent().1 == Term(1);
         AlarmChecks {
             check_at: None,
@@ -51,7 +52,8 @@ impl AlarmChecks {
         self.check_at
     }
 
-    /// Forgets the inherited alarms that were removed. If one of them is raised again, it is about this cluster.
+    /// Drops the alarms that are no longer raised from `inherited`. If such an alarm is raised again later, it
+    /// describes this cluster rather than the one that the snapshot came from.
     pub(super) fn changed(&mut self, machine: &Machine) {
         self.inherited
             .retain(|old| raised(machine).any(|alarm| alarm == *old));
@@ -73,7 +75,8 @@ impl ApplyStage {
             return;
         }
         self.alarms.check_at = Some(self.now + CHECK_EVERY);
-        // This is the size by which writes are refused. It includes the free pages that a long reader still holds.
+        // Use the same size that the quota check uses to refuse writes. It includes free pages that can't be reused yet
+        // because a long-running reader still needs them.
         let occupied = self.replica.machine.store().db().size_occupied();
         let quota = Quota::from_config(self.config.quota_backend_bytes).bytes_max();
         let has_space =
@@ -112,12 +115,14 @@ impl ApplyStage {
     fn reason_to_remove(&self, alarm: &AlarmMember) -> Option<&'static str> {
         let (alarms, membership) = (self.replica.machine.alarms(), self.replica.machine.membership());
         let member_id = MemberId(alarm.member_id);
-        // An alarm without a member is about the whole cluster, for example if no hash had a majority.
+        // An alarm is orphaned if its member has left the cluster. `MemberId::NONE` is excluded because it marks an
+        // alarm about the whole cluster, for example when no store hash had a majority.
         let is_of_nobody = member_id != MemberId::NONE && !membership.members.contains_key(&member_id);
         let is_orphan = is_of_nobody || self.alarms.inherited.contains(alarm);
         let orphaned = is_orphan.then_some("the member that the alarm is about is gone; removing the alarm");
-        // Take care when both kinds of alarm are raised. etcd 3.5 resumes applying writes as soon as either is removed,
-        // while we would still refuse them because of the other, so the members would diverge.
+        // When both NOSPACE and CORRUPT are raised, removing just one can make the members diverge. etcd 3.5 resumes
+        // applying writes as soon as either alarm is removed, while we would still refuse them because of the other
+        // alarm.
         match alarm.alarm() {
             AlarmType::Corrupt => {
                 let is_safe = !alarms.any(AlarmType::Nospace)

@@ -64,7 +64,7 @@ enum SnapshotState {
     Idle,
     /// A snapshot will be taken with the next commit.
     Wanted,
-    /// Waits for the commit that brings the data file to the same index.
+    /// The snapshot has been taken, and waits for the commit that brings the data file up to the snapshot's index.
     Committing(Box<SnapshotFile>),
     /// The WAL stage is writing the snapshot file.
     Saving,
@@ -74,12 +74,12 @@ enum SnapshotState {
 pub(super) enum Waiting {
     /// A client request that reads the data file itself.
     Pin(u64),
-    /// The replies to a physical compaction. They wait until its deletions are in the file.
+    /// The replies to a physical compaction, which wait until the compaction's deletions are in the data file.
     Compacted(Revision),
     Defragment,
     /// A snapshot for a follower.
     SendSnapshot(Box<raft::Message>),
-    /// The orderly stop.
+    /// A graceful shutdown, which waits for the final commit.
     Stop,
 }
 
@@ -88,7 +88,7 @@ pub(super) enum Waiting {
 pub(super) struct Due {
     /// Commit even if only the consistent index has changed.
     pub(super) force: bool,
-    /// Take a snapshot file of the same state: see [`CommitSchedule::snapshot_taken`].
+    /// Whether to also take a snapshot of the state that is being committed. See [`CommitSchedule::snapshot_taken`].
     pub(super) with_snapshot: bool,
 }
 
@@ -209,8 +209,8 @@ impl CommitSchedule {
         if !(asked || due || (large && !self.full)) {
             return None;
         }
-        // After a full disk, commit even if no data is pending, because the failed commit may have carried nothing but
-        // a new consistent index.
+        // If the last commit failed on a full disk, commit even if no data is pending. The failed commit may have
+        // carried nothing but a new consistent index, which still has to be written.
         let force = wanted || !self.waiting.is_empty() || self.full;
         self.due = None;
         let with_snapshot = wanted && applied > self.snapshot_index;
@@ -227,7 +227,7 @@ impl CommitSchedule {
         self.snapshot = SnapshotState::Committing(Box::new(file));
     }
 
-    /// The snapshots for followers that wait for the commit under way.
+    /// Returns the snapshot messages for followers that will be sent when the current commit ends.
     pub(super) fn outgoing_snapshots(&mut self) -> impl Iterator<Item = &mut raft::Message> {
         self.in_flight.iter_mut().filter_map(|waiting| match waiting {
             Waiting::SendSnapshot(message) => Some(&mut **message),
@@ -235,8 +235,8 @@ impl CommitSchedule {
         })
     }
 
-    /// Holds a commit back until the WAL is durable up to `index`. If a client is waiting to read the file, the job is
-    /// told to provide a copy even if the disk turns out to be full.
+    /// Holds a commit back until the WAL is durable up to `index`. If a client is waiting to read the data file, the
+    /// job is also told to provide a copy of the data for that client in case the disk turns out to be full.
     pub(super) fn gate(&mut self, index: LogIndex, job: CommitJob) {
         let is_pin = |waiting: &Waiting| matches!(waiting, Waiting::Pin(_));
         let job = match self.in_flight.iter().any(is_pin) {
@@ -246,7 +246,7 @@ impl CommitSchedule {
         self.gated = Some((index, job));
     }
 
-    /// The commit that was kept back, if the WAL is durable up to its index.
+    /// Returns the commit that `gate` held back, provided that the WAL is now durable up to the commit's index.
     pub(super) fn take_gated(&mut self, is_durable: impl FnOnce(LogIndex) -> bool) -> Option<CommitJob> {
         let (index, _) = self.gated.as_ref()?;
         match is_durable(*index) {
@@ -286,8 +286,8 @@ impl CommitSchedule {
         }
     }
 
-    /// Records that a commit failed on a full disk, and schedules a retry. Nothing is lost, because the changes are
-    /// pending again. Replies to compactions keep waiting for the retry.
+    /// Records that a commit failed on a full disk, and schedules a retry. Nothing is lost, because the store keeps the
+    /// changes for the next commit. Replies to physical compactions keep waiting for that retry.
     pub(super) fn refused(&mut self, now: Instant) -> Ended {
         self.full = true;
         self.due = Some(now + FULL_RETRY);
@@ -449,7 +449,7 @@ mod tests {
         assert!(!takes(&mut schedule, 5000), "24 MiB are new");
         schedule.entry_applied(41 << 20);
         assert!(takes(&mut schedule, 6000));
-        // The report of a snapshot may come after the data file was replaced.
+        // `snapshot_saved` must tolerate a late report, which can arrive after the data file was replaced.
         schedule.snapshot_taken(file(9));
         schedule.committed();
         schedule.snapshot_saved(LogIndex(9), true, at(6000));

@@ -31,7 +31,8 @@ impl Compaction {
         }
     }
 
-    /// A compaction that is requested during a scan begins after it.
+    /// When the next compaction step is due. Returns `None` during a scan, so a newly requested compaction waits until
+    /// the scan has ended.
     pub(super) fn next_wake(&self) -> Option<Instant> {
         self.next.filter(|_| !self.scanning)
     }
@@ -61,7 +62,8 @@ impl ApplyStage {
         }
         router.measure(Measure::Begins(Work::CompactIndex));
         let next = self.replica.machine.store().compaction_next();
-        // Only report pure index work. In the other cases the measured time would include a scan or a wait.
+        // Report the duration only if the step just worked on the in-memory index (`Again`). In the other cases, the
+        // measured time would include a scan or a wait.
         if matches!(next, mvcc::CompactionNext::Again) {
             router.measure(Measure::Ends(Work::CompactIndex));
         }

@@ -66,8 +66,8 @@ struct HashRequests {
     missing: BTreeSet<MemberId>,
     hashes: PeerHashes,
     until: Instant,
-    /// Set only in a compaction check: the hashes of older compactions, newest first. They are the fallback if the
-    /// current compaction cannot be compared on all members.
+    /// Set only in a compaction check, to our hashes of older compactions, newest first. If not all members can be
+    /// compared for the current compaction, the check continues with these.
     older: Option<Vec<KeyValueHash>>,
     /// The number of compactions that were checked.
     checked: u64,
@@ -91,7 +91,8 @@ impl CorruptionCheck {
             Step::Confirming { until, .. } => Some(*until),
             Step::Idle | Step::Hashing | Step::HashingAgain { .. } => None,
         };
-        // A comparison that becomes due during another one begins after it.
+        // Ignore the timers while a comparison is running. A comparison that becomes due meanwhile starts when the
+        // current one ends.
         let idle = matches!(self.step, Step::Idle);
         let timers = [self.compare_at, self.compactions_at].into_iter().flatten();
         timers.filter(|_| idle).chain(until).min()
@@ -160,10 +161,11 @@ impl ApplyStage {
         self.check_compaction(unchecked, 0, router);
     }
 
-    /// Requests the hashes of the first compaction from the other members.
+    /// Asks the other members for their hashes of the first compaction in `hashes`. `checked` counts the compactions
+    /// checked so far.
     fn check_compaction(&mut self, mut hashes: Vec<KeyValueHash>, checked: u64, router: &dyn Router) {
         if hashes.is_empty() || self.others().is_empty() {
-            // etcd counts the compactions that it skips because there are no other members.
+            // Like etcd, count the remaining compactions as checked if there are no other members to compare them with.
             return self.compactions_checked(checked + hashes.len() as u64, router);
         }
         let own = hashes.remove(0);
@@ -192,7 +194,8 @@ impl ApplyStage {
             let revision = own.revision;
             router.to_peer(ToPeer::HashRequest { to, revision });
         }
-        // The transport reports a member that does not respond, but only after a timeout for each of its URLs.
+        // Use a generous timeout. The transport reports an unresponsive member by itself, but only after it has timed
+        // out on each of that member's URLs.
         let timeout = self.config.request_timeout() * 4;
         let is_alone = missing.is_empty();
         self.corruption.step = Step::Requesting(Box::new(HashRequests {

@@ -20,8 +20,9 @@ use crate::router::Router;
 use crate::wal_stage::PLACE_CHECK_EVERY;
 
 impl ApplyStage {
-    /// Periodically checks for two things that an idle member would otherwise miss: the data file has been removed, or
-    /// a long-running reader has finished and its pages no longer count against the quota.
+    /// Periodically checks for two things that an idle member would otherwise miss. The data file may have been
+    /// removed, or a long-running reader may have finished, so that the pages it held no longer count against the
+    /// quota.
     pub(super) fn watch_data_file(&mut self) -> Result<(), ApplyError> {
         if self.now < self.file_check_at {
             return Ok(());
@@ -35,7 +36,8 @@ impl ApplyStage {
         self.check_data_file()
     }
 
-    /// Fails if a restart would not find the data file. Does nothing while another thread may be changing the file.
+    /// Fails if the data file has been removed or replaced, so that a restart would not find it. Skips the check while
+    /// another thread may be changing the file.
     pub(super) fn check_data_file(&mut self) -> Result<(), ApplyError> {
         let store = self.replica.machine.store();
         if store.is_committing() || self.defrag.is_stepping() || !matches!(self.installing, Installing::Idle)
@@ -57,7 +59,8 @@ impl ApplyStage {
         let Some(due) = self.commits.poll(applied, pending, is_committing, self.now) else {
             return Ok(());
         };
-        // Check first: if someone has copied another file over the data file, the commit would damage it.
+        // Check the data file before committing. If someone has copied another file over it, our commit would damage
+        // that file.
         self.check_data_file()?;
         // Capture snapshots now, at exactly this index, because the state machine moves on during the commit.
         if due.with_snapshot {
@@ -170,7 +173,8 @@ impl ApplyStage {
             can_stop,
         } = self.commits.committed();
         if let Some(file) = snapshot {
-            // The snapshot releases the WAL up to its index, which leaves the data file as the only copy.
+            // Saving the snapshot allows the WAL to be deleted up to the snapshot's index. The data file is then the
+            // only copy of those entries, so it must already be at that index.
             let (in_file, _) = self.replica.machine.store().committed_consistent();
             invariant!(
                 file.index == in_file,

@@ -49,9 +49,9 @@ const READER_REMAINS: Status = Status::new(
 #[derive(Default)]
 pub(super) struct Defrag {
     ids: Vec<u64>,
-    /// Whether a step is under way.
+    /// Whether a job is currently running a step of the defragmentation.
     stepping: bool,
-    /// Whether the work began without a request.
+    /// Whether the member started this defragmentation by itself, rather than at a client's request.
     in_background: bool,
     /// Paused work and when to resume it. Work pauses between background steps and while waiting for readers.
     paused: Option<(Instant, Box<Shrink>)>,
@@ -59,7 +59,7 @@ pub(super) struct Defrag {
     blocked_since: Option<Instant>,
     /// A requested defragmentation first waits for compactions up to this revision, so that it frees their space too.
     after_compaction: Option<Revision>,
-    /// The next time at which work in the background may begin.
+    /// The earliest time at which the next background defragmentation may begin.
     background_at: Instant,
     started: Instant,
     /// The file size and the size in use when the defragmentation began, in bytes.
@@ -136,11 +136,12 @@ impl ApplyStage {
         self.begin_shrink(router);
     }
 
-    /// Continues after a pause, or begins once the compactions have ended.
+    /// Resumes a paused defragmentation, or starts a requested one once the compactions that it waits for have ended.
     pub(super) fn step_defragment(&mut self, router: &dyn Router) {
         if let Some(awaited) = self.defrag.after_compaction {
             let unfinished = self.replica.machine.store().compactions();
-            // On a full disk the compaction would never finish, so go ahead and let the commit fail the request.
+            // On a full disk the compaction would never finish, so stop waiting for it. The next commit then fails,
+            // which returns an error to the client.
             if unfinished.front().is_none_or(|oldest| *oldest > awaited) || self.commits.is_full() {
                 self.defrag.after_compaction = None;
                 self.commits.wait(Waiting::Defragment);
@@ -192,7 +193,7 @@ impl ApplyStage {
         }));
     }
 
-    /// Continues after a step.
+    /// Continues the defragmentation after the job for one of its steps has finished with `result`.
     pub(super) fn shrunk(
         &mut self,
         result: Result<Box<Shrink>, bbolt::Error>,
@@ -268,7 +269,7 @@ impl ApplyStage {
     }
 }
 
-/// Runs one step. The failpoint names come from etcd, which defragments in a single pass.
+/// Runs one step of a defragmentation. The failpoints keep etcd's names, even though etcd defragments in a single pass.
 fn step(shrink: &mut Shrink) -> Result<(), bbolt::Error> {
     failpoint!("defragOpenFileError", |text: &str| bbolt::Error::Io {
         file: "db.tmp".into(),

@@ -35,11 +35,12 @@ pub(super) enum InternalProposal {
     RevokeLease(LeaseId),
     /// Records the remaining times of leases.
     Checkpoint,
-    /// Clears the recorded remaining time of a lease, so that the request can renew it.
+    /// Clears a lease's checkpoint (its recorded remaining time), which must happen before the `pending` renewal can
+    /// proceed.
     ClearCheckpoint { pending: PendingRequest, lease: LeaseId },
     /// An automatic compaction to a revision.
     Compaction(Revision),
-    /// A compaction by the compaction guard.
+    /// A compaction that the compaction guard proposes because the store is close to its quota.
     GuardCompaction,
 }
 
@@ -89,7 +90,7 @@ pub(super) struct Finished {
 pub(super) struct InternalProposals {
     ids: RequestIds,
     timeout: Duration,
-    /// By request ID, each with its deadline.
+    /// The proposals in flight and their deadlines, by request ID.
     pending: BTreeMap<u64, (InternalProposal, Instant)>,
 }
 
@@ -102,7 +103,8 @@ impl InternalProposals {
         }
     }
 
-    /// Returns a new request ID from the member's own range, which is separate from those of the front threads.
+    /// Returns a new request ID for the member's own use. It never collides with the IDs of client requests, which the
+    /// front threads generate.
     pub(super) fn next_id(&mut self) -> u64 {
         self.ids.next_id()
     }

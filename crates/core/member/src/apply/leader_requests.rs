@@ -26,7 +26,7 @@ use crate::router::Router;
 /// When this many requests are pending, new ones are refused.
 const PENDING_MAX: usize = 10_000;
 
-/// How long to wait for a read index before it is requested again, as in the front threads (etcd:
+/// How long to wait for a read index before requesting it again. Linearizable reads use the same interval (etcd:
 /// server/etcdserver/read, readIndexRetryTime).
 const READ_RETRY: Duration = Duration::from_millis(500);
 
@@ -39,9 +39,9 @@ pub(super) struct PendingRequest {
     pub(super) request: LeaderRequest,
     pub(super) origin: Origin,
     pub(super) until: Instant,
-    /// The user of a client that renews a lease.
+    /// For a lease renewal, the user who sent it.
     pub(super) caller: Caller,
-    /// The token of a client that promotes a learner.
+    /// For a learner promotion, the auth token of the client who sent it.
     pub(super) auth_token: Option<String>,
 }
 
@@ -59,7 +59,8 @@ impl PendingRequest {
 /// Pending requests, grouped by what they are waiting for.
 #[derive(Default)]
 pub(super) struct PendingRequests {
-    /// Requests waiting for a leader or, on a new leader, for the first entry of its term to be applied.
+    /// Requests waiting for a leader to be elected. A new leader also keeps requests here until it has applied the
+    /// first entry of its term.
     leader: Vec<PendingRequest>,
     /// Requests waiting for an index to be applied, because a committed but unapplied entry may grant their lease.
     applied: BTreeMap<LogIndex, Vec<PendingRequest>>,
@@ -67,7 +68,8 @@ pub(super) struct PendingRequests {
     confirming: Option<Confirming>,
     /// Requests waiting for the result of `confirming`.
     unconfirmed: Vec<PendingRequest>,
-    /// Requests that arrived after `confirming` began. Its result is too old for them, so they wait for the next round.
+    /// Requests that arrived after the read index request in `confirming` was sent. Its answer can't prove that we
+    /// still led when they arrived, so they wait for the next round.
     unconfirmed_next: Vec<PendingRequest>,
     /// Forwarded requests by ID, each with the leader it was sent to.
     forwarded: BTreeMap<u64, (PendingRequest, MemberId)>,
@@ -75,11 +77,13 @@ pub(super) struct PendingRequests {
     pausing: VecDeque<(Instant, PendingRequest)>,
 }
 
-/// A round of leadership confirmation by read index. The request can be lost, so it is retried. An answer to any
-/// attempt counts, since every attempt began after the requests in `unconfirmed` arrived. If only the latest attempt
-/// counted, a quorum slower than the retry interval could never confirm anything.
+/// One round of confirming, through a read index request, that this member is still the leader.
+///
+/// The read index request can be lost, so we retry it. An answer to any attempt confirms the round, because every
+/// attempt was sent after the requests in `unconfirmed` arrived. If we accepted only the latest attempt, a quorum that
+/// is slower than the retry interval could never confirm anything.
 struct Confirming {
-    /// The IDs of all attempts; `until` limits their number.
+    /// The request IDs of all attempts in this round. The list stays short, because the round ends at `until`.
     attempts: Vec<u64>,
     retry_at: Instant,
     until: Instant,
@@ -112,7 +116,7 @@ impl ApplyStage {
                 return self.refuse(&pending, error::REQUEST_TOO_MANY_REQUESTS);
             }
         }
-        // Only the renewal is delayed, so that a test can revoke the lease before it.
+        // This failpoint delays only renewals, so that a test can revoke a lease while its renewal is waiting.
         failpoint!("beforeCheckpointInLeaseRenew" if matches!(pending.request, LeaderRequest::Renew { .. }), delay => {
             return self.leader_requests.pausing.push_back((self.now + delay, pending));
         });
@@ -163,9 +167,9 @@ impl ApplyStage {
 
     /// Whether this member is the only voter, and so can skip confirming its leadership.
     ///
-    /// In a larger cluster, another member may already lead without our knowledge, and even answers just received from
-    /// a quorum may be stale. etcd only asks the quorum if its clock has stalled, so it can renew leases that another
-    /// leader then revokes.
+    /// In a larger cluster we always confirm, because another member may have become leader without our knowledge,
+    /// however recently we heard from a quorum. etcd only asks the quorum if its clock has stalled, so it can renew
+    /// leases that another leader then revokes.
     fn leads_alone(&self) -> bool {
         self.is_leader() && self.replica.lessor.is_primary() && self.shared.raft_status.read_index().is_some()
     }
@@ -196,7 +200,8 @@ impl ApplyStage {
 
     fn forward(&mut self, pending: PendingRequest, router: &dyn Router) {
         if pending.origin == Origin::Peer {
-            // Never forward a request twice. The member that sent it will look for the leader itself.
+            // Never forward a request that was already forwarded to us. The member that sent it will look for the
+            // leader itself.
             return self.refuse(&pending, error::NOT_LEADER);
         }
         if let Err(status) = self.check_renewal(&pending) {
@@ -273,7 +278,8 @@ impl ApplyStage {
         self.confirm_leadership(router);
     }
 
-    /// The leader has responded, or could not be reached.
+    /// Handles the outcome of a forwarded request: either the leader's response, or a report that the leader was
+    /// unreachable.
     pub(super) fn leader_responded(&mut self, id: u64, response: LeaderResponse) {
         let Some((pending, _)) = self.leader_requests.forwarded.remove(&id) else {
             return;
@@ -303,7 +309,7 @@ impl ApplyStage {
     /// applied the first entry of its own term.
     pub(super) fn leader_known(&mut self, router: &dyn Router) {
         let mut waiting = std::mem::take(&mut self.leader_requests.leader);
-        // A former leader may never respond.
+        // Also reroute the requests that were forwarded to a former leader, because it may never respond.
         let leader = self.leadership.leader;
         let forwarded = std::mem::take(&mut self.leader_requests.forwarded);
         let (current, stale): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -324,8 +330,8 @@ impl ApplyStage {
                 break;
             }
             for pending in entry.remove() {
-                // On the leader, bypass `route`. It would make the request wait for the entries committed in the
-                // meantime, and under constant load that would never end.
+                // On the leader, serve the request without calling `route` again. `route` would make it wait for the
+                // entries committed in the meantime, and under constant load there are always more such entries.
                 match self.is_leader() && self.replica.lessor.is_primary() {
                     true => self.serve_when_confirmed(pending, router),
                     false => self.route(pending, router),

@@ -18,7 +18,8 @@ impl ApplyStage {
             let mut learners = info.members.iter().filter(|member| member.is_learner);
             let is_promotion = change.r#type() == ConfChangeType::ConfChangeAddNode
                 && learners.any(|member| member.id == node_id);
-            // etcd counts a promotion on the member that has proposed it: server.go, promoteMember.
+            // Only the leader proposes promotions, and etcd's metric counts them on the proposing member (server.go,
+            // promoteMember).
             if is_promotion && self.is_leader() {
                 self.shared.counters.learners_promoted.add(1);
             }
@@ -43,7 +44,8 @@ impl ApplyStage {
         };
         let kind = change.r#type();
         let now = self.replica.machine.membership().members.get(&id);
-        // The shared cluster info has not been republished yet, so it still shows the members before this batch.
+        // `cluster_info` is only updated after the current batch of entries, so it still shows the members from before
+        // the change.
         let info = self.shared.cluster_info();
         let before = info.members.iter().find(|member| member.id == id);
         let hex = format!("{id:x}");

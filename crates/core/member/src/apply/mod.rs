@@ -83,10 +83,12 @@ pub struct ApplyStage {
     shared: Arc<Shared>,
     config: Arc<Config>,
     disk: Arc<dyn Disk>,
-    /// Publishes views to readers. It outlives the store: the store of an installed snapshot publishes here too.
+    /// Publishes views of the store to readers. It is kept outside the store so that readers stay connected when a
+    /// snapshot from the leader replaces the store.
     views: mvcc::ViewSource,
     replica: Replica,
-    /// The index that the next committed entry must have. After a restart, the store may be ahead of it.
+    /// The index that the next committed entry must have. After a restart, raft may deliver entries again that the
+    /// store already contains.
     next_index: LogIndex,
     leadership: Leadership,
     replies: Replies,
@@ -104,7 +106,7 @@ pub struct ApplyStage {
     alarms: AlarmChecks,
     installing: Installing,
     purge_at: Instant,
-    /// When to look at the data file again, even if nothing is written to it.
+    /// When to next check that the data file is still in place. This check also runs on an idle member.
     file_check_at: Instant,
     stopping: bool,
     failed: bool,
@@ -167,7 +169,7 @@ impl ApplyStage {
             defrag: Defrag::default(),
             alarms,
             installing: Installing::Idle,
-            // Purge right away, or a member that restarts frequently would never get to it.
+            // Purge old files right after startup. Otherwise a member that restarts frequently would never purge them.
             purge_at: now,
             file_check_at: now,
             stopping: false,
@@ -206,7 +208,8 @@ impl ApplyStage {
         self.publish(router);
         self.watch_data_file()?;
         self.run_timers(router);
-        // Publish again, so that a member that is about to become ready shows any versions the timers just set.
+        // The timers may just have set the cluster or storage version. Publish again, so that the first clients see
+        // these versions if the member becomes ready now.
         self.publish(router);
         self.check_readiness();
         if !self.stopping {
@@ -250,7 +253,8 @@ impl ApplyStage {
             self.corruption.next_wake(),
             self.leader_requests.next_wake(),
             self.replica.lessor.next_wake(),
-            // A leader with leases wakes up regularly, so that `handle` can tell a stall from an idle period.
+            // A leader with leases wakes up regularly even when idle. A long gap between calls of `handle` then always
+            // means that the stage was stalled.
             (self.replica.lessor.is_primary() && !self.replica.lessor.is_empty())
                 .then(|| self.now + LEASE_DELAY_MIN / 2),
             self.readiness.next_wake(),
@@ -311,7 +315,8 @@ impl ApplyStage {
     fn apply_entry(&mut self, entry: raft::Entry, router: &dyn Router) -> Result<(), ApplyError> {
         failpoint!("beforeApplyOneEntryNormal" if entry.kind == raft::EntryKind::Normal);
         failpoint!("beforeApplyOneConfChange" if entry.kind != raft::EntryKind::Normal);
-        // The state machine detects gaps itself, but would mistake a repeated entry for a replay after a restart.
+        // Check the order here as well. The state machine detects missing entries, but it would mistake a repeated
+        // entry for the normal replay after a restart.
         invariant!(
             entry.index == self.next_index,
             "entries must be applied once and in order, but entry {} came instead of {}",
@@ -375,7 +380,7 @@ impl ApplyStage {
         self.proposal_done(id, result, router);
     }
 
-    /// Sends the held replies whose wait has ended.
+    /// Sends each reply that was held back and whose condition, according to `ended`, is now met.
     fn release_held(&mut self, ended: impl Fn(&ReplyAfter) -> bool, router: &dyn Router) {
         for held in self.replies.release(ended) {
             self.reply(held.id, held.result, router);
@@ -535,8 +540,8 @@ impl ApplyStage {
             failpoint!("afterWritebackBuf" if replica.machine.store().pending().ops > 0);
             self.shared.counters.note_store(replica.machine.store().counts());
             let index = published.view.applied_index;
-            // A sole voter serves linearizable reads at the shared commit index. If that index lagged, reads would miss
-            // these entries.
+            // A sole voter serves linearizable reads at the commit index in `raft_status`. If that index were behind
+            // the entries we are about to acknowledge, a later read could miss them.
             invariant!(
                 index <= self.shared.raft_status.committed(),
                 "the shared commit index must reach entry {index} before its reply is sent"
@@ -597,8 +602,8 @@ impl ApplyStage {
                         router.log(LogLine::info("purged").with("path", path.display().to_string()));
                     }
                 }
-                // A failed sync is fatal even during a purge, because the directory entry of a new segment or snapshot
-                // file may have been lost with it.
+                // A failed directory sync is fatal even during a purge. The failure may also have lost the directory
+                // entry of a new WAL segment or snapshot file.
                 Err(error @ wal::Error::Poisoned { .. }) => {
                     fail(&shared, router, Fatal::new("purge", &error))
                 }

@@ -82,7 +82,7 @@ impl ApplyStage {
         self.propose(InternalProposal::CancelDowngrade, request, router);
     }
 
-    /// Raises an alarm, unless the same proposal is under way already.
+    /// Proposes to raise an alarm, unless the same proposal is already in flight.
     pub(super) fn raise_alarm(
         &mut self,
         proposal: InternalProposal,
@@ -114,7 +114,8 @@ impl ApplyStage {
         self.propose(proposal, request, router);
     }
 
-    /// A proposal was applied, dropped or given up. Does nothing if the ID belongs to a client request.
+    /// Acts on the outcome of an internal proposal that was applied, dropped or abandoned. Does nothing if `id` belongs
+    /// to a client request.
     pub(super) fn proposal_done(&mut self, id: u64, result: Result<Bytes, Status>, router: &dyn Router) {
         let Some(Finished { proposal, op, took }) = self.proposals.finish(id, self.now) else {
             return;
@@ -182,7 +183,7 @@ impl ApplyStage {
     }
 }
 
-/// etcd logs cluster versions without the patch.
+/// Formats a version as `X.Y`, because etcd logs cluster versions without the patch number.
 fn major_minor(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }

@@ -22,7 +22,7 @@ use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
 use crate::router::Router;
 
-/// How long to wait after a failed attempt to publish the attributes.
+/// How long to wait after a failed attempt to publish this member's attributes (its name and client URLs).
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
 /// How long a cluster's first leader waits for the cluster and storage versions to be set before it serves anyway.
@@ -37,11 +37,13 @@ const READABLE_AFTER: Duration = Duration::from_secs(5);
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) struct Readiness {
-    /// Whether an entry proposed by this process has been applied. All later entries are then newer than the process.
+    /// Whether an entry proposed by this process has been applied. If so, all entries that follow were created after
+    /// the process started.
     pub(super) has_caught_up: bool,
-    /// The next attempt to publish the attributes.
+    /// When to next try to publish this member's name and client URLs.
     publish_at: Option<Instant>,
-    /// Set once the attributes are published. The member becomes ready when the versions are set, or at this deadline.
+    /// Set once this member's name and client URLs are published. The member then becomes ready as soon as the cluster
+    /// and storage versions are set, or at this deadline if that comes first.
     ready_by: Option<Instant>,
     readable_at: Option<Instant>,
     /// The applied index, and when it was first seen.
@@ -67,8 +69,8 @@ impl Readiness {
 }
 
 impl ApplyStage {
-    /// Proposes this member's name and client URLs. Any earlier proposal is abandoned, because it may have been lost
-    /// with its leader. Applying both is harmless.
+    /// Proposes this member's name and client URLs. We stop waiting for any earlier such proposal, because it may have
+    /// been lost in a leader change. If both proposals end up being applied, that is harmless.
     pub(super) fn publish_attributes(&mut self, router: &dyn Router) {
         failpoint!("beforePublishing");
         self.proposals.forget(&InternalProposal::Attributes);
@@ -127,7 +129,8 @@ impl ApplyStage {
         if self.shared.is_ready() {
             self.readiness.readable_at = None;
         } else if self.readiness.readable_at.take_if(|at| *at <= self.now).is_some() {
-            // Stay closed while catching up, so that clients with several endpoints use another member.
+            // Don't accept clients while we are still catching up, so that clients with several endpoints use another
+            // member.
             let (status, progress) = (&self.shared.raft_status, &mut self.readiness.progress);
             if progress.0 != self.shared.applied() {
                 *progress = (self.shared.applied(), self.now);

@@ -1,5 +1,5 @@
-//! The replicated state that this member serves, with everything that is derived from it. The installation of a
-//! snapshot replaces it as a whole, so that nothing of the old state can stay behind.
+//! The replicated state that this member serves, together with everything derived from it. Installing a snapshot from
+//! the leader replaces the whole `Replica`, so nothing of the old state can be left behind.
 
 use api::clock::Instant;
 use api::etcdserverpb::AlarmType;
@@ -25,7 +25,7 @@ pub(super) struct Replica {
     /// Whether the NOSPACE alarm of this member is raised.
     pub(super) out_of_space: bool,
     pub(super) auth_enabled: bool,
-    /// Changes since the last publication.
+    /// The number of changes made since a view was last published to readers.
     pub(super) unpublished: usize,
 }
 

@@ -54,7 +54,7 @@ impl Replies {
         self.held.push(held);
     }
 
-    /// Takes out the held replies whose wait has ended.
+    /// Removes and returns the held-back replies whose condition, according to `ended`, is now met.
     #[must_use]
     pub(super) fn release(&mut self, ended: impl Fn(&ReplyAfter) -> bool) -> Vec<Held> {
         let held = std::mem::take(&mut self.held).into_iter();

@@ -24,11 +24,12 @@ const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
 /// Kubernetes counts as inactive after this long without a compaction, which is three of its default intervals.
 const KUBERNETES_IDLE: Duration = Duration::from_secs(15 * 60);
 
-/// Once this percentage of the quota is used, automatic compaction no longer yields to Kubernetes. The operator may
-/// have chosen a short retention precisely because the history that Kubernetes keeps does not fit.
+/// Automatic compaction normally pauses while Kubernetes compacts the store, but it resumes once this percentage of the
+/// quota is used. The operator may have chosen a short retention precisely because the history that Kubernetes keeps
+/// does not fit.
 const YIELD_PERCENT_MAX: u64 = 50;
 
-/// The state of both rules.
+/// The state of the compaction guard, and of the rule that pauses automatic compaction for Kubernetes.
 pub(super) struct Retention {
     guard: Option<CompactionGuard>,
     /// The last change of [`KUBERNETES_KEY`], and when this member first saw it.

@@ -28,10 +28,10 @@ use crate::message::{JobDone, JobResult, SnapshotTransfer, ToApply, ToFront, ToP
 use crate::router::{Job, JobKind, Router};
 use crate::shared::ClusterInfo;
 
-/// The progress of an installation.
+/// The progress of installing a snapshot from the leader.
 pub(super) enum Installing {
     Idle,
-    /// Waits for the jobs that use the present data file.
+    /// The snapshot is waiting for the jobs that still use the current data file to finish.
     Waiting(Box<raft::Snapshot>),
     /// A background job is opening the received store.
     Opening {
@@ -71,7 +71,8 @@ impl ApplyStage {
     }
 
     pub(super) fn install(&mut self, snapshot: Box<raft::Snapshot>, router: &dyn Router) {
-        // Skipping is safe: the next start finds the snapshot record and the received file, and installs them.
+        // It is safe not to install the snapshot during shutdown. The next start finds its WAL record and the received
+        // data file, and installs it then.
         if self.stopping {
             return;
         }
@@ -109,7 +110,7 @@ impl ApplyStage {
         if self.is_file_in_use() || !matches!(self.installing, Installing::Waiting(_)) {
             return;
         }
-        // A paused defragmentation would keep the old file open.
+        // Interrupt any paused defragmentation, because it would keep the old data file open.
         self.interrupt_defragment();
         if let Installing::Waiting(snapshot) = std::mem::replace(&mut self.installing, Installing::Idle) {
             self.open_received(snapshot, None, router);
@@ -175,7 +176,7 @@ impl ApplyStage {
             index > applied,
             "the published view must never go back, but a snapshot at {index} would replace the store at {applied}"
         );
-        // Otherwise a job that is still running on the old file would deliver its result to the new store.
+        // A job that was still running on the old data file would deliver its result to the new store.
         invariant!(
             !self.is_file_in_use(),
             "all work on a data file must end before a snapshot replaces it"
@@ -194,8 +195,8 @@ impl ApplyStage {
         if self.commits.replaced(snapshot.index) {
             log_space(router);
         }
-        // Release the held replies, since the new file has what they were waiting for. Replies to a compaction keep
-        // waiting if the leader had not finished compacting either.
+        // Send the replies that were held back, since the new data file has what they were waiting for. The exception
+        // is replies to a compaction, which keep waiting if the new store is still compacting too.
         let is_compacting = self.replica.machine.store().is_compacting();
         self.release_held(
             |after| !(is_compacting && matches!(after, ReplyAfter::Compaction(_))),
@@ -253,7 +254,8 @@ fn replace_data_file(
     disk.rename(&received, &path)
         .and_then(|()| disk::sync_parent(&**disk, &path))
         .map_err(|error| Error::io(&path, error))?;
-    // The superseded store had to stay open until now for its file lock. Free its memory before loading the next store.
+    // `overtaken`, the store of an older snapshot, had to stay open until now because it held the file lock. Drop it
+    // before loading the new store, to free its memory.
     drop(overtaken);
     let store = Store::open_replacement(db, store_options(config), views).map_err(|error| damaged(&error))?;
     Machine::restore(store, options).map_err(|error| damaged(&error))

@@ -40,9 +40,9 @@ impl ApplyStage {
             ));
         }
         if target < from && self.commits.snapshot_index() < replica.window.version_set_at {
-            // Take a snapshot first. An older etcd replays the entries after the last snapshot, and would exit on
-            // meeting the higher cluster version there. Lowering the version normally triggers a snapshot, but a full
-            // disk or a crash can prevent it.
+            // Take a snapshot before migrating the data file. An older etcd replays the entries after the last
+            // snapshot, and would exit if one of them set a higher cluster version. Lowering the cluster version
+            // normally triggers this snapshot, but a full disk or a crash can prevent it.
             return self.commits.want_snapshot();
         }
         if let Err(error) = mvcc::schema::migrate(replica.machine.store().backend(), from, target, line) {

@@ -11,13 +11,14 @@ use state_machine::EntryKind;
 use types::LogIndex;
 
 /// The first byte of an entry whose encoding begins with the request header. Only auth and cluster requests are encoded
-/// that way, and only they can need a newer release, so all other entries can be skipped without decoding.
+/// that way, and they are the only requests that can need a newer etcd release. Entries that begin with another byte
+/// can therefore be skipped without decoding.
 const HEADER_FIRST: u8 = 0xa2;
 
-/// The entries that keep an older release from starting.
+/// Tracks which WAL entries need which etcd release, because such entries keep an older release from starting.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VersionWindow {
-    /// For each release, the last entry that needs it.
+    /// For each etcd release, the index of the last entry that older releases cannot read.
     last_needed: BTreeMap<Version, LogIndex>,
     /// The last entry that sets the cluster version.
     pub(crate) version_set_at: LogIndex,

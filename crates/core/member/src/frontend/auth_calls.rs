@@ -64,8 +64,8 @@ pub(super) enum Secret {
 enum SecretResult {
     /// The new password hash.
     Hashed(Result<String, Status>),
-    /// `None` if the password is wrong. Otherwise the prefix for a simple token, which is empty if the member issues
-    /// signed tokens.
+    /// The result of a password check, which is `None` if the password is wrong. Otherwise it is the prefix for a
+    /// simple token, or an empty string if the member issues signed tokens.
     Checked(Option<String>),
     /// The signed token.
     Signed(Result<String, Status>),
@@ -79,8 +79,8 @@ impl Secret {
                 let is_right = match hash {
                     Some(hash) => secrets.is_password(&password, &hash),
                     None => {
-                        // Hash an empty password, because an overlong one would be rejected immediately and give the
-                        // timing away.
+                        // Hash an empty password instead of the client's. An overlong password would be rejected
+                        // immediately, and the quick response would reveal that the user doesn't exist.
                         let _ = secrets.hash_password("");
                         false
                     }
@@ -194,8 +194,8 @@ impl Frontend {
         self.next_password();
     }
 
-    /// Queues the password check for a pending `Authenticate` call. The call has waited like a linearizable read, so
-    /// the view contains every user that existed when it arrived.
+    /// Queues the password check for a pending `Authenticate` call. The call has already waited like a linearizable
+    /// read, so this member knows every user that existed when the call arrived.
     pub(super) fn check_password(
         &mut self,
         id: u64,
@@ -208,8 +208,8 @@ impl Frontend {
         if found == Err(error::AUTH_NOT_ENABLED) {
             return Err(error::AUTH_NOT_ENABLED);
         }
-        // Root always exists while authentication is on, so this specific error doesn't leak a user name. etcdctl
-        // relies on it to warn about a lockout.
+        // Only root gets this specific error, which etcdctl relies on to warn about a lockout. It doesn't reveal
+        // whether a user exists, because root always exists while authentication is on.
         if request.name == "root" && auth.lacks_password(b"root") {
             return Err(error::NO_PASSWORD_USER);
         }

@@ -15,8 +15,9 @@ use state_machine::Caller;
 use super::Frontend;
 use super::identity::auth_of;
 
-/// An anonymous request up to this size, in bytes, is proposed and then refused when it is applied, as in etcd. That
-/// keeps the order of etcd's errors, and costs little more space than the entry's own header.
+/// A request without a login that is at most this many bytes is proposed, and only refused when its entry is applied.
+/// etcd does the same, so clients get the same errors. Such a small request takes little more space in the log than the
+/// entry's own header.
 const ANONYMOUS_BYTES_MAX: usize = 256;
 
 /// What a method requires of its caller while authentication is on.
@@ -24,8 +25,8 @@ const ANONYMOUS_BYTES_MAX: usize = 256;
 pub(super) enum Rule {
     /// No login is required, because clients need the method in order to log in.
     Nothing,
-    /// Permissions on the keys in the request, or a role. They are checked when the view is read or the entry is
-    /// applied.
+    /// The caller needs permissions on the keys in the request, or a certain role. This is checked later, when the read
+    /// is served or the write's entry is applied.
     Permissions,
     /// Any user.
     User,
@@ -59,7 +60,7 @@ impl Rule {
             | Method::RoleDelete
             | Method::RoleGrantPermission
             | Method::RoleRevokePermission => Rule::Permissions,
-            // The permissions on the keys of a lease are checked as well.
+            // These methods need a logged-in user. Permissions on the keys attached to a lease are checked separately.
             Method::LeaseGrant
             | Method::LeaseRevoke
             | Method::LeaseKeepAlive
@@ -104,9 +105,9 @@ impl Frontend {
         self.shared.is_readable() && !self.shared.is_ready()
     }
 
-    /// Whether this is a large request without a login. We refuse those instead of proposing them, so that anonymous
-    /// clients can't fill the WAL and the log archive. The request must first wait for up-to-date auth state, because
-    /// authentication may have just been disabled.
+    /// Whether this is a large request from a client that hasn't logged in. We refuse such requests instead of
+    /// proposing them, so that anonymous clients can't fill the WAL and the log archive. Before refusing, we must wait
+    /// for up-to-date auth state, because authentication may have just been disabled.
     pub(super) fn is_large_and_anonymous(&self, method: Method, message: &Bytes, caller: &Caller) -> bool {
         message.len() > ANONYMOUS_BYTES_MAX
             && caller.revision == 0
@@ -117,9 +118,9 @@ impl Frontend {
 
     /// Whether a request has to wait for up-to-date users and roles (see [`Frontend::confirm_users`]).
     ///
-    /// This matters for privileged requests, because applying their entries checks at most the user's name and role.
-    /// Without the wait, a partitioned member would accept such a request from a revoked user, and forward it to the
-    /// leader as soon as it reconnects.
+    /// Privileged requests have to wait, because they are not fully checked again when their entries are applied: at
+    /// most the user's name and role are. Without the wait, a partitioned member would accept such a request from a
+    /// revoked user, and forward it to the leader as soon as it reconnects.
     pub(super) fn needs_current_users(&self, method: Method, message: &Bytes, caller: &Caller) -> bool {
         let is_privileged = match method {
             Method::Alarm => Rule::of(method, message) == Rule::Root,
@@ -155,7 +156,8 @@ impl Frontend {
         let rule = Rule::of(method, message);
         match rule {
             Rule::Nothing | Rule::Permissions => Ok(()),
-            // Only this member checks these rules, so it must not decide on the basis of outdated users.
+            // No other member checks the `User` and `Root` rules again, so refuse the call if our users and roles may
+            // be outdated.
             _ if self.may_have_old_users() && !rule.is_harmless(method) => {
                 match self.shared.raft_status.a_disk_is_full() {
                     true => Err(error::NO_SPACE),

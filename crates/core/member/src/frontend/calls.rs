@@ -33,8 +33,8 @@ use super::{
 /// maxGapBetweenApplyAndCommitIndex).
 const APPLY_LAG_MAX: u64 = 5_000;
 
-/// The largest request, in bytes, that we still decode and validate after refusing its caller. This limits the work
-/// that a client without a login can cause.
+/// If a request fails authentication, we still validate it in order to return the same error as etcd, but only if it
+/// has at most this many bytes. This limits the work that a client without a login can cause.
 const FIRST_ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// Field numbers in an `InternalRaftRequest`.
@@ -67,8 +67,8 @@ fn done(message: &impl Message) -> Answer {
 }
 
 impl Frontend {
-    /// Starts a unary call, where `message` is the encoded request. The token must not belong to another open call or
-    /// stream.
+    /// Starts a unary call, where `message` is the encoded request. `token` identifies the call, and must not belong to
+    /// another open call or stream.
     pub fn call(
         &mut self,
         token: Token,
@@ -215,8 +215,8 @@ impl Frontend {
             Method::MemberPromote => self.member_promote(token, raw, context),
             Method::Alarm => {
                 let request: AlarmRequest = decode(raw)?;
-                // etcd sends even this query through raft. We serve it as a linearizable read, so that it still works
-                // when the disk is full.
+                // etcd sends even a request to list alarms through the raft log. We serve it as a linearizable read
+                // instead, so that it still works when the disk is full.
                 if request.action == AlarmAction::Get as i32 {
                     return Ok(self.read_linearizable(token, Read::Alarms(request.alarm), context));
                 }
@@ -280,7 +280,8 @@ impl Frontend {
             return self.write(token, field::TXN, &request, operations_of(&request), context);
         }
         let serializable = validate::is_serializable(&request);
-        // Charge for the decoded operations, which take far more memory than their few bytes on the wire.
+        // Charge the memory budget for the decoded operations, which take far more memory than their few bytes on the
+        // wire.
         let operations = request.compare.len() + request.success.len() + request.failure.len();
         let decoded = context
             .memory
@@ -304,8 +305,9 @@ impl Frontend {
         self.propose_for(token, field::COMPACTION, &request, what, context)
     }
 
-    /// Called once the entry of a physical compaction has been applied. The reply is sent when the last batch is
-    /// committed, so from here on only the client's deadline applies (etcd: v3_server.go, Compact).
+    /// Called once the entry of a physical compaction has been applied. The reply is only sent when all of the
+    /// compaction's deletions are committed, so from here on the client's deadline replaces the member's own timeout
+    /// (etcd: v3_server.go, Compact).
     pub(super) fn compacting(&mut self, id: u64) {
         let Some(waiting) = self.waiting.get_mut(&id) else {
             return;

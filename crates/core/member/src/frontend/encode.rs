@@ -66,11 +66,11 @@ impl Header {
 
 /// Encodes an `InternalRaftRequest` with one request and its header, which carries the request ID and the user.
 ///
-/// The request is encoded again instead of copying the client's bytes. Protobuf libraries decode some messages
-/// differently: if a oneof occurs twice, some merge the values and others replace the first one. Each member decodes
-/// the entry by itself, so such a message must not reach the raft log.
+/// We encode the request again instead of copying the client's bytes, because protobuf libraries decode some messages
+/// differently. For example, if a oneof occurs twice, some libraries merge the values and others keep only the last.
+/// Each member decodes the entry by itself, so such bytes in the raft log could make the members diverge.
 ///
-/// The fields are in ascending order, as Go writes them. The header has the number 100.
+/// Fields are written in ascending order of their numbers, as Go writes them. The header is field 100.
 pub(super) fn internal_request(field: u32, request: &impl Message, id: u64, caller: &Caller) -> Bytes {
     const HEADER: u32 = 100;
     let user_len = match caller.user.len() {
@@ -99,7 +99,7 @@ pub(super) fn internal_request(field: u32, request: &impl Message, id: u64, call
     out.into()
 }
 
-/// The fields of a `RangeResponse` besides its pairs.
+/// The fields of a `RangeResponse` other than its key-value pairs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RangeTail {
     pub(super) header: Option<Header>,
@@ -155,7 +155,7 @@ pub(super) fn range_stream_response(kvs: &[Bytes], tail: &RangeTail) -> Bytes {
 const RESPONSES: u32 = 3;
 const RESPONSE_RANGE: u32 = 1;
 
-/// Writes the bytes of a `TxnResponse` that precede a `RangeResponse` of `len` bytes.
+/// Writes the field tags and lengths that embed a `RangeResponse` of `len` bytes in a `TxnResponse`.
 pub(super) fn put_range_op_prefix(out: &mut Vec<u8>, len: usize) {
     put_prefix(out, RESPONSES, message_len(RESPONSE_RANGE, len));
     put_prefix(out, RESPONSE_RANGE, len);
@@ -204,7 +204,8 @@ pub(super) struct WatchHead {
 const EVENTS: u32 = 11;
 
 impl WatchHead {
-    /// A response without events. The other fields of the header are set when it is sent.
+    /// Creates a watch response without events. Its header gets only the revision now, and the other header fields when
+    /// it is sent.
     pub(super) fn new(revision: Revision, watch_id: i64) -> WatchHead {
         WatchHead {
             header: Header::default().with_revision(revision),

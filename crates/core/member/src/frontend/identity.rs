@@ -22,7 +22,7 @@ use super::{Context, Ending, Frontend, Outcome, Output, Token, WaitFor};
 /// The credentials of a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The metadata `token`, or `authorization` without `Bearer`.
+    /// The auth token from the gRPC metadata: either `token`, or `authorization` without its `Bearer` prefix.
     pub token: Option<String>,
     /// The common name of the client certificate, if `--client-cert-auth` demands one. Ignored if there is a token.
     pub common_name: Option<Arc<str>>,
@@ -31,12 +31,12 @@ pub struct Credentials {
 /// At most this many verified tokens are remembered.
 const SIGNED_MAX: usize = 1024;
 
-/// A cache of verified signed tokens, so that each signature is checked about once per second. It is also cleared when
-/// the auth revision changes.
+/// A cache of signed tokens that were already verified. It is cleared every second, so each signature is checked about
+/// once per second. It is also cleared when the auth revision changes.
 #[derive(Debug, Default)]
 pub(super) struct VerifiedTokens {
     second: u64,
-    /// The auth revision at which they were verified.
+    /// The auth revision at which the cached tokens were verified.
     revision: u64,
     callers: HashMap<String, Verified>,
 }
@@ -60,7 +60,8 @@ pub(super) fn binding(cluster_id: u64, password_hash: &[u8]) -> String {
 /// The user of a request.
 pub(super) enum Identity {
     Known(Caller),
-    /// The token may be granted by the entry at this index, which is not applied yet.
+    /// The user is not known yet. The request's token may be granted by the entry at this index, which this member
+    /// hasn't applied.
     GrantedAt(LogIndex),
 }
 
@@ -75,7 +76,7 @@ pub(super) enum Waited {
 /// A request that is waiting either for the entry that grants its token, or for up-to-date users and roles.
 #[derive(Debug)]
 pub(super) struct Postponed {
-    /// `None` for a message of a stream.
+    /// The method and context of a unary call, or `None` if the postponed request is a stream message.
     call: Option<(Method, Context)>,
     message: Bytes,
 }
@@ -88,8 +89,8 @@ pub(super) fn auth_of(view: &View) -> Result<&Auth, Status> {
 }
 
 impl Frontend {
-    /// Identifies the user of a request. A client without credentials has no user name; whether it needs one is checked
-    /// elsewhere. `waited` is true if the request has already waited for its token.
+    /// Identifies the user of a request. A client without credentials gets an empty user name, and later checks decide
+    /// whether that is allowed. `waited` is true if the request has already waited for the entry that grants its token.
     pub(super) fn identify(&mut self, context: &Context, waited: bool) -> Result<Identity, Status> {
         if context.credentials.is_none() {
             return Ok(Identity::Known(Caller::default()));
@@ -164,9 +165,9 @@ impl Frontend {
 
     /// Identifies the user of a signed token.
     ///
-    /// A token from another cluster, or from history that a restore has discarded, has to be refused here, before
-    /// anything is proposed. The apply stage can't do it, because it must match etcd, which accepts any token that
-    /// isn't too old.
+    /// A token that was issued by another cluster, or before a restore that discarded its history, has to be refused
+    /// here, before anything is proposed. The apply stage can't refuse it, because it must apply entries exactly as
+    /// etcd does, and etcd accepts any token that isn't too old.
     fn identify_signed(&mut self, token: &str, view: &View, waited: bool) -> Result<Identity, Status> {
         let auth = auth_of(view)?;
         let Verified { caller, is_foreign } = self.verify(token, auth)?;
@@ -259,7 +260,8 @@ impl Frontend {
     }
 
     fn postpone(&mut self, token: Token, postponed: Postponed, index: LogIndex) {
-        // If such an entry exists, this member receives it within an election timeout.
+        // If an entry that grants the token really exists, we can expect it within an election timeout, so wait no
+        // longer.
         let until = (self.now + self.config.election_timeout, error::INVALID_AUTH_TOKEN);
         let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));
         self.wait_for_grant(id, index);
@@ -268,8 +270,9 @@ impl Frontend {
         self.last_user.clear();
     }
 
-    /// Returns the next index that a postponed request should wait for, or `None` if it should continue now. A signed
-    /// token doesn't say which entry it depends on, so we check it again after each new view until its deadline.
+    /// Returns the next index that a postponed request should wait for, or `None` if the request should continue now. A
+    /// signed token doesn't say which entry it depends on, so we check the token again whenever more entries are
+    /// applied, until the request's deadline.
     fn still_waits_for(&mut self, id: u64) -> Option<LogIndex> {
         let waiting = self.waiting.get(&id).filter(|_| self.shared.signs_tokens)?;
         waiting.deadline.as_ref().filter(|(at, _)| *at > self.now)?;

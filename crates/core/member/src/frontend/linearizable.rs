@@ -53,7 +53,7 @@ pub(super) enum Read {
     Downgrade(DowngradeRequest),
     /// The start of a range stream. The request itself is stored with the stream.
     RangeStream,
-    /// Another member is asking whether a downgrade is under way.
+    /// A request from another member, which asks whether a downgrade is under way.
     DowngradeForPeer,
     /// A login and the client's address. It waits like a read, so that the password is checked against up-to-date
     /// users.
@@ -91,7 +91,8 @@ impl Read {
 }
 
 type ReadResult = Result<Response, Failure>;
-/// Either a complete response, or an outline for statistics together with the response to stream.
+/// The result of a read job. It is either the complete response, or a streamed response together with its outline (a
+/// copy with empty key-value pairs, used only for statistics).
 type JobResult = Result<(Bytes, Option<Box<StreamedResponse>>), Failure>;
 
 /// A range or transaction that is waiting for a permit or a pool thread. The job holds only a weak reference to it, so
@@ -104,8 +105,8 @@ pub(super) struct QueuedRead {
 }
 
 impl QueuedRead {
-    /// Runs the read. Returns the complete response if the member has enough memory to buffer it, and otherwise an
-    /// outline and a streamed response.
+    /// Runs the read. Returns the complete response if the member has enough memory to buffer it. Otherwise returns a
+    /// streamed response together with its outline, which is only for statistics.
     fn run(&self) -> JobResult {
         let (memory, bytes_max) = (&self.recipient.memory, self.recipient.whole_bytes_max());
         let response = self.read.run(&self.view, self.header, Wait::Block, bytes_max);
@@ -227,7 +228,7 @@ impl Frontend {
         Outcome::Pending
     }
 
-    /// Makes a pending request wait until everything committed so far has been applied.
+    /// Makes the pending request `id` wait until this member has applied everything committed so far.
     pub(super) fn wait_for_commits(&mut self, id: u64) {
         match self.shared.raft_status.read_index() {
             Some(index) => self.wait_for_index(BTreeSet::from([id]), index),
@@ -286,7 +287,8 @@ impl Frontend {
         counters.txns.add(u64::from(ranges > 1));
     }
 
-    /// Lets a request wait for the entry that may grant its token. [`Frontend::resume`] continues it.
+    /// Makes request `id` wait for the entry at `index`, which may grant its auth token. [`Frontend::resume`] then
+    /// continues the request.
     pub(super) fn wait_for_grant(&mut self, id: u64, index: LogIndex) {
         self.wait_for_index(BTreeSet::from([id]), index);
     }
@@ -323,7 +325,8 @@ impl Frontend {
         }
     }
 
-    /// Serves a pending read. `job` is the result of [`Frontend::inline`], if that was tried already.
+    /// Serves a pending read. If [`Frontend::inline`] has already found that the read needs a job, `job` is the kind of
+    /// job.
     fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
         let Some(PendingRequest {
             what: WaitFor::Read(read, user, recipient, _),
@@ -495,7 +498,8 @@ impl Frontend {
             return;
         };
         if in_flight.reads.is_empty() {
-            // All reads have timed out or were cancelled.
+            // Give up on this read index request, because all reads that waited for it have timed out or were
+            // cancelled.
             self.counters().read_indexes_failed.add(1);
             self.reads.in_flight = None;
             self.request_read_index();

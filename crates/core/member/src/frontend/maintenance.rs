@@ -25,7 +25,7 @@ use crate::version_monitor;
 /// The number of rows that one job hashes.
 const HASH_ROWS_MAX: usize = 20_000;
 
-/// The field number in an `InternalRaftRequest`.
+/// The field number of `downgrade_info_set` in an `InternalRaftRequest`.
 const DOWNGRADE_INFO_SET: u32 = 1302;
 
 impl Frontend {
@@ -162,14 +162,15 @@ impl Frontend {
         }
     }
 
-    /// Continues a hash or snapshot request once the apply stage has pinned the data file. The pinned file contains
-    /// everything that was applied when the request arrived.
+    /// Continues a hash or snapshot request once the apply stage has pinned a version of the data file, which later
+    /// writes won't change. That version contains everything that was applied when the request arrived.
     pub(super) fn pinned(&mut self, id: u64, result: Result<bbolt::Stream, Status>) {
         let Some(PendingRequest { what, caller, .. }) = self.waiting.get_mut(&id) else {
             return;
         };
         let token = *caller;
-        // Check the user again: the file may contain users that were added since the request arrived.
+        // Check the caller's permission again, because the pinned file may contain users that were added since the
+        // request arrived.
         let result = match what {
             WaitFor::PinnedForHash(caller) | WaitFor::PinnedForStream(caller) => auth_of(&self.views.peek())
                 .and_then(|auth| auth.check_root(caller))
@@ -222,8 +223,8 @@ impl Frontend {
         }
     }
 
-    /// Checks the format and the cluster version, and then reads the downgrade state linearizably (etcd:
-    /// server/etcdserver/version/version.go).
+    /// Handles a downgrade request. Checks the format of the requested version and the cluster version, and then reads
+    /// the downgrade state linearizably (etcd: server/etcdserver/version/version.go).
     pub(super) fn downgrade(
         &mut self,
         token: Token,
@@ -253,7 +254,8 @@ impl Frontend {
         let action = DowngradeAction::try_from(request.action);
         if action == Ok(DowngradeAction::Cancel) {
             if info.downgrade_target.is_none() {
-                // 3.6 and 3.7 log that there is no downgrade, and respond as if there had been one.
+                // There is no downgrade to cancel. etcd 3.5 returns an error, whereas 3.6 and 3.7 only log this and
+                // report success.
                 return match self.shared.line {
                     ReleaseLine::V3_5 => Err(error::NO_INFLIGHT_DOWNGRADE),
                     ReleaseLine::V3_6 | ReleaseLine::V3_7 => Ok(None),

@@ -131,7 +131,8 @@ impl Frontend {
         if self.config.strict_reconfig_check && !self.may_do_without(&info, id) {
             return Err(error::UNHEALTHY);
         }
-        // Never remove the last voter. etcd accepts that request, and then panics on the entry at every start.
+        // Never remove the last voter. etcd accepts such a request, but then panics when it applies the entry, and
+        // again at every restart.
         let mut voters = info.members.iter().filter(|member| !member.is_learner);
         if voters.next().is_some_and(|member| member.id == id) && voters.next().is_none() {
             return Err(error::MEMBER_NOT_ENOUGH_STARTED);
@@ -173,7 +174,8 @@ impl Frontend {
     pub(super) fn member_update(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let request: MemberUpdateRequest = decode(raw)?;
         let id = MemberId(request.id);
-        // etcd accepts invalid URLs here, and then panics on the entry at every start, so we refuse them.
+        // Refuse invalid URLs. etcd accepts them here, but then panics when it applies the entry, and again at every
+        // restart.
         if api::url::parse_all(request.peer_ur_ls.iter().map(String::as_str)).is_err() {
             let info = self.shared.cluster_info();
             return Err(match info.members.iter().any(|member| member.id == id) {
@@ -303,8 +305,8 @@ fn new_member_id(peer_urls: &[String], seconds: i64, members: &[shared::MemberIn
     const LOW: u64 = (1 << 15) - 1;
     const LATER_MAX: i64 = 64;
     let at = |later| state_machine::member_id(peer_urls, "", Some(seconds.saturating_add(later)));
-    // An identical ID means that the same member was added twice within a second. Keep that ID, so that the apply stage
-    // refuses it with etcd's error.
+    // A member with exactly this ID doesn't count as a collision. It means that the same member is being added twice
+    // within a second, and keeping the ID lets the apply stage refuse the duplicate with etcd's error.
     let is_free = |id: &MemberId| {
         let mut others = members.iter().filter(|member| member.id != *id);
         others.all(|member| (member.id.0 ^ id.0) & LOW != 0)
@@ -312,7 +314,8 @@ fn new_member_id(peer_urls: &[String], seconds: i64, members: &[shared::MemberIn
     (0..LATER_MAX).map(at).find(is_free).unwrap_or_else(|| at(0))
 }
 
-/// A membership change with `member` as its context. The context of a promotion only has the ID.
+/// Builds a membership change that carries `member` in its `context` field. For a promotion, the context contains only
+/// the member's ID.
 fn change(kind: ConfChangeType, member: &state_machine::Member, is_promote: bool) -> ConfChange {
     let context = ChangeContext {
         member: member.clone(),
@@ -376,7 +379,8 @@ fn may_promote(info: &ClusterInfo) -> bool {
 mod tests {
     use super::*;
 
-    /// `V` is a voter that has started, `v` one that has not, and `l` a learner. The IDs count from 1.
+    /// Builds a cluster with one member per letter, with IDs from 1. `V` is a voter that has started, `v` is a voter
+    /// that has not, and `l` is a learner.
     fn info(members: &str) -> ClusterInfo {
         let members = members.bytes().zip(1..).map(|(kind, id)| shared::MemberInfo {
             id: MemberId(id),

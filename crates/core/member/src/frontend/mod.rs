@@ -72,7 +72,8 @@ pub use pieces::{Delivery, StreamedResponse};
 pub use validate::is_read_only;
 pub use watch::WatcherInfo;
 
-/// Identifies a call or a stream. The caller chooses it; it must be unique among the open ones of a frontend.
+/// Identifies a call or a stream (it has nothing to do with auth tokens). The front thread chooses the number, which
+/// must be unique among the frontend's open calls and streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
@@ -100,7 +101,8 @@ pub struct Context {
     pub credentials: Option<Arc<Credentials>>,
     /// The client's address; `None` on a unix socket.
     pub client: Option<IpAddr>,
-    /// The user agent that the server's statistics use for a call without a gRPC connection. The frontend ignores it.
+    /// The user agent to show in the server's statistics for a call that has no gRPC connection. The frontend itself
+    /// ignores it.
     pub agent: Option<Arc<str>>,
     /// The authenticated user. The frontend fills this in from the credentials, and ignores any value passed in.
     pub caller: Caller,
@@ -111,7 +113,7 @@ pub struct Context {
 pub enum Outcome {
     /// The encoded response, or an error.
     Done(Result<Bytes, Status>),
-    /// An [`Output::Reply`] follows.
+    /// The result is not known yet, and will arrive as an [`Output::Reply`].
     Pending,
 }
 
@@ -120,9 +122,9 @@ pub enum Outcome {
 pub enum Ending {
     /// A read of this member's own store.
     Read,
-    /// Its entry was applied, successfully or not.
+    /// The call's raft entry was applied, whether the request succeeded or not.
     Applied,
-    /// Its proposal timed out.
+    /// The call's proposal timed out.
     Unanswered,
     /// Anything else.
     Other,
@@ -150,7 +152,7 @@ pub enum Output {
         /// The response.
         pieces: Box<StreamedResponse>,
     },
-    /// A stream has messages for `stream_poll`, or accepts further messages of its client.
+    /// Call `stream_poll` for this stream, because it has messages to send or can accept client messages again.
     Wake(Token),
     /// Requests for the raft stage, to be sent as one batch.
     Raft(Vec<RaftRequest>),
@@ -176,7 +178,7 @@ impl Frame {
         self.parts.iter().map(Bytes::len).sum()
     }
 
-    /// Whether the message is empty. An empty message must be sent as well.
+    /// Whether the message has no bytes. An empty message is still a message, and must be sent.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -195,7 +197,7 @@ impl From<Bytes> for Frame {
 pub struct StreamPoll {
     /// Messages, oldest first.
     pub frames: Vec<Frame>,
-    /// If set, the stream ends after the frames with this status, and the token is free.
+    /// If set, the stream ends with this status once `frames` have been sent, and its token can be reused.
     pub end: Option<Result<(), Status>>,
     /// There are more messages. Poll again when these are sent, without waiting for a wake-up.
     pub more: bool,
@@ -208,7 +210,7 @@ pub struct StreamPoll {
 pub struct FrameCounts {
     /// Events.
     pub events: u32,
-    /// Responses to requests.
+    /// Responses to the client's requests, such as creating or cancelling a watcher.
     pub controls: u32,
     /// Progress notifications.
     pub progress: u32,
@@ -219,9 +221,9 @@ pub struct FrameCounts {
 pub struct FrontendConfig {
     /// The release line that this member emulates.
     pub line: ReleaseLine,
-    /// For response headers.
+    /// The cluster ID to put in response headers.
     pub cluster_id: u64,
-    /// For response headers.
+    /// The member ID to put in response headers.
     pub member_id: MemberId,
     /// The index of this front thread.
     pub slot: usize,
@@ -252,7 +254,8 @@ const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 /// The shortest interval between progress notifications.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Streams that require a leader end after this many election timeouts without one.
+/// Streams whose clients asked for a leader (`hasleader` metadata) are ended after this many election timeouts without
+/// a leader.
 const NO_LEADER_CHECKS: u32 = 3;
 
 /// The error for a call whose client deadline has passed.
@@ -274,13 +277,13 @@ struct PendingRequest {
     memory: Budget,
 }
 
-/// The condition that a request waits for.
+/// What a pending request is waiting for. Each variant describes the awaited event or result.
 #[derive(Debug)]
 enum WaitFor {
     /// A [`FrontendEvent::Done`], usually because its proposal is applied.
     Done,
-    /// A physical compaction. `given_up` is the client's deadline, which replaces the proposal timeout once the entry
-    /// is applied.
+    /// The end of a physical compaction. `given_up` is the client's deadline, which replaces the proposal timeout once
+    /// the compaction's entry is applied.
     Compacted { given_up: Option<(Instant, Status)> },
     /// The proposal of a NOSPACE alarm. The write that triggered it is refused once the alarm has been raised.
     NoSpaceAlarm,
@@ -294,17 +297,17 @@ enum WaitFor {
     },
     /// A [`FrontendEvent::Leases`].
     Leases,
-    /// A [`FrontendEvent::Renewed`] for a stream.
+    /// A [`FrontendEvent::Renewed`] that answers a lease renewal on a `LeaseKeepAlive` stream.
     Renewed,
-    /// A [`FrontendEvent::Renewed`] for another member.
+    /// A [`FrontendEvent::Renewed`] that answers a lease renewal forwarded by another member.
     RenewedForPeer { lease: LeaseId },
-    /// A [`FrontendEvent::Lease`] for another member.
+    /// A [`FrontendEvent::Lease`] that answers a TTL query forwarded by another member.
     LeaseForPeer { lease: LeaseId },
     /// The promotion of a learner. For a client, the request is forwarded if another member leads.
     Promoted(member_calls::Promotion),
-    /// A [`FrontendEvent::Pinned`], to hash the file.
+    /// A [`FrontendEvent::Pinned`], which provides the data file for a `Hash` call.
     PinnedForHash(Caller),
-    /// A [`FrontendEvent::Pinned`], for a snapshot stream.
+    /// A [`FrontendEvent::Pinned`], which provides the data file for a `Snapshot` stream.
     PinnedForStream(Caller),
     /// The computation of a hash.
     Hash,
@@ -314,7 +317,7 @@ enum WaitFor {
     Added { member: Box<api::etcdserverpb::Member> },
     /// A leadership transfer.
     Leader { to: MemberId },
-    /// The entry that grants the token which this request carries.
+    /// The raft entry that grants the auth token which this request carries.
     Grant(Box<identity::Postponed>),
     /// The entries that were committed when the call arrived, since they may have changed the caller's permissions.
     CurrentUsers(Box<identity::Postponed>),
@@ -375,7 +378,8 @@ pub struct Frontend {
     to_apply: Vec<ApplyRequest>,
     views_wanted: bool,
     leader: Leader,
-    /// Set by each input, and cleared by one step of watcher catch-up, so that neither watchers nor requests starve.
+    /// Whether lagging watchers may take another catch-up step. Each input sets this flag and each step clears it, so
+    /// that requests and watchers take turns and neither starves.
     may_catch_up: bool,
     stopped: bool,
     /// Whether the data file cannot be read.
@@ -443,7 +447,7 @@ impl Frontend {
         }
     }
 
-    /// Records the time of an input, and allows one more step of watcher catch-up.
+    /// Records the time of a new input, and allows lagging watchers to take one more catch-up step.
     fn begin(&mut self, now: Instant) {
         self.now = now;
         self.may_catch_up = true;
@@ -454,8 +458,8 @@ impl Frontend {
         &self.config
     }
 
-    /// Overrides the size of the write window, which limits the total cost of in-flight writes. This is for the
-    /// simulation, and `cost` must be at least 1.
+    /// Overrides the write window, which is the limit on the total cost of in-flight writes (one per operation). Only
+    /// the simulation uses this. `cost` must be at least 1.
     pub fn set_write_window(&mut self, cost: u64) {
         self.writes.window_cost = cost;
     }
@@ -465,7 +469,7 @@ impl Frontend {
         self.hub.set_connection_bytes_max(bytes);
     }
 
-    /// The part of the write window that open calls use. The simulation checks that it returns to 0.
+    /// The total cost of the in-flight writes whose calls are still open. The simulation checks that it returns to 0.
     pub fn write_load(&self) -> u64 {
         self.writes.load()
     }
@@ -480,7 +484,8 @@ impl Frontend {
         identity::auth_of(&self.views.peek()).is_ok_and(state_machine::Auth::is_enabled)
     }
 
-    /// The user of the last call or stream message. Empty if it has none, or if its token is not known yet.
+    /// The user who sent the last call or stream message. Empty if the request was anonymous, or if this member doesn't
+    /// know its auth token yet.
     pub fn last_user(&self) -> &[u8] {
         &self.last_user
     }
@@ -547,8 +552,8 @@ impl Frontend {
         self.resume();
     }
 
-    /// Handles the replacement of the store by a snapshot from the leader. The event batches leading up to `view` will
-    /// never arrive.
+    /// Tells the frontend that a snapshot from the leader has replaced the store. The watch events for the revisions
+    /// that the snapshot skipped will never be published, so watchers have to read them from `view`.
     pub fn replaced(&mut self, view: &Arc<View>, now: Instant) {
         self.begin(now);
         self.note_view(view);
@@ -558,8 +563,8 @@ impl Frontend {
         self.resume();
     }
 
-    /// Asserts that views arrive in order. We compare applied indexes, which grow even across a snapshot install,
-    /// whereas a corrupt snapshot could lower the revision.
+    /// Asserts that views arrive in order. We compare applied indexes because they always grow, even when a snapshot is
+    /// installed. Revisions are unsuitable, because a corrupt snapshot could lower the revision.
     fn note_view(&mut self, view: &View) {
         let last = std::mem::replace(&mut self.published_index, view.applied_index);
         assert!(
@@ -603,7 +608,8 @@ impl Frontend {
             }
             self.deadlines.pop_first();
             match self.waiting.get(&id).map(|waiting| &waiting.what) {
-                // Check the token again. It is refused if it was not granted in the meantime.
+                // This request has timed out waiting for the entry that grants its auth token. Resume it for a last
+                // check, which refuses the request if the token is still unknown.
                 Some(WaitFor::Grant(_)) => self.granted.push(id),
                 _ => self.timed_out(id),
             }
@@ -705,7 +711,7 @@ impl Frontend {
             Failure::Overloaded => error::REQUEST_TOO_MANY_REQUESTS,
             Failure::TooLarge(len) => Status::with(
                 Code::ResourceExhausted,
-                // The text of grpc-go.
+                // This error message is the same as grpc-go's.
                 format!(
                     "grpc: trying to send message larger than max ({len} vs. {})",
                     read::ANSWER_BYTES_MAX
@@ -819,7 +825,8 @@ impl Frontend {
             _ => Ending::Other,
         };
         let result = match ending {
-            // Reads have already reserved memory for their response, because they can still be refused at that point.
+            // Don't charge the memory budget for a read's response here. A read reserves that memory earlier, while it
+            // can still be refused.
             Ending::Read => result,
             _ => result.map(|response| waiting.memory.hold(response)),
         };

@@ -20,8 +20,8 @@ pub(super) struct PasswordQueue {
 }
 
 impl PasswordQueue {
-    /// Queues a request. If that overfills the queue, the lowest-priority request is dropped and its ID is returned, so
-    /// that the caller can refuse it.
+    /// Queues a request. If the queue is then too long, this drops the request with the lowest priority and returns its
+    /// ID, so that the caller can refuse that request.
     pub(super) fn push(
         &mut self,
         sources: &PasswordSources,

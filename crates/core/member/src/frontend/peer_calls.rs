@@ -76,7 +76,8 @@ impl Frontend {
     fn authorize_promotion(&mut self, context: &Context) -> Result<(), Status> {
         match self.identify(context, false)? {
             Identity::Known(caller) => self.authorize(Method::MemberPromote, &Bytes::new(), &caller),
-            // There is no need to wait for the token's entry here, because the follower retries.
+            // This member hasn't applied the entry that grants the token yet. We refuse instead of waiting, because the
+            // follower that forwarded the promotion will retry.
             Identity::GrantedAt(_) => Err(error::INVALID_AUTH_TOKEN),
         }
     }

@@ -22,8 +22,9 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The member-wide allowance, in bytes, for buffering large responses. Beyond it they are streamed, which costs more CPU
 /// time because pages are read repeatedly.
 const WHOLE_BYTES_MAX: usize = 32 << 20;
-/// How long a response may wait for its client and still keep its permit. It earns this much for each [`PIECE_BYTES`]
-/// that it has read, up to 250 ms in total, so a client that accepts nothing hardly delays other reads.
+/// A streamed response holds one of the few permits for large reads, and loses that permit if its client keeps it
+/// waiting too long. The allowed wait grows by this much for each [`PIECE_BYTES`] read so far, up to 250 ms in total. A
+/// client that accepts no data therefore hardly delays other reads.
 const PATIENCE_PER_PIECE: Duration = Duration::from_millis(10);
 const PATIENT_PIECES_MAX: usize = 25;
 
@@ -72,7 +73,8 @@ pub struct StreamedResponse {
     read_bytes: usize,
     /// The total time spent waiting for the client.
     waited: Duration,
-    /// A view in which all revisions of the response can still be read.
+    /// The view of the store that the pieces are read from. None of the revisions that the response needs are compacted
+    /// in it.
     view: Arc<View>,
     oldest_revision: Revision,
     _reservation: Reservation,
@@ -94,7 +96,8 @@ enum Part {
 }
 
 impl StreamedResponse {
-    /// Measures the pairs that `read` has left unread in `view`. This may wait for the disk.
+    /// Prepares a streamed response for the incomplete `read`, by measuring the key-value pairs that are still to be
+    /// read from `view`. This may wait for the disk.
     pub(super) fn measure(
         view: Arc<View>,
         read: &Incomplete,
@@ -151,14 +154,15 @@ impl StreamedResponse {
         self.total_bytes
     }
 
-    /// How much longer the response may wait for its client before it loses its permit, or `None` if it has no permit.
+    /// How much longer the response may wait for its client before it loses its permit (one of the limited slots for
+    /// large reads). Returns `None` if it has no permit.
     pub fn patience(&self) -> Option<Duration> {
         let pieces = (self.read_bytes / PIECE_BYTES).clamp(1, PATIENT_PIECES_MAX) as u32;
         (self.permit.is_some()).then(|| (PATIENCE_PER_PIECE * pieces).saturating_sub(self.waited))
     }
 
-    /// Records a wait for the client. Returns true if the response has just given up its permit, in which case the
-    /// next poll of the frontend can start another large read.
+    /// Records time spent waiting for the client. Returns true if this made the response give up its permit (its slot
+    /// for a large read). The next poll of the frontend can then start another large read.
     pub fn note_wait(&mut self, wait: Duration) -> bool {
         self.waited += wait;
         self.patience() == Some(Duration::ZERO) && self.permit.take().is_some()
@@ -229,7 +233,7 @@ impl Part {
     }
 }
 
-/// Measures the pairs of `revs`, and divides them into pieces.
+/// Measures the encoded key-value pairs at `revs`, and groups them into pieces of about `piece_bytes`.
 fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Part>, mvcc::Error> {
     let mut lengths = vec![0; revs.len()];
     view.reader()

@@ -17,8 +17,9 @@ use super::encode::{self, Header, RangeTail};
 /// The longest message that gRPC can send (etcd: v3rpc/grpc.go, maxSendBytes).
 pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
-/// How many more pairs than the store has keys the overlapping ranges of one transaction may return. The limit exists
-/// because even an unread pair takes some memory until it is sent.
+/// Overlapping ranges in a transaction can return the same key many times. We refuse a transaction if the key-value
+/// pairs left to stream outnumber the keys in the store by more than this, because each pair takes some memory even
+/// before it is read.
 const REPEATED_PAIRS_MAX: u64 = 1 << 20;
 
 /// The most bytes of the data file that one request may read on a front thread. Limiting the response size isn't
@@ -32,7 +33,8 @@ pub(super) enum Failure {
     Store(mvcc::Error),
     /// The response would be longer than a message may be.
     TooLarge(usize),
-    /// There isn't enough memory for the response, possibly because the client hasn't received earlier responses yet.
+    /// There isn't enough memory for the response. The memory may be held by earlier responses that the client hasn't
+    /// received yet.
     Overloaded,
 }
 
@@ -199,11 +201,13 @@ pub(super) fn ranges(ops: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
     })
 }
 
-/// The number of pairs in the first chunk of a range stream. The size of the next ones adapts (etcd: v3_server.go).
+/// The number of key-value pairs in the first chunk of a range stream. Later chunks grow or shrink towards a target
+/// size in bytes (etcd: v3_server.go).
 const FIRST_CHUNK: i64 = 10;
 
-/// The cursor of a range stream. Each chunk is read from the newest view, at the revision of the first chunk. This way
-/// a slow client pins no pages, although the revision may be compacted before the stream ends.
+/// The cursor of a range stream. Each chunk is read at the same revision, but from the newest view of the store.
+/// Because the stream doesn't hold on to a view, a slow client can't keep old pages from being reused. The drawback is
+/// that the revision may be compacted before the stream ends.
 #[derive(Debug)]
 pub(super) struct Chunk {
     request: RangeRequest,
@@ -245,8 +249,8 @@ impl Chunk {
         self.finished
     }
 
-    /// Reads the next message. Only the last one has the header, `more` and the count. After an error, the position is
-    /// the same as before.
+    /// Reads the next message of the stream. Only the stream's last message has the header, `more` and `count` fields.
+    /// An error leaves the cursor unchanged.
     pub(super) fn read(&mut self, view: &View, wait: Wait) -> Result<Bytes, mvcc::Error> {
         if wait == Wait::Refuse && self.last_message_bytes > INLINE_FILE_BYTES_MAX {
             return Err(mvcc::Error::OverBudget);
@@ -302,8 +306,8 @@ impl Chunk {
         Ok(message)
     }
 
-    /// Doubles the chunk if the message was shorter than half the target size, and halves it if the message was longer
-    /// than twice that.
+    /// Adapts the number of pairs per chunk to `size`, the length of the last message. The number doubles if the
+    /// message was under half the target size, and halves if it was over twice the target size.
     fn adapt(&mut self, size: usize) {
         if size < self.chunk_bytes / 2 {
             self.request.limit = self.request.limit.saturating_mul(2);

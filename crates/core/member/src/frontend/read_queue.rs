@@ -22,8 +22,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The large reads of one front thread.
 #[derive(Debug)]
 pub(super) struct ReadQueue {
-    /// The connections with waiting reads, in the order of their turns, each with its request IDs. Requests that have
-    /// ended stay until it is their turn.
+    /// The connections that have waiting reads, in round-robin order, each with the IDs of its reads. A read that is
+    /// cancelled or times out stays in the list until its turn comes.
     backlogs: VecDeque<(u64, VecDeque<u64>)>,
     /// Each permit is a clone of this `Arc`, so its reference count tells how many are in use.
     permits: Arc<()>,
@@ -33,15 +33,15 @@ pub(super) struct ReadQueue {
 /// Allows one large read to run and to send its response, until it is dropped.
 pub(super) type Permit = Arc<()>;
 
-/// When to refuse a read that arrives `now` if it still has no permit. We give up halfway to its deadline, because
-/// reading and sending take time too.
+/// Returns the time at which a read that arrives `now` is refused if it still has no permit to run. We wait only half
+/// of the time until its deadline, because reading and sending take time too.
 pub(super) fn refusal_time(now: Instant, deadline: Option<Instant>) -> Instant {
     now + deadline.map_or(WAIT_MAX, |at| WAIT_MAX.min(at.saturating_since(now) / 2))
 }
 
 impl ReadQueue {
-    /// Creates a queue with enough permits for one connection to use all the large-read threads. There are half as many
-    /// of those as there are front threads (`fronts`).
+    /// Creates a queue with enough permits for a single connection to keep all large-read threads busy. The member has
+    /// one large-read thread for every two front threads (`fronts`).
     pub(super) fn new(fronts: usize) -> ReadQueue {
         ReadQueue {
             backlogs: VecDeque::new(),
@@ -57,7 +57,7 @@ impl ReadQueue {
         }
     }
 
-    /// Returns a read that may start.
+    /// Returns the ID of the next waiting read and its permit, or `None` if no read is waiting or no permit is free.
     pub(super) fn pop(&mut self) -> Option<(u64, Permit)> {
         if Arc::strong_count(&self.permits) > self.permits_max {
             return None;

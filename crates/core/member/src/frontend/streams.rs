@@ -56,7 +56,7 @@ pub(super) struct Stream {
     wait: Option<u64>,
     /// The user of the last message.
     caller: Caller,
-    /// Whether a message waits for the entry that grants its token.
+    /// Whether a client message is postponed until this member applies the entry that grants its auth token.
     is_held: bool,
     kind: Kind,
     _memory: Reservation,
@@ -81,7 +81,8 @@ impl std::fmt::Debug for Kind {
     }
 }
 
-/// The renewals in the order of their requests, which is also the order of the responses.
+/// The state of a `LeaseKeepAlive` stream. Renewals are kept in request order, because the responses must be sent in
+/// that order.
 #[derive(Default)]
 struct KeepAlive {
     renewals: VecDeque<Renewal>,
@@ -92,8 +93,8 @@ struct KeepAlive {
 struct Renewal {
     id: u64,
     lease: LeaseId,
-    /// Captured before the renewal, so that a successful response can't carry the revision of a later revocation (etcd:
-    /// v3rpc/lease.go).
+    /// The response header. We capture it before the renewal, so that a successful response can't carry the revision at
+    /// which the lease was later revoked (etcd: v3rpc/lease.go).
     header: Header,
     ttl: Option<i64>,
     memory: Reservation,
@@ -103,7 +104,7 @@ struct Renewal {
 struct Source<R> {
     /// Whether the request has arrived.
     started: bool,
-    /// `None` while a job reads, and before the source is available.
+    /// `None` while a job has taken the reader to read a chunk, and before the reader has been created.
     reader: Option<Box<R>>,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
@@ -154,7 +155,8 @@ impl<R> Source<R> {
         frames
     }
 
-    /// Takes the reader if it should read more now. While memory is short, it waits until everything has been sent.
+    /// Takes the reader out if another chunk should be read now. While memory is short, that is only the case once all
+    /// earlier chunks have been sent.
     fn take_to_read(&mut self, memory: &Budget) -> Option<Box<R>> {
         let is_drained = self.queue.is_empty() && !self.is_sending;
         let may_read = is_drained || (self.queued_bytes < READ_AHEAD_BYTES && memory.has_room());
@@ -213,7 +215,7 @@ impl Frontend {
             }
             Method::LeaseKeepAlive => Kind::KeepAlive(KeepAlive::default()),
             Method::RangeStream if self.config.line < ReleaseLine::V3_7 => {
-                // The text of grpc-go for a method that the release does not have.
+                // Older etcd releases don't have this method, so return grpc-go's error for an unknown method.
                 return Err(Status::new(
                     Code::Unimplemented,
                     "unknown method RangeStream for service etcdserverpb.KV",
@@ -244,9 +246,9 @@ impl Frontend {
         Ok(())
     }
 
-    /// Whether the stream accepts the next message of its client. If not, hold the message back and check again after
-    /// each `stream_poll`: the client sends requests faster than it reads the responses, or faster than they can be
-    /// answered.
+    /// Whether the stream can accept its client's next message. This is false when the client sends requests faster
+    /// than they are answered, or faster than it reads the responses. In that case, hold the message back and check
+    /// again after each `stream_poll`.
     pub fn stream_is_ready(&self, token: Token) -> bool {
         match self.streams.get(&token) {
             Some(Stream { is_held: true, .. }) => false,
@@ -289,7 +291,8 @@ impl Frontend {
                 if let Some(stream) = self.streams.get_mut(&token) {
                     stream.is_held = true;
                 }
-                // Charge for the message, because it stays in memory until the wait ends, even if its stream closes.
+                // Charge the memory budget for the postponed message, because it stays in memory until the wait ends,
+                // even if its stream closes.
                 let memory = context.memory.reserve(Purpose::Requests, message.len());
                 return self.postpone_message(token, memory.attach(message), index);
             }
@@ -348,8 +351,8 @@ impl Frontend {
         }
     }
 
-    /// The next frames for the client, about `bytes_max` bytes, but at least one frame if there is any. Call this after
-    /// [`Output::Wake`], and again after the frames are sent if `more` is set.
+    /// Returns the next frames for the client, up to about `bytes_max` bytes but at least one frame if any is queued.
+    /// Call this after [`Output::Wake`]. If the result has `more` set, call it again once the frames are sent.
     pub fn stream_poll(&mut self, token: Token, bytes_max: usize, now: Instant) -> StreamPoll {
         self.begin(now);
         let header = self.header();
@@ -405,7 +408,7 @@ impl Frontend {
                     self.forget(renewal.id);
                 }
             }
-            // A running job will not find a stream with this serial number, and its result is dropped.
+            // Nothing to clean up. A job that is still running drops its result when it finds that the stream is gone.
             Kind::RangeStream(_) | Kind::Snapshot(_) => {}
         }
     }
@@ -428,7 +431,8 @@ impl Frontend {
         }
     }
 
-    /// A pending request of a stream has failed or timed out.
+    /// Ends a stream with `error`, if there is one, after a request that the stream was waiting for has failed or timed
+    /// out.
     pub(super) fn stream_failed(&mut self, token: Token, error: Option<Status>) {
         if let Some(status) = error {
             self.end_stream(token, Err(status));
@@ -441,7 +445,8 @@ impl Frontend {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 self.want_views();
-                // Recheck the existing watchers first, because those that are behind may now read up to this view too.
+                // Recheck the permissions of the existing watchers first. Creating a watcher can advance the hub to
+                // this view, and watchers that are catching up would then receive events up to this view too.
                 let view = self.recheck_watchers();
                 let permitted = caller.and_then(|caller| {
                     auth_of(&view)?.check_read(&caller, &watched_key(&create.key), &create.range_end)?;
@@ -473,8 +478,8 @@ impl Frontend {
     /// Cancels the watchers whose users are no longer allowed to read the watched keys. (etcd lets them continue until
     /// their streams end.)
     ///
-    /// The check uses the newest view, which is also returned, because the view being published may predate a watcher
-    /// and the permission that allowed it.
+    /// The check uses the newest view, and returns that view. The view that is currently being published would be
+    /// unsuitable, because it may be older than a watcher and lack the permission that allowed the watcher.
     pub(super) fn recheck_watchers(&mut self) -> Arc<View> {
         let view = self.views.load();
         let Ok(auth) = auth_of(&view) else {
@@ -552,7 +557,7 @@ impl Frontend {
         match result {
             Ok(ttl) => {
                 if let Some(renewal) = keep_alive.renewals.iter_mut().find(|renewal| renewal.id == id) {
-                    // A lease that does not exist has no time left.
+                    // Report a TTL of 0 if the lease does not exist.
                     renewal.ttl = Some(ttl.unwrap_or(0));
                 }
                 if keep_alive.renewals.front().is_some_and(|first| first.id == id) {
@@ -626,7 +631,7 @@ impl Frontend {
         }
         let serial = stream.serial;
         match &mut stream.kind {
-            // The stream may be polled before its read index is known.
+            // The stream may be polled while it is still waiting for its read index, and must not read yet.
             Kind::RangeStream(_) if stream.wait.is_some() => {}
             Kind::RangeStream(source) => {
                 let Some(mut chunk) = source.take_to_read(&stream.context.memory) else {

@@ -48,7 +48,7 @@ fn has_revision_filters(request: &RangeRequest) -> bool {
         || request.max_create_revision != 0
 }
 
-/// A put needs a key. It must not contain a value or lease that is to be ignored.
+/// A put needs a key. It must not contain a value if `ignore_value` is set, or a lease if `ignore_lease` is set.
 pub(super) fn check_put(request: &PutRequest) -> Result<(), Status> {
     if request.key.is_empty() {
         return Err(error::EMPTY_KEY);
@@ -70,8 +70,9 @@ pub(super) fn check_delete(request: &DeleteRangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Checks every operation of a transaction, and that no branch writes a key twice. The comparisons and each branch are
-/// limited to `ops_max` entries, and a nested transaction only gets what its parent leaves of that limit.
+/// Checks every operation of a transaction, and that no branch writes a key twice. The list of comparisons and each
+/// branch may have at most `ops_max` entries. For a nested transaction, the limit is reduced by what its parent has
+/// used.
 pub(super) fn check_txn(request: &TxnRequest, ops_max: usize) -> Result<(), Status> {
     check_txn_ops(request, ops_max)?;
     // The number of operations has been checked, which bounds the cost of the remaining checks.
@@ -83,8 +84,8 @@ pub(super) fn check_txn(request: &TxnRequest, ops_max: usize) -> Result<(), Stat
 }
 
 /// Refuses a put with `ignore_value` or `ignore_lease` if an earlier delete in the transaction may have removed its
-/// key. etcd accepts such a transaction, and then all its members panic on the entry at every start, because txn/put.go
-/// expects the key to exist.
+/// key. etcd accepts such a transaction, but txn/put.go expects the key to exist. All etcd members then panic when they
+/// apply the entry, and again at every restart.
 ///
 /// Only deletes without an upper bound matter here, because [`check_intervals`] catches the others. `from` is the
 /// lowest start key of the unbounded deletes seen so far.
@@ -162,7 +163,8 @@ fn check_intervals(ops: &[RequestOp]) -> Result<Touched, Status> {
         }
         for key in &other.puts {
             if then.puts.contains(key) {
-                // Only one of the branches runs. The overlap with deletes was checked above.
+                // Both branches may put the same key, because only one of them runs. The loop above has already checked
+                // this key against the deletes.
                 continue;
             }
             touched.put(key)?;
@@ -198,8 +200,8 @@ impl KeyRanges {
             end.push(0);
             self.insert_range(delete.key.clone(), end.into());
         } else {
-            // etcd has no special case for `range_end = "\0"`, which means all keys from the start on. Taken literally,
-            // the range is empty, so it never overlaps a put.
+            // `range_end = "\0"` normally means all keys from `key` on, but etcd's overlap check has no special case
+            // for it. Like etcd, we take it literally, which gives an empty range that never overlaps a put.
             self.insert_range(delete.key.clone(), delete.range_end.clone());
         }
     }

@@ -20,27 +20,28 @@ use bytes::Bytes;
 
 use crate::message::RaftRequest;
 
-/// The size of the window: the total cost of one front thread's in-flight writes. An operation costs 1, so this is
-/// about a millisecond of work.
+/// The write window: the limit on the total cost of one front thread's in-flight writes. Each operation costs 1, so
+/// this is about a millisecond of work.
 const WINDOW_COST: u64 = 256;
-/// This many bytes of an entry cost as much as an operation.
+/// Large writes cost extra. This many bytes of an entry cost as much as one operation.
 const BYTES_PER_COST: usize = 4 << 10;
-/// Each connection may exceed its share by this cost. A client with few small writes therefore never waits.
+/// Each connection may exceed its fair share of writes by this much cost (an operation costs 1). A client that sends
+/// only a few small writes therefore never waits.
 const ALLOWANCE_COST: u64 = 4;
-/// Caps the penalty for a large write: its connection then waits for at most this many small writes from all other
-/// connections combined.
+/// Limits how long a connection has to wait after sending a large write. It gets its next turn after at most this many
+/// small writes from all other connections combined.
 const DELAY_COST_MAX: u64 = 32 << 10;
-/// If no write has left the queue for this long and all committed entries are applied, we release an extra window of
-/// writes. In that state the in-flight writes are waiting for a disk or the network, and a fixed window would only
-/// limit throughput.
+/// If no write has left the queue for this long and all committed entries are applied, we let another window's worth of
+/// writes through. In that state the in-flight writes are only waiting for a disk or the network, so holding back more
+/// writes would limit throughput for no benefit.
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
-/// How many idle connections we remember positions for.
+/// How many connections without queued writes we keep the fair-queueing state for.
 const IDLE_CONNECTIONS_MAX: usize = 1 << 16;
-/// The queued writes of all front threads may use the client memory limit divided by this. A longer backlog would only
-/// time out.
+/// The queued writes of all front threads together may use `1 / MEMORY_DIVISOR` of the client memory limit. In a longer
+/// backlog, writes would only time out.
 const MEMORY_DIVISOR: usize = 8;
-/// A connection may queue up to the client memory limit divided by this, even when other connections have filled the
-/// queue.
+/// Each connection may queue writes worth `1 / CONNECTION_DIVISOR` of the client memory limit, even when other
+/// connections have filled the queue.
 const CONNECTION_DIVISOR: usize = 8192;
 /// The bytes charged for a queued write, in addition to its request and its entry.
 const OVERHEAD_BYTES: usize = 1 << 10;
@@ -55,7 +56,8 @@ pub(super) struct WriteQueue {
     connections: BTreeMap<u64, Connection>,
     /// The connections with queued writes, as (position, connection number). The first one goes next.
     turns: BTreeSet<(u64, u64)>,
-    /// Virtual time: the start tag of the last dispatched write.
+    /// The current virtual time for fair queueing. It is the position that the last dispatched write had when it left
+    /// the queue.
     position: u64,
     /// The sequence number of the latest write.
     sequence: u64,
@@ -63,7 +65,7 @@ pub(super) struct WriteQueue {
     /// In-flight writes whose calls have already ended. Maps the request ID to the write's cost and the time its call
     /// ended.
     abandoned: BTreeMap<u64, (u64, Instant)>,
-    /// When [`IDLE_INTERVAL`] ends.
+    /// When the queue will count as idle, because no write has left it for [`IDLE_INTERVAL`].
     idle_at: Instant,
     /// See [`WINDOW_COST`].
     pub(super) window_cost: u64,
@@ -135,7 +137,7 @@ impl WriteQueue {
                 .retain(|_, connection| !connection.queued.is_empty());
         }
         let connection = self.connections.entry(write.connection).or_default();
-        // An idle connection earns no credit.
+        // Move the connection up to the current virtual time, so that it can't save up turns while it is idle.
         connection.position = connection.position.max(self.position);
         let oldest = connection
             .queued
@@ -171,8 +173,8 @@ impl WriteQueue {
     /// Frees a write's part of the window when its result arrives. `admission` is `None` if the call has already ended.
     pub(super) fn finish(&mut self, id: u64, admission: Option<Admission>) {
         let cost = match admission {
-            // The write may still be queued, if the result belongs to another process's entry with the same ID. It then
-            // has no part of the window to free.
+            // If the write is still queued, the result must belong to an entry that another process proposed with the
+            // same ID. Our write never entered the window, so there is nothing to free.
             Some(admission) if self.take(admission.connection, admission.sequence, 0).is_some() => 0,
             Some(admission) => admission.cost,
             None => self.abandoned.remove(&id).map_or(0, |(cost, _)| cost),
@@ -188,9 +190,9 @@ impl WriteQueue {
         self.in_flight_cost -= cost;
     }
 
-    /// Handles a write whose call has ended without a result. If it is still queued, it is dropped. If it is in flight,
-    /// it keeps its part of the window, because otherwise clients with short deadlines could push their whole backlog
-    /// into the raft log.
+    /// Handles a write whose call has ended without a result. A write that is still queued is dropped. A write that is
+    /// in flight keeps counting towards the window, because otherwise clients with short deadlines could push their
+    /// whole backlog into the raft log.
     pub(super) fn abandon(&mut self, id: u64, admission: Admission, now: Instant) {
         self.forget_lost(now);
         if self.take(admission.connection, admission.sequence, 0).is_none() {
@@ -204,8 +206,8 @@ impl WriteQueue {
         connection.is_some_and(|connection| connection.queued.contains_key(&admission.sequence))
     }
 
-    /// Frees the window of writes that were abandoned [`WAIT_MAX`] ago. A proposal that a failed leader has dropped
-    /// never gets a result, and would otherwise occupy the window forever.
+    /// Stops counting writes towards the window once their calls have been gone for [`WAIT_MAX`]. A proposal that a
+    /// failed leader has dropped never gets a result, and would otherwise occupy the window forever.
     fn forget_lost(&mut self, now: Instant) {
         while let Some(first) = self.abandoned.first_entry()
             && now >= first.get().1 + WAIT_MAX

@@ -33,17 +33,20 @@ use crate::router::Router;
 
 pub(crate) use store::{contradicts, has_revisions, is_freshly_restored};
 
-/// The maximum number of trials to remember. There is one trial for each member that has been leader.
+/// The most leaders whose history checks (trials) we remember. There is one trial for each member that has been leader.
 const TRIALS_MAX: usize = 64;
 
-/// Trust a leader once it has ignored this many requests to resend the witness and an election timeout has passed. A
-/// leader only ignores them if we have already acknowledged the witness, and it may need us to commit anything at all.
+/// We check a new leader's history by asking it to resend our last committed entry with data (the witness). If it
+/// ignores this many requests and an election timeout has passed, we trust it anyway. A leader only ignores the request
+/// if we have already acknowledged that entry, and without us it may be unable to commit anything.
 const ANSWERS_MAX: u32 = 8;
 
-/// A shunned leader gets no vote from us for this many election timeouts, so that members with our history can win.
+/// After we find that a leader has a different history, we refuse to vote for it for this many election timeouts. This
+/// lets a member with our history win.
 const SHUNNED_TIMEOUTS: u32 = 10;
 
-/// The prefix that marks the context of a read index request as one of our probes.
+/// We probe a new leader's history with read index requests. This prefix in a request's context marks it as such a
+/// probe.
 const PROBE: &[u8] = b"history";
 
 /// Sent in `reject_hint` to say that the sender's log starts at entry 1, so its cluster was never restored from a
@@ -65,7 +68,8 @@ pub(crate) enum Verdict {
 /// Examines the messages of other members before raft sees them.
 pub(crate) struct Guard {
     witness: Option<Entry>,
-    /// Whether the member started from a freshly restored store that no leader had changed yet.
+    /// Whether the member started from a store that was just restored from a snapshot, and that no leader had changed
+    /// yet.
     started_restored: bool,
     trials: BTreeMap<MemberId, Trial>,
     /// Append responses that must not be sent until our term is durable.
@@ -83,12 +87,13 @@ struct Trial {
     standing: Standing,
     began: Instant,
     heard: Instant,
-    /// Identifies our current probes. It changes when the leader is shunned, so that earlier answers no longer count.
+    /// Identifies the read index requests (probes) that we send to this leader. The ID changes when we find that the
+    /// leader has a different history, so that answers to earlier probes no longer count.
     probe_id: u64,
-    /// Our commit index and its term when the trial began.
+    /// Our commit index, and the term of that entry, when we began to check this leader.
     committed: (LogIndex, Term),
     probe_at: Instant,
-    /// Whether the leader has answered with an index that covers `committed`.
+    /// Whether the leader has answered one of our probes with an index and term at least as high as `committed`.
     is_confirmed: bool,
     /// The `index` of the last append that we answered, and when we answered it.
     answered: Option<(LogIndex, Instant)>,
@@ -98,8 +103,9 @@ struct Trial {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standing {
     Open,
-    /// The leader has passed, and knows that we have the entries up to `floor`. A message that does not reach `floor`
-    /// restarts the trial, because it is either late or from another process that leads in the same term.
+    /// The leader shares our history, and knows that we have the entries up to `floor`. If a later message refers only
+    /// to entries below `floor`, we check the leader again. Such a message was either delayed, or comes from another
+    /// process that leads in the same term.
     Trusted {
         floor: LogIndex,
     },
@@ -129,8 +135,8 @@ impl Evidence {
     }
 }
 
-/// Marks an outgoing heartbeat or vote request with `NEVER_RESTORED` if our log starts at entry 1, so that a restored
-/// member can tell that we were not restored along with it.
+/// Marks an outgoing heartbeat or vote request with `NEVER_RESTORED` if our log starts at entry 1. A member that was
+/// restored from a snapshot can then tell that we were not part of that restore.
 pub(crate) fn mark(message: &mut Message, raft: &Raft) {
     let is_claim = matches!(
         message.kind,
@@ -141,8 +147,9 @@ pub(crate) fn mark(message: &mut Message, raft: &Raft) {
     }
 }
 
-/// Whether an entry can serve as the witness. Entries of term 1 cannot, because each member writes those itself and
-/// their bytes may differ even within one history.
+/// Whether an entry can serve as the witness, which we compare with a new leader's copy to check that we share a
+/// history. Entries of term 1 cannot, because each member writes those itself, so their bytes may differ even within
+/// one history.
 fn can_witness(entry: &Entry) -> bool {
     entry.term > Term(1) && !entry.data.is_empty()
 }
@@ -192,7 +199,7 @@ impl Guard {
         }
     }
 
-    /// Keeps the witness up to date.
+    /// Updates the witness, which is our last committed entry that carries data, from raft's output.
     pub(crate) fn observe(&mut self, output: &raft::Output) {
         if output.snapshot.is_some() {
             self.witness = None;
@@ -217,7 +224,7 @@ impl Guard {
         }
     }
 
-    /// Shuns a leader whose snapshot has failed the comparison with our store.
+    /// Stops following a leader because its snapshot shows a different history than our store.
     pub(crate) fn refuse_snapshot(
         &mut self,
         from: MemberId,
@@ -231,8 +238,8 @@ impl Guard {
         self.keep(from, trial);
     }
 
-    /// Decides whether raft may see a message. A heartbeat from a leader that is still on trial is let through with its
-    /// commit index and read context cleared.
+    /// Decides whether raft may see a message from another member. If a heartbeat comes from a leader whose history we
+    /// are still checking, we clear its commit index and read context before letting it through.
     pub(crate) fn examine(
         &mut self,
         message: &mut Message,
@@ -240,7 +247,8 @@ impl Guard {
         now: Instant,
         router: &dyn Router,
     ) -> Verdict {
-        // A late message for the previous member at this address says nothing about our history. Raft will reject it.
+        // The message is for a member that had this address before us, so it says nothing about our history. Pass it
+        // on, and raft will reject it.
         if message.to != raft.id() {
             return Verdict::Pass;
         }
@@ -284,8 +292,8 @@ impl Guard {
             probe_id: self.ids.next_id(),
             committed: committed(raft),
             probe_at: now,
-            // No probe is needed if we have committed nothing after term 1, because the leader cannot be missing
-            // anything.
+            // If we have committed nothing after term 1, the leader cannot lack any of our entries, so there is nothing
+            // to confirm.
             is_confirmed: committed(raft).1 <= Term(1),
             answered: None,
             answers: 0,
@@ -313,13 +321,14 @@ impl Guard {
             _ => LogIndex::MAX,
         };
         let mut trial = match self.trials.remove(&leader) {
-            // A late message must not end the trial of a later term.
+            // Drop a delayed message from an older term, so that it doesn't replace our check of this leader's newer
+            // term.
             Some(trial) if message.term < trial.term && now < trial.heard + self.election_timeout => {
                 self.keep(leader, trial);
                 return Verdict::Drop;
             }
-            // Continue the trial only if we heard from the leader recently. After a silence, the sender may be a
-            // different process with the same ID and term.
+            // Keep what we know about the leader only if we heard from it recently. After a silence, the sender may be
+            // a different process with the same ID and term, so we check it from scratch.
             Some(trial)
                 if trial.term == message.term
                     && now < trial.heard + self.election_timeout
@@ -345,7 +354,8 @@ impl Guard {
                 } else {
                     self.tick
                 };
-            // etcd drops a request whose context it already knows, so each one gets its own.
+            // Make each probe's context unique, because etcd drops a read index request whose context it has already
+            // seen.
             let context = [
                 PROBE,
                 &trial.probe_id.to_be_bytes(),
@@ -361,8 +371,8 @@ impl Guard {
         }
         let passes = match trial.standing {
             Standing::Shunned(_) => false,
-            // Raft's reply would depose a leader from an older term, so first give it time to show that it has a
-            // quorum.
+            // The leader's term is older than ours, so raft's reply would make it step down. Before we let that happen,
+            // give the leader time to show that it has a quorum.
             _ if message.term < raft.term() => {
                 trial.is_confirmed || now >= trial.began + self.election_timeout / 2
             }
@@ -383,8 +393,9 @@ impl Guard {
             if self.is_restored(raft) && message.reject_hint == NEVER_RESTORED {
                 return Some(Evidence::NotRestored);
             }
-            // A heartbeat's commit index never exceeds what we acknowledged to this leader, and acknowledging means
-            // that we knew its term. If either is news to us, we have lost part of our log.
+            // The commit index in a heartbeat never exceeds the index that we have acknowledged to this leader. So if
+            // it is beyond our log, we have lost entries. The same is true if it is nonzero in a term that we have
+            // never seen, because we can't have acknowledged anything without learning the term.
             let is_unknown = message.commit > LogIndex::ZERO && message.term > raft.term();
             return (message.commit > raft.last_index() || is_unknown).then_some(Evidence::RemembersMore);
         }
@@ -413,8 +424,8 @@ impl Guard {
         other.map(|entry| Evidence::OtherEntry(entry.index))
     }
 
-    /// Advances the trial of a leader against which we have no evidence so far. Returns whether raft may see the
-    /// message.
+    /// Continues checking the history of a leader that has shown no sign of a different history so far. Returns whether
+    /// raft may see the message.
     fn try_leader(
         &mut self,
         trial: &mut Trial,
@@ -430,8 +441,8 @@ impl Guard {
             },
         );
         let Some(witness) = self.witness.as_ref().map(|entry| entry.index) else {
-            // Only a heartbeat tells us whether the leader was restored too, so drop appends until one arrives. The
-            // leader will resend the entries.
+            // If we were just restored from a snapshot, we need to know whether the leader was restored too. Only its
+            // heartbeats tell us that, so drop appends until a heartbeat arrives. The leader will resend the entries.
             if self.is_restored(raft) && message.kind == MessageKind::Append {
                 return false;
             }
@@ -443,13 +454,14 @@ impl Guard {
                 trial.standing = Standing::Trusted { floor: witness }
             }
             MessageKind::Heartbeat => (message.commit, message.context) = (LogIndex::ZERO, Bytes::new()),
-            // The snapshot's data file has already been compared with our store, but that proves nothing if it predates
-            // the witness.
+            // The snapshot's data file has already been compared with our store. That comparison proves nothing if the
+            // snapshot is older than the witness (our last committed entry with data), so drop such a snapshot.
             MessageKind::Snapshot if message.snapshot.as_ref().is_none_or(|it| it.index < witness) => {
                 return false;
             }
             MessageKind::Snapshot => trial.standing = trusted,
-            // The append includes the witness, and `evidence_in` found it identical to ours.
+            // The append includes the witness (our last committed entry with data), and `evidence_in` found the
+            // leader's copy identical to ours.
             _ if message.index < witness && witness <= reach => trial.standing = trusted,
             _ if trial.answers >= ANSWERS_MAX && now >= trial.began + self.election_timeout => {
                 trial.standing = trusted
@@ -484,7 +496,8 @@ impl Guard {
             (response.reject, response.index, response.reject_hint) = (true, append.index, witness - 1);
             router.to_peer(ToPeer::Message(Box::new(response)));
         } else if trial.is_confirmed && append.term == raft.term() {
-            // Skip the leader ahead to the witness. The probe has shown that its log is long enough.
+            // The leader is sending entries from before `witness`, so acknowledge them all to make it skip ahead. Its
+            // answer to our probe has shown that its log is long enough.
             response.index = (witness - 1).min(raft.durable_index());
             self.acknowledgements.push(response);
         }
@@ -498,8 +511,9 @@ impl Guard {
         let Some(trial) = self.trials.get_mut(&leader).filter(is_awaited) else {
             return Verdict::Drop;
         };
-        // An etcd that is the sole voter answers with a stale commit index right after it starts. Learners therefore
-        // skip this check, and a single low answer only shuns the leader without stopping us.
+        // Check whether the leader lacks entries that we have committed. This can be a false alarm, because an etcd
+        // that is the sole voter reports a stale commit index right after it starts. Learners therefore skip the check.
+        // For voters, the first low answer only makes us ignore the leader, and doesn't stop this member.
         let lacks =
             (response.index < trial.committed.0 || response.term < trial.committed.1) && !raft.is_learner();
         match trial.standing {
@@ -555,7 +569,7 @@ fn marker(config: &Config) -> PathBuf {
     config.member_dir().join("other-history")
 }
 
-/// Removes the marker of a member that has found a leader of its own history again.
+/// Removes the `other-history` marker file, once this member follows a leader with its own history again.
 pub(crate) fn remove_marker(disk: &dyn Disk, config: &Config) {
     if matches!(disk.metadata(&marker(config)), Ok(Some(_))) {
         // If this fails, the next purge tries again.

@@ -7,7 +7,7 @@ use bbolt::{Snapshot, Wait};
 use mvcc::{Error, Record, Rev, RevKey, View, schema};
 use types::{LogIndex, Revision, Term};
 
-/// The number of rows that are compared on each side of this member's revision.
+/// How many rows of the received file we check before our own revision, and how many after it.
 const ROWS_MAX: usize = 64;
 
 /// Whether a store comes from a restore and no leader has changed it since. Term 1 only adds the initial members, so a
@@ -16,7 +16,7 @@ pub(crate) fn is_freshly_restored(view: &View) -> bool {
     view.applied_term == Term(1) && view.revision > Revision(1)
 }
 
-/// Whether a data file has any revision of a key.
+/// Whether a data file's key bucket has any rows, meaning that a key has been written.
 pub(crate) fn has_revisions(file: &Snapshot) -> Result<bool, Error> {
     Ok(file
         .cursor(schema::KEY.as_bytes(), Wait::Block)?
@@ -42,8 +42,8 @@ pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Resul
         return Ok(true);
     }
 
-    // If a later row says that its key was created at or before our revision, we must have that key with the same
-    // create revision.
+    // Check the file's rows after our revision. If such a row says that its key was created at or before our revision,
+    // we must have that key with the same create revision.
     let boundary = Rev::new(own.revision.saturating_add(1), 0).to_bytes();
     let mut row = cursor.seek(&boundary)?;
     for _ in 0..ROWS_MAX {
@@ -58,8 +58,9 @@ pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Resul
         row = cursor.next()?;
     }
 
-    // Compaction deletes a key's oldest rows first. So however much the sender has compacted, its newest row for a key
-    // at or before our revision must match our current version of that key.
+    // Check the file's rows up to our revision, newest first. For each key, the newest such row must match our current
+    // version of the key. This holds however much the sender has compacted, because compaction deletes a key's oldest
+    // rows first.
     let mut row = match cursor.seek(&boundary)? {
         Some(_) => cursor.prev()?,
         None => cursor.last()?,

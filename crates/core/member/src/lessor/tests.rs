@@ -189,7 +189,7 @@ fn expiries_are_spread_after_a_promotion() {
         assert!(left >= 61, "lease {id} lost time: {left}");
         *in_second.entry(left as u64).or_default() += 1;
     }
-    // 751 leases keep their expiry. Each further 750 expire about a second later.
+    // The expiries are spread out to about 750 per second, starting at the original expiry of 61 s.
     assert_eq!(
         in_second.into_iter().collect::<Vec<_>>(),
         [(61, 750), (62, 749), (63, 750), (64, 750), (65, 1)]
@@ -200,8 +200,8 @@ fn expiries_are_spread_after_a_promotion() {
     assert!((1..=999).all(|id| few.time_to_live(LeaseId(id), at(0)).unwrap().remaining_seconds == 61));
 }
 
-/// Leases 1 to 40 expire together. While lease 40 waits for its revocation, a client revokes it and grants a new one
-/// with its ID.
+/// Leases 1 to 40 expire together. While the expired lease 40 is queued for revocation, a client revokes it and grants
+/// a new lease with the same ID. The new lease must survive.
 #[test]
 fn a_new_lease_with_the_id_of_an_expired_one_is_not_revoked() {
     let mut lessor = primary(false);
@@ -212,7 +212,7 @@ fn a_new_lease_with_the_id_of_an_expired_one_is_not_revoked() {
     assert_eq!(offered.len(), REVOKES_IN_FLIGHT_MAX);
     assert!(lessor.revoked(LeaseId(40)).is_empty());
     lessor.granted(LeaseId(40), 3600, at(2001));
-    // All other revocations fail, so that the leases are found expired once more.
+    // Let the revocations of all other leases fail, so that the lessor finds them expired again.
     for millis in [2001, 10_000, 20_000] {
         for id in offered.clone() {
             lessor.revoke_finished(id);
@@ -252,7 +252,8 @@ fn remaining_times_are_recorded_every_five_minutes() {
     );
     lessor.checkpointed(LeaseId(7), 400, at(600_200));
 
-    // The next leader starts from the recorded time. A renewal clears it first.
+    // A new leader starts the lease with its checkpointed remaining time (400 s). A renewal has to clear that
+    // checkpoint first.
     let mut next = Lessor::<u32>::new(config(true), [(LeaseId(7), 1000, 400)]);
     next.promote(at(0), EXTEND);
     assert_eq!(
@@ -273,7 +274,7 @@ fn remaining_times_are_not_recorded_without_the_feature_gate() {
     let mut lessor = primary(false);
     lessor.granted(LeaseId(7), 1000, at(0));
     assert_eq!(run(&mut lessor, at(999_999)), []);
-    // As in etcd, a time that an earlier configuration has recorded still counts.
+    // As in etcd, a checkpoint that was recorded earlier still applies after checkpointing has been turned off.
     let mut next = Lessor::<u32>::new(config(false), [(LeaseId(7), 1000, 400)]);
     next.promote(at(0), Duration::ZERO);
     assert_eq!(next.renew(LeaseId(7), at(0)), Renewal::Renewed(1000));

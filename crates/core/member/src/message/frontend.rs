@@ -22,12 +22,12 @@ pub enum RaftRequest {
         /// The encoded request.
         data: Bytes,
     },
-    /// Like `Propose`, but dropped unless this member leads in `term`. It is never forwarded, because a former leader's
-    /// decision, such as expiring a lease, may be out of date.
+    /// Like `Propose`, but the proposal is dropped unless this member is the leader in `term`. It is never forwarded to
+    /// another leader, because a former leader's decision, such as expiring a lease, may be out of date.
     ProposeAsLeader {
         /// The request ID in the header.
         id: u64,
-        /// The term in which the leader decided.
+        /// The term in which this member, as leader, decided to make the proposal.
         term: Term,
         /// The encoded request.
         data: Bytes,
@@ -46,7 +46,7 @@ pub enum RaftRequest {
         id: u64,
         /// The change.
         change: api::raftpb::ConfChange,
-        /// Set if the promotion must be refused even if the learner has caught up.
+        /// If set, the promotion is refused with this error even if the learner has caught up.
         refusal: Option<Status>,
     },
     /// The client has stopped waiting for a proposal. Drop it if it is still waiting for a leader, because the client
@@ -61,7 +61,8 @@ pub enum RaftRequest {
         /// Unique among all front threads and attempts (etcd issue 20418).
         id: u64,
     },
-    /// Transfer leadership to another voter. No event follows; the front thread observes the leader.
+    /// Transfer leadership to another voter. There is no reply, so the front thread has to watch for the leader to
+    /// change.
     TransferLeader {
         /// The member that is to lead.
         to: MemberId,
@@ -71,36 +72,37 @@ pub enum RaftRequest {
 /// A request for the apply stage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyRequest {
-    /// A request that only the leader can answer: [`FrontendEvent::Renewed`], [`FrontendEvent::Lease`] or
-    /// [`FrontendEvent::Promoted`].
+    /// A request that only the leader can answer. The reply is a [`FrontendEvent::Renewed`], [`FrontendEvent::Lease`]
+    /// or [`FrontendEvent::Promoted`].
     Leader {
-        /// Repeated in the event.
+        /// The request ID, which the reply repeats.
         id: u64,
         /// The request.
         request: LeaderRequest,
-        /// Whether it may be forwarded to another member.
+        /// Where the request came from, which decides whether it may be forwarded to the leader.
         origin: Origin,
-        /// The user of a client that renews a lease. The user must be allowed to write the keys of the lease.
+        /// For a lease renewal, the client's user, who must be allowed to write the keys attached to the lease.
         caller: Caller,
-        /// The token of a client that promotes a learner. The leader checks it again.
+        /// For a learner promotion, the client's auth token, which the leader checks again.
         auth_token: Option<String>,
     },
-    /// List all leases: [`FrontendEvent::Leases`].
+    /// List all leases. The reply is a [`FrontendEvent::Leases`].
     Leases {
-        /// Repeated in the event.
+        /// The request ID, which the reply repeats.
         id: u64,
         /// The user, who must be allowed to read the keys of all leases.
         caller: Caller,
     },
-    /// Commit all applied entries to the data file, and pin its content: [`FrontendEvent::Pinned`]. `Snapshot` and
-    /// `Hash` read the file itself.
+    /// Commit all applied entries to the data file, and pin that version of the file so that later writes don't change
+    /// it. The `Snapshot` and `Hash` calls need this, because they read the file itself. The reply is a
+    /// [`FrontendEvent::Pinned`].
     Pin {
-        /// Repeated in the event.
+        /// The request ID, which the reply repeats.
         id: u64,
     },
-    /// Defragment the data file: [`FrontendEvent::Done`] with an empty message.
+    /// Defragment the data file. The reply is a [`FrontendEvent::Done`] with an empty message.
     Defragment {
-        /// Repeated in the event.
+        /// The request ID, which the reply repeats.
         id: u64,
     },
 }
@@ -121,7 +123,7 @@ pub struct LeaseInfo {
     pub remaining_seconds: i64,
     /// The time to live that was granted.
     pub granted_seconds: i64,
-    /// Sorted. Empty unless the request asked for the keys.
+    /// The keys attached to the lease, sorted. Empty unless the request asked for them.
     pub keys: Vec<Bytes>,
 }
 
@@ -157,7 +159,8 @@ pub enum FrontendEvent {
     Pinned(u64, Result<bbolt::Stream, Status>),
     /// The leader or the term changed. [`crate::Shared`] has the new values.
     LeaderChanged,
-    /// The first entry of the current term is applied. Front threads repeat the read index requests that wait.
+    /// The first entry of the current term has been applied. Front threads then resend their unanswered read index
+    /// requests.
     FirstCommitInTerm,
     /// The member stops or has failed. All pending requests are refused.
     Stopped,

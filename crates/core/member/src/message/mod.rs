@@ -28,8 +28,8 @@ pub use peer::{LeaderRequest, LeaderResponse, SnapshotTransfer, ToPeer};
 
 /// A message for the raft stage.
 pub enum ToRaft {
-    /// Requests of front threads, and of the apply stage for the member itself. Proposals go to the raft log in this
-    /// order.
+    /// Requests from the front threads, or from the apply stage on the member's own behalf. Proposals enter the raft
+    /// log in the order of this list.
     Requests(Vec<RaftRequest>),
     /// One heartbeat interval has passed.
     Tick,
@@ -47,7 +47,7 @@ pub enum ToRaft {
     ConfApplied {
         /// The index of the entry.
         index: LogIndex,
-        /// The change. It names no member if it was refused.
+        /// The membership change. If it was refused, its node ID is `MemberId::NONE`.
         change: raft::ConfChange,
     },
     /// An applied entry has lowered the cluster version.
@@ -71,7 +71,8 @@ pub enum ToRaft {
         /// The member.
         id: MemberId,
     },
-    /// A forwarded proposal that the transport hands back because the leader was unreachable. None of it was sent.
+    /// A proposal that we tried to forward to the leader, and that the transport hands back because the leader was
+    /// unreachable. No part of the message was sent.
     Unsent(Box<raft::Message>),
     /// The transfer of a snapshot has ended.
     SnapshotSent {
@@ -117,17 +118,17 @@ impl CatchUpEntries {
 pub enum ToWal {
     /// Entries and hard state to append.
     Save(SaveBatch),
-    /// Write a snapshot file and its snapshot record, then remove what is older.
+    /// Write a snapshot file and its record in the WAL, then remove the older files that this makes obsolete.
     Snapshot(SnapshotFile),
-    /// A snapshot of the leader is installed: remove what is older.
+    /// A snapshot from the leader has been installed, so remove the older files that it makes obsolete.
     Installed {
         /// The index of the snapshot.
         index: LogIndex,
     },
-    /// A segment was preallocated, or could not be.
+    /// The result of a job that preallocated a spare WAL segment.
     Spare(Result<wal::Spare, wal::Error>),
-    /// The member is shutting down, so give up on writes that a full disk refuses. A leader keeps retrying until
-    /// `until`, to have time to transfer leadership.
+    /// The member is shutting down, so stop retrying writes that fail on a full disk. A leader keeps retrying up to the
+    /// time in `until`, so that it can transfer leadership first.
     Stopping {
         /// When the time for the leadership transfer ends.
         until: Instant,
@@ -145,7 +146,7 @@ pub struct SaveBatch {
     pub(crate) entries: Vec<wal::Entry>,
     /// A snapshot of the leader. Its file and its snapshot record are written before the entries.
     pub(crate) snapshot: Option<Box<raft::Snapshot>>,
-    /// Messages to other members that may leave only when this batch and all before it are durable.
+    /// Messages to other members. They may only be sent once this batch and all earlier batches are durable.
     pub(crate) messages: Vec<raft::Message>,
 }
 
@@ -180,7 +181,7 @@ pub enum ToApply {
     Leadership(Leadership),
     /// Requests of front threads.
     Requests(Vec<ApplyRequest>),
-    /// The data file holds a batch, or the disk refused it.
+    /// The backend stage has committed a batch to the data file, or has failed to.
     FileCommitted(mvcc::CommitDone),
     /// A job of the apply stage has ended.
     JobDone(JobDone),
@@ -196,9 +197,10 @@ pub enum ToApply {
         /// False if the file could not be written, for example on a full disk, or if a restart could not have used it.
         saved: bool,
     },
-    /// A follower needs a snapshot instead of entries: fill this message and send it.
+    /// A follower needs a snapshot instead of entries. The apply stage adds the snapshot's content to this message and
+    /// sends it.
     SendSnapshot(Box<raft::Message>),
-    /// Install a snapshot of the leader. Its snapshot record is durable.
+    /// Install a snapshot from the leader. The WAL stage has already synced its record of the snapshot.
     Install(Box<raft::Snapshot>),
     /// The versions of the other members that have answered.
     PeerVersions(BTreeMap<MemberId, Version>),
@@ -218,7 +220,7 @@ pub enum ToApply {
         /// The commit index when the request was made.
         index: LogIndex,
     },
-    /// The WAL of this member is durable up to the index that `Shared::ask_durable` named.
+    /// This member's WAL is now durable up to the index that the apply stage passed to `Shared::ask_durable`.
     Durable,
     /// Begin a graceful shutdown. No more `Committed` messages follow.
     Stop,
@@ -261,7 +263,7 @@ pub(crate) enum JobResult {
 /// A step in the computation of this member's hash.
 pub(crate) struct Hashed {
     pub(crate) hash: Box<HashKv>,
-    /// `None` if there are more rows.
+    /// The finished hash, or `None` if there are more rows to hash.
     pub(crate) result: Result<Option<KeyValueHash>, mvcc::Error>,
     /// Identifies the comparison, so that late results from an abandoned comparison can be ignored.
     pub(crate) round: u64,
@@ -276,8 +278,9 @@ pub enum ToBackend {
 /// A message for a front thread.
 #[derive(Clone)]
 pub enum ToFront {
-    /// Applied entries became visible. Sent before the replies to them, and only to front threads that want it
-    /// (`Shared::want_views`). The front thread calls `Frontend::published`.
+    /// Newly applied entries have become visible to readers. This message is sent before the replies to those entries,
+    /// and only to front threads that have asked for it with `Shared::want_views`. The front thread passes it to
+    /// `Frontend::published`.
     Published {
         /// The store after the batch.
         view: Arc<View>,

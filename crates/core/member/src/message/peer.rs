@@ -18,7 +18,7 @@ pub enum ToPeer {
     LeaderRequest {
         /// The leader.
         to: MemberId,
-        /// Repeated in the answer.
+        /// The request ID, which the response repeats.
         id: u64,
         /// The request.
         request: LeaderRequest,

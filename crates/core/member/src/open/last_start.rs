@@ -1,5 +1,5 @@
-//! The file `member/last-start`, which records a process's first request ID and release line. It lets the next start
-//! learn both even if the process died before writing anything to the WAL.
+//! The file `member/last-start`, which records a process's first request ID and the etcd release line that it emulates.
+//! The next process can read both from there, even if this one dies before writing anything to the WAL.
 //!
 //! The file is only a hint, so it may be missing or torn. etcd ignores it.
 
@@ -35,8 +35,8 @@ pub fn last_release_line(disk: &dyn Disk, data_dir: &Path) -> Option<ReleaseLine
     read(disk, data_dir).map(|(_, line)| line)
 }
 
-/// Returns the counter of the previous process's first request ID. Its requests may still be in transit, so we must not
-/// start from the same value, even if the clock shows the same time again.
+/// Returns the counter value of the previous process's first request ID. That process's requests may still be in
+/// transit, so we must not start from the same value, even if the clock shows the same time again.
 pub(super) fn first_id(disk: &dyn Disk, config: &Config) -> Option<u64> {
     read(disk, &config.data_dir).map(|(id, _)| id)
 }

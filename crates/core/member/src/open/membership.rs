@@ -33,17 +33,17 @@ pub(super) struct KnownMembers {
     pub(super) deliver_after: LogIndex,
     /// The raft configuration as of `deliver_after`.
     pub(super) conf_state: raft::ConfState,
-    /// The members for a data file that has none.
+    /// The members to store in the data file, if it doesn't list any yet.
     pub(super) seed: Option<Membership>,
     /// The changes needed to make the data file's members match raft.
     pub(super) repair: MembershipRepair,
-    /// The voters and learners of raft at the snapshot record. `None` if the files do not say.
+    /// Raft's voters and learners as of the WAL's snapshot record, or `None` if the files don't record them.
     at_start: Option<(BTreeSet<MemberId>, BTreeSet<MemberId>)>,
     /// The former members.
     removed: BTreeSet<MemberId>,
 }
 
-/// Reads the files. Writes nothing.
+/// Reads the membership from the files on disk, without writing anything.
 pub(super) fn read_members(
     disk: &dyn Disk,
     config: &Config,
@@ -97,7 +97,7 @@ fn counted_at(
     }
 }
 
-/// The snapshot file that belongs to the record.
+/// Reads the snapshot file that belongs to the WAL's snapshot record `start`.
 fn read_snapshot(
     disk: &dyn Disk,
     config: &Config,
@@ -115,7 +115,7 @@ fn read_snapshot(
     }
     let snapshot = match snapfile::read(disk, &path) {
         Ok(snapshot) => snapshot,
-        // Members of 3.7 do not need the snapshot file, so a damaged one does not prevent the start.
+        // etcd 3.7 doesn't need the snapshot file, so when we emulate 3.7, a damaged file doesn't prevent the start.
         Err(_) if config.line == ReleaseLine::V3_7 => return Ok(None),
         Err(error) => return Err(error.into()),
     };
@@ -227,8 +227,8 @@ impl KnownMembers {
         let of_file = state.voters.iter().map(|id| (*id, false));
         let of_file = of_file.chain(state.learners.iter().map(|id| (*id, true)));
         let mut repair = MembershipRepair::find(of_file, &voters, &learners);
-        // A 3.4 data file can be ahead of its own consistent index, so a member that a later entry mentions is no
-        // zombie.
+        // Zombies are members that are in the data file but not in the raft configuration. Keep those that a later
+        // entry mentions, because a data file written by etcd 3.4 can be ahead of its own consistent index.
         let comes =
             |id: &MemberId| changes(&entries[applied..]).any(|change| MemberId(change.node_id()) == *id);
         repair.zombies.retain(|id| !comes(id));
@@ -253,8 +253,9 @@ impl KnownMembers {
         )
     }
 
-    /// Whether this could be a joining member that stopped before the entry that adds it reached its WAL. In that case
-    /// the WAL mentions every member in the data file, and possibly also members whose addition was rejected.
+    /// Whether the files could belong to a joining member that stopped before the entry that adds it reached its WAL.
+    /// Such a member's WAL mentions every member that is in its data file. The WAL may mention others too, whose
+    /// addition was rejected.
     fn joins(&self, entries: &[wal::Entry], start: &SnapshotRecord) -> bool {
         let state = start.conf_state.iter();
         let named = state.flat_map(|state| state.voters.iter().chain(&state.learners).copied());
@@ -270,8 +271,8 @@ impl KnownMembers {
         self.removed.contains(&member_id) || entries.iter().any(|entry| removes(entry, member_id))
     }
 
-    /// Refuses the directory of a removed member, and files that belong to different members. `entries` are the
-    /// committed ones after the snapshot record.
+    /// Refuses to start if this member has been removed from the cluster, or if its files belong to different members.
+    /// `entries` are the committed entries after the snapshot record.
     pub(super) fn check_member(
         &self,
         member_id: MemberId,
@@ -294,8 +295,9 @@ impl KnownMembers {
         Ok(())
     }
 
-    /// Returns the commit index, advanced past `committed` for as long as this member is the only voter. A sole voter's
-    /// entries are all committed, up to and including the first that changes the set of voters.
+    /// Returns the commit index, which can be higher than `committed` if this member is the only voter. A sole voter
+    /// needs no other member to commit, so all its entries count as committed, up to and including the first entry that
+    /// changes the set of voters.
     pub(super) fn committed_alone(
         &self,
         member_id: MemberId,
@@ -316,7 +318,7 @@ impl KnownMembers {
     }
 
     /// For `--force-new-cluster`: builds the entries that remove all other members, and advances `hard_state` to commit
-    /// them. They follow `entries`, which must all be committed (etcd: `server/storage/util.go`,
+    /// them. The new entries come after `entries`, which must all be committed (etcd: `server/storage/util.go`,
     /// `CreateConfigChangeEnts`).
     pub(super) fn force_single(
         &self,
@@ -396,8 +398,9 @@ mod tests {
 
     const PROMOTE: &str = ",\"isPromote\":true";
 
-    /// Repairs a data file at entry 12 that has voters 1 and 9 and learners 2 and 3, given that at entry 10 raft had
-    /// voters 1 and 2 and learner 3. Returns the promoted members, the zombies and the resulting configuration.
+    /// Runs the membership repair on a data file at entry 12, which has voters 1 and 9 and learners 2 and 3. At entry
+    /// 10, raft had voters 1 and 2 and learner 3, and `entries` follow from index 11. Returns the members that were
+    /// promoted, the members that were removed as unknown to raft (zombies), and the resulting configuration.
     fn repaired(entries: Vec<wal::Entry>, at_start: bool) -> (Vec<MemberId>, Vec<MemberId>, raft::ConfState) {
         let mut entries = entries;
         for (entry, index) in entries.iter_mut().zip(11..) {
@@ -434,7 +437,8 @@ mod tests {
         assert_eq!((state.voters, state.learners), (ids(&[1, 2]), ids(&[3])));
         let state = check(vec![change(ConfChangeAddNode, 3, PROMOTE), idle()], &[2, 3], &[9]);
         assert_eq!((state.voters, state.learners), (ids(&[1, 2, 3]), ids(&[])));
-        // The promotion comes after the consistent index of the data file.
+        // Member 3 is promoted in entry 13, which the data file (at entry 12) hasn't applied yet, so it stays a
+        // learner.
         check(
             vec![idle(), idle(), change(ConfChangeAddNode, 3, PROMOTE)],
             &[2],
@@ -443,7 +447,8 @@ mod tests {
         // These additions are rejected because the members already exist.
         check(vec![change(ConfChangeAddNode, 3, ""), idle()], &[2], &[9]);
         check(vec![change(ConfChangeAddLearnerNode, 2, ""), idle()], &[2], &[9]);
-        // The snapshot record is about a former member with the same ID.
+        // Member 2 was removed and then added again as a learner. The voter 2 in the snapshot record is the former
+        // member, so the new one is not promoted.
         check(
             vec![
                 change(ConfChangeRemoveNode, 2, ""),
@@ -452,10 +457,12 @@ mod tests {
             &[],
             &[9],
         );
-        // Members that were or will be added after the snapshot record. A data file of 3.4 may contain them already.
+        // Member 9 is added after the snapshot record, so it must be kept. This holds even if the addition comes after
+        // the data file's index, because a data file from etcd 3.4 may already contain it.
         check(vec![change(ConfChangeAddNode, 9, ""), idle()], &[2], &[]);
         check(vec![idle(), idle(), change(ConfChangeAddNode, 9, "")], &[2], &[]);
-        // We cannot tell whether this addition was rejected, so no member is treated as a zombie.
+        // We cannot tell whether the addition of member 8 was rejected, so the repair removes no member from the data
+        // file.
         check(vec![change(ConfChangeAddNode, 8, ""), idle()], &[2], &[]);
     }
 

@@ -58,7 +58,8 @@ pub struct FrontendParts {
     pub views: ViewSource,
 }
 
-/// A member that is ready to run. The driver gives each stage a thread or a turn, and begins with [`Member::start`].
+/// A member that is ready to run. The driver (the server or the simulator) calls [`Member::start`] first, and then runs
+/// the stages, either on their own threads or in turn.
 pub struct Member {
     /// The raft stage.
     pub raft: RaftStage,
@@ -68,7 +69,7 @@ pub struct Member {
     pub apply: ApplyStage,
     /// The backend stage.
     pub backend: BackendStage,
-    /// One for each of `Config::fronts`.
+    /// The parts for building a frontend, one set for each front thread (`Config::fronts`).
     pub fronts: Vec<FrontendParts>,
     /// The data that all threads may read.
     pub shared: Arc<Shared>,
@@ -120,8 +121,8 @@ pub fn open(
         true => {
             let (db, newest) = start_file::open_with_log(disk, config, log)?;
             let mut opened_log = wal_dir::open(disk, config, &db, &newest, log)?;
-            // An earlier process may have started at the same clock time without leaving an ID in the WAL, so treat the
-            // clock's starting point as already used.
+            // An earlier process may have started at the same clock time without leaving a request ID in the WAL. If
+            // the WAL has no ID, assume that the ID derived from the clock has already been used.
             opened_log.newest_id.get_or_insert(IdSource::number_at(unix_ms));
             (db, opened_log)
         }
@@ -136,10 +137,12 @@ pub fn open(
     assemble(disk, config, db, opened_log, Startup { now, unix_ms, seed }, log)
 }
 
-/// Checks that a new member could be created in a directory without a WAL. Creates missing directories.
+/// Checks that a new member could be created in a directory without a WAL, and creates any missing directories.
 ///
 /// # Errors
-/// If a directory is not writable, or the data file has data: `--wal-dir` may be wrong then.
+///
+/// Fails if a directory is not writable, or if the data file already has data. The latter suggests that `--wal-dir` is
+/// wrong.
 pub fn check_empty(disk: &Arc<dyn Disk>, config: &Config, log: &dyn Log) -> Result<(), Error> {
     dirs::prepare(&**disk, config, log)?;
     start_file::open_new(disk, config).map(drop)

@@ -13,8 +13,9 @@ pub(super) fn newest_snapshot_record(disk: &dyn Disk, config: &Config) -> Result
     Ok(records.into_iter().next_back().unwrap_or_default())
 }
 
-/// If the data file (at `applied`) is behind the newest snapshot record, finds an older record from which the WAL can
-/// replay everything. This happens after a power failure on a disk that lost data it had reported as synced.
+/// Finds an older snapshot record from which the WAL can replay everything that the data file lacks. We need one if the
+/// data file, which is at index `applied`, is behind the `newest` record. This happens after a power failure on a disk
+/// that lost data it had reported as synced.
 pub(super) fn earlier_snapshot_record(
     disk: &dyn Disk,
     config: &Config,

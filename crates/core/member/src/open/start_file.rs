@@ -1,7 +1,7 @@
 //! Opens the data file at startup.
 //!
-//! The file is checked against the WAL's newest snapshot record. If it is behind, we finish an interrupted snapshot
-//! install or fall back to an older record. A file that needs a different etcd release is refused.
+//! We compare the file with the WAL's newest snapshot record. If the file is behind that record, we either finish an
+//! interrupted snapshot install or fall back to an older record. A file that needs a different etcd release is refused.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub(super) fn open_with_log(
             config.wal_dir().display()
         )));
     }
-    // Lock the data file first: another process may be writing to the WAL.
+    // Lock the data file before reading the WAL, because another process may still be writing to the WAL.
     let held = exists.then(|| open_db(disk, config)).transpose()?;
     let start = newest_snapshot_record(&**disk, config)?;
     let received = snapfile::db_path(&config.snap_dir(), start.index);
@@ -107,8 +107,8 @@ pub(super) fn open_with_log(
     Ok((open_checked(disk, config, held, &start)?, start))
 }
 
-/// Checks that this release may use the open data file `held`. If there is no file, creates one, provided that the WAL
-/// after `start` is readable.
+/// Checks that the emulated release may use the open data file `held`. If there is no data file, creates one, provided
+/// that the WAL after `start` is readable.
 fn open_checked(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -185,7 +185,7 @@ pub fn release_line(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Option<Rele
     let db = match Db::open(disk, &path, options) {
         Ok(db) => db,
         Err(bbolt::Error::Locked { .. }) => return Err(Error::Locked { path }),
-        // `open` repairs the file, or says what is wrong with it.
+        // Ignore other errors here. Opening the member later either repairs the file or reports what is wrong with it.
         Err(_) => return Ok(None),
     };
     let rows = db.snapshot();
@@ -195,7 +195,8 @@ pub fn release_line(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Option<Rele
     // The storage version is higher than the cluster version while a downgrade is under way.
     let stored = schema::stored_version(&rows).ok().flatten();
     let downgrade = schema::downgrade(&rows).ok().flatten();
-    // If etcd 3.5 ran on a snapshot restored from a newer release, it left that release's storage version behind.
+    // Ignore a leftover storage version. If etcd 3.5 runs on a snapshot restored from a newer release, the newer
+    // release's storage version stays in the file.
     let is_left_over =
         cluster == Some(ReleaseLine::V3_5.version()) && !downgrade.is_some_and(|it| it.enabled);
     let stored = stored.filter(|_| !is_left_over);
@@ -270,7 +271,8 @@ mod tests {
         assert_eq!(found("3.5.0", ""), Some(ReleaseLine::V3_5));
         assert_eq!(found("3.6.0", "3.6.0"), Some(ReleaseLine::V3_6));
         assert_eq!(found("3.7.0", "3.7.0"), Some(ReleaseLine::V3_7));
-        // A downgrade has lowered only the cluster version so far.
+        // During a downgrade, the cluster version (3.6) is lowered before the storage version (3.7). The file still
+        // needs 3.7.
         assert_eq!(found("3.6.0", "3.7.0"), Some(ReleaseLine::V3_7));
         // etcd 3.5 has run on a restored snapshot of 3.6.
         assert_eq!(found("3.5.0", "3.6.0"), Some(ReleaseLine::V3_5));

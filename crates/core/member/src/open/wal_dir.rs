@@ -35,16 +35,16 @@ pub(super) struct OpenedWal {
     pub(super) cluster_id: u64,
     pub(super) member_id: MemberId,
     pub(super) restored: Restored,
-    /// The members for a data file that has none.
+    /// The members to store in the data file, if it doesn't list any yet.
     pub(super) seed: Option<Membership>,
-    /// Whether the WAL begins at the snapshot of a restore, which has the term 1.
+    /// Whether the WAL begins with the snapshot record that a restore writes, which has term 1.
     pub(super) is_restored: bool,
     /// The changes needed to make the data file's members match raft.
     pub(super) repair: MembershipRepair,
     pub(super) window: VersionWindow,
     /// The index of the newest snapshot record. The WAL may have been read from an older one.
     pub(super) snapshot_index: LogIndex,
-    /// The total size of the entries after that record that the data file already contains.
+    /// The total size of the entries that follow the newest snapshot record and are already applied to the data file.
     pub(super) applied_bytes: u64,
     /// The newest request ID of this member in the WAL.
     pub(super) newest_id: Option<u64>,
@@ -242,7 +242,7 @@ pub(super) fn create(
 
 fn first_entry(config: &Config, index: LogIndex, member: &state_machine::Member) -> wal::Entry {
     let change = raftpb::ConfChange {
-        // Releases before 3.7 write this field even if it is 0.
+        // etcd releases before 3.7 encode the `id` field even if it is 0.
         id: (config.line < ReleaseLine::V3_7).then_some(0),
         r#type: Some(raftpb::ConfChangeType::ConfChangeAddNode as i32),
         node_id: Some(member.id.0),
@@ -281,16 +281,17 @@ pub(super) fn open(
         end,
     } = read_wal(&**disk, config, &start)?;
     check_data_file(&end, &start, &seen, &known, config)?;
-    // Term 1 only adds members, so a data file with keys at that term was restored. A restore also writes a snapshot
-    // record, so a WAL without one predates the restore and does not belong with this file.
+    // Detect a restored data file next to an old WAL. Term 1 only adds members, so a data file that has keys at term 1
+    // must have been restored. A restore also writes a snapshot record, so a WAL without such a record is from before
+    // the restore and does not belong with this file.
     let is_restored_alone = known.applied_term == Term(1)
         && newest.index == LogIndex::ZERO
         && crate::history::has_revisions(&rows).map_err(damaged)?;
     let is_foreign = is_restored_alone
         || applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen);
-    // `--force-new-cluster` skips these checks, unless the data file is behind the WAL and so might be another
-    // cluster's.
+    // `--force-new-cluster` skips the following checks. It can't skip them if the data file is behind the WAL's newest
+    // snapshot record, because the file might then belong to another cluster.
     if !config.force_new_cluster || start != *newest {
         // Consider only committed entries, because the others may still be replaced.
         let sure = seen.partition_point(|entry| entry.index <= committed.max(known.applied));
@@ -326,8 +327,8 @@ pub(super) fn open(
     }
     let mut entries = recovered.entries;
     let mut hard_state = recovered.hard_state;
-    // Everything in the data file was committed, but the commit index in the WAL can lag behind. Raise it now, because
-    // a later snapshot record beyond the commit index would be ignored.
+    // Every entry in the data file was committed, but the commit index stored in the WAL can lag behind. Raise that
+    // index now, because a restart ignores any snapshot record beyond it, including those we write later.
     hard_state.commit = hard_state.commit.max(known.applied).max(newest.index);
     let written_commit = hard_state.commit;
     // The term must be at least that of the last entry. It need not be higher, because this member has neither voted
@@ -335,8 +336,9 @@ pub(super) fn open(
     hard_state.term = hard_state
         .term
         .max(entries.last().map_or(start.term, |entry| entry.term));
-    // Entries beyond the recorded commit index may already have been acknowledged. Commit them all when forcing a new
-    // cluster. Do the same for a sole voter, which on a full disk might never win the election that would commit them.
+    // Entries beyond the recorded commit index may already have been acknowledged to clients, so `--force-new-cluster`
+    // commits them all. A sole voter commits its entries here too. It would normally do so by winning an election, but
+    // on a full disk it might never win one.
     hard_state.commit = match (config.force_new_cluster, entries.last()) {
         (true, Some(last)) => last.index.max(hard_state.commit),
         _ => known.committed_alone(member_id, &entries, hard_state.commit),
@@ -370,8 +372,9 @@ pub(super) fn open(
     let is_applied = |entry: &&wal::Entry| entry.index > newest.index && entry.index <= known.deliver_after;
     let applied = entries.iter().filter(is_applied);
     let applied_bytes = applied.map(|entry| entry.data.len() as u64).sum();
-    // Keep the overlap in memory, because followers ask each new leader for the last entry with data (see `history`).
-    // Without it, they would all be sent a full snapshot.
+    // `overlap` holds the entries just before the snapshot, starting with the last entry that carries data. Keep them
+    // in memory, because followers ask each new leader for that entry to check its history (see `history`). A leader
+    // that lacked the entry would have to send every follower a full snapshot.
     let base = start.index - overlap.len() as u64;
     Ok(OpenedWal {
         wal,
@@ -395,8 +398,9 @@ pub(super) fn open(
     })
 }
 
-/// For `--force-new-cluster`: blanks out uncommitted entries that remove this member, and returns the position of the
-/// first. Applying a removal would ban our ID forever, and truncating the log could lose acknowledged entries after it.
+/// For `--force-new-cluster`: blanks out the uncommitted entries that remove this member, and returns the position of
+/// the first such entry. Applying the removal would ban our ID forever. We can't truncate the log there instead,
+/// because that could lose acknowledged entries that follow.
 fn drop_own_removals(member_id: MemberId, entries: &mut [wal::Entry], committed: LogIndex) -> usize {
     let mut first = entries.len();
     for (position, entry) in entries.iter_mut().enumerate().rev() {
@@ -420,8 +424,9 @@ pub(super) struct WalContent {
     committed: LogIndex,
     /// The newest request ID of this member in any entry.
     newest_id: Option<u64>,
-    /// The entries from the last one with data up to the snapshot record, or empty if there are none. They and their
-    /// predecessor must have the record's term, which proves that they are the committed versions.
+    /// The last entries up to the snapshot record, starting with the last entry that carries data. They and the entry
+    /// before them must all have the record's term, which proves that they are the committed versions. If there are no
+    /// such entries, this is empty.
     overlap: Vec<wal::Entry>,
     end: End,
 }
@@ -492,7 +497,8 @@ pub(super) fn read_wal(
             entries.clear();
             version_set = None;
             term_at_start = (entry.index == start.index).then_some(entry.term);
-            // Term 1 needs no overlap. Each member writes those entries itself, so they are never compared.
+            // Collect the last entries before the snapshot in `overlap`, so that followers can compare them with their
+            // own (see `history`). Entries of term 1 are never compared, because each member writes those itself.
             let follows = start.term > Term(1)
                 && entry.term == start.term
                 && previous == Some((entry.index.saturating_sub(1), start.term));
@@ -505,7 +511,8 @@ pub(super) fn read_wal(
             }
             continue;
         }
-        // A later record replaces the entry with its index and all entries after it.
+        // An entry that appears later in the WAL replaces any earlier entry with the same index, and all entries after
+        // that one.
         let kept = entries.partition_point(|before| before.index < entry.index);
         entries.truncate(kept);
         version_set = version_set.filter(|(index, _)| *index < entry.index);
@@ -520,8 +527,8 @@ pub(super) fn read_wal(
         }
         entries.push(entry);
     }
-    // Refuse v2 writes, because our next snapshot file would lose their keys. Entries that a later leader overwrote
-    // don't count.
+    // Refuse a WAL that has writes from the v2 API, because our next snapshot file would lose their keys. Entries that
+    // a later leader overwrote don't count.
     let remains = |write| {
         entries
             .binary_search_by_key(write, |entry| (entry.index, entry.term))

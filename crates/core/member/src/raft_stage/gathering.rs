@@ -1,8 +1,9 @@
-//! Lets a busy leader gather proposals while earlier entries wait for their quorum. Each follower then gets one append
-//! with the new commit index and all new entries, syncs once, and responds once.
+//! Lets a busy leader gather new proposals into a batch while earlier entries are still waiting to be committed. Each
+//! follower then gets a single append with the new commit index and all new entries, so it only has to sync and respond
+//! once.
 //!
-//! Gathering only delays inputs, as a slow network would, and never changes the order of proposals. It costs a proposal
-//! up to one more commit time, so a leader with slow disks or distant followers does not gather.
+//! Gathering only delays inputs, as a slow network would, and never changes the order of proposals. A proposal can be
+//! delayed by as long as one commit takes, so a leader with slow disks or distant followers does not gather.
 
 use std::time::Duration;
 
@@ -16,10 +17,11 @@ use crate::message::{RaftRequest, ToRaft};
 const UNCOMMITTED_MIN: u64 = 4;
 /// A commit is fast if it takes less than this.
 const FAST_COMMIT: Duration = Duration::from_millis(1);
-/// The leader gathers for this long after a fast commit. One fast commit shows that disks and network are fast.
+/// After a fast commit, the leader may gather proposals for this long. A single fast commit is enough to show that the
+/// disks and the network are fast.
 const FAST_COMMIT_VALIDITY: Duration = Duration::from_millis(250);
-/// Gathering stops if a commit takes longer than this. That is noticed at the next input, or at the latest the next
-/// tick.
+/// The leader stops gathering proposals if a commit takes longer than this. We notice that when the next input arrives,
+/// which is at the next tick at the latest.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// The raft log of a leader that has other voters.
@@ -38,8 +40,8 @@ pub(super) struct Gathering {
 }
 
 impl Gathering {
-    /// Holds back a proposal, or returns the inputs to handle now. An input that must not overtake the gathered
-    /// proposals releases them ahead of itself.
+    /// Holds `input` back if it is a proposal, and otherwise returns the inputs to handle now. If `input` must not
+    /// overtake the gathered proposals, they are returned too, ahead of it.
     pub(super) fn push(&mut self, input: ToRaft) -> impl Iterator<Item = ToRaft> + use<> {
         let (before, input) = if is_proposal(&input) {
             self.proposals.push(input);
@@ -82,7 +84,8 @@ impl Gathering {
         }
     }
 
-    /// Raft has just accepted proposals. Begins a measurement, unless one is under way.
+    /// Called when raft has appended proposals up to `last_index`. Starts measuring how long they take to commit,
+    /// unless a measurement is already running.
     pub(super) fn appended(&mut self, last_index: LogIndex, now: Instant) {
         self.measured.get_or_insert((last_index, now));
     }
@@ -128,7 +131,8 @@ mod tests {
         })
     }
 
-    /// A leader that needed `commit_micros` for entry 1, has appended up to entry 9 at 2 ms, and has a new proposal.
+    /// Sets up a leader whose entry 1 took `commit_micros` to commit. At the time 2 ms, it has appended up to entry 9
+    /// and has received a new proposal.
     fn leader(commit_micros: u64) -> Gathering {
         let mut gathering = Gathering::default();
         gathering.appended(LogIndex(1), micros(0));

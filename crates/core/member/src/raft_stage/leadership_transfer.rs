@@ -12,17 +12,17 @@ use super::{RaftStage, StopState};
 use crate::ids::unused_id;
 use crate::router::Router;
 
-/// Minimum time between two attempts, in election timeouts. A failed attempt takes one election timeout, in which the
-/// leader accepts no proposals.
+/// The minimum time between two attempts to transfer leadership, in election timeouts. A failed attempt takes one
+/// election timeout, during which the leader accepts no proposals.
 const ATTEMPT_TIMEOUTS: u64 = 3;
 
 /// How many election timeouts a leader waits for disk space before it transfers leadership. The whole cluster refuses
 /// writes meanwhile, so we wait no longer than an election after a crash would take.
 const FULL_TIMEOUTS: u64 = 1;
 
-/// Minimum time, in election timeouts, before a leader with a full disk may pick the same transferee again. The
-/// previous leader counts as already picked, because it may have transferred leadership for the same reason. If every
-/// member's disk is full, this is also how often leadership moves.
+/// A leader with a full disk waits this many election timeouts before it tries to hand over to the same member again.
+/// It also avoids the previous leader for this long, because that member's disk may be full too. If every member's disk
+/// is full, this is therefore how often leadership moves.
 const RETRY_TIMEOUTS: u64 = 100;
 
 /// Decides when a leader whose data file has no space transfers leadership. It does not know how full the disks of the
@@ -39,7 +39,7 @@ pub(super) struct DiskFullTransfer {
     is_attempting: bool,
     /// No attempt begins before this tick.
     next_attempt: u64,
-    /// For each member, the earliest tick at which it may be picked again.
+    /// For each member, the earliest tick at which we may try to hand leadership to it again.
     not_before: BTreeMap<MemberId, u64>,
 }
 
@@ -68,7 +68,8 @@ impl DiskFullTransfer {
             }
             return;
         }
-        // Avoid the previous leader for a while, because it may have handed over for the same reason.
+        // Don't hand leadership back to the previous leader for a while, because it may have given it up due to a full
+        // disk too.
         if let Some(before) = self.previous_leader.take() {
             self.not_before.insert(before, later);
         }
@@ -104,8 +105,9 @@ pub(super) enum Removal {
     Confirmed,
 }
 
-/// Picks the best successor: a recently active voter, preferring the longest log. Voters that are not replicating
-/// normally come last, because a member that has just crashed still counts as active until the next quorum check.
+/// Picks the best successor for the leader: a recently active voter, preferably the one with the longest log. Voters
+/// that are not replicating normally get the lowest preference. They may have just crashed, since a crashed member
+/// still counts as active until the next quorum check.
 fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> bool) -> Option<MemberId> {
     let others = status.peers.iter().filter(|peer| peer.id != status.id);
     others
@@ -186,9 +188,10 @@ impl RaftStage {
     /// Transfers leadership before the member stops, if another voter can lead (etcd: server.go,
     /// TryTransferLeadershipOnShutdown).
     ///
-    /// A removed leader first makes sure that a quorum knows of the removal. If the last other voter took over without
-    /// knowing, it would wait forever for this member to acknowledge its entries. A read index serves as the proof,
-    /// because the heartbeats that confirm it carry the commit index.
+    /// A leader that was removed from the cluster first makes sure that a quorum knows of the removal. Otherwise the
+    /// only remaining voter could take over without knowing, and wait forever for this member to acknowledge its
+    /// entries. We use a read index request for this: the heartbeats that confirm it carry the commit index, so an
+    /// answer proves that a quorum has learned of the removal.
     pub(super) fn transfer_before_stop(&mut self, now: Instant, router: &dyn Router) {
         let StopState::Transferring {
             until,
@@ -210,7 +213,8 @@ impl RaftStage {
                         removal = Removal::Announced;
                     }
                 } else if asked.is_none() || status.transferee == MemberId::NONE {
-                    // An attempt can lapse, for example if the transferee is still applying a membership change.
+                    // Start the transfer, or restart it if raft has given up on it. That can happen, for example, if
+                    // the chosen successor is still applying a membership change.
                     router.log(
                         LogLine::info("leadership transfer starting")
                             .with_id("local-member-id", status.id)
@@ -245,7 +249,7 @@ impl RaftStage {
         let own = format!("{:x}", self.raft.id());
         let soft_state = self.raft.soft_state();
         let leads = soft_state.role == raft::Role::Leader;
-        // The new leader may not have sent a message yet.
+        // If we haven't heard from the new leader yet, log the member that we handed over to.
         let leader = match (soft_state.leader, transferee) {
             (MemberId::NONE, Some(transferee)) => transferee,
             (leader, _) => leader,
@@ -377,13 +381,14 @@ mod tests {
         assert!(!transfer.is_due());
         pass(&mut transfer, 1, OWN, true);
         assert!(transfer.is_due());
-        // Member 2 led before this one, and was picked before that.
+        // Member 2 can't be picked yet, because it was the previous leader and we had handed over to it before that.
         assert!(!transfer.may_pick(MemberId(2)));
         pass(&mut transfer, 2, OWN, true);
         assert!(transfer.may_pick(MemberId(2)));
     }
 
-    /// The disk had space again before the leader changed, so member 3 was elected for another reason.
+    /// Our disk had space again before member 3 became leader, so that change wasn't the result of our transfer. It
+    /// must not delay the next transfer.
     #[test]
     fn a_change_of_leader_after_a_failed_attempt_is_not_a_transfer() {
         let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);

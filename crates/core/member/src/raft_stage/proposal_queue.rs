@@ -1,8 +1,9 @@
 //! The proposals that the raft stage has admitted, but that are not on their way into the raft log yet.
 //!
-//! Normally a proposal leaves this queue in the step in which it arrives. It stays while there is no leader, during a
-//! leadership transfer, and when the transport returns it because the leader could not be reached. No part of a
-//! returned proposal was sent, so it can go to the next leader without being stored twice.
+//! Normally a proposal leaves this queue as soon as it arrives. It has to wait while there is no leader, during a
+//! leadership transfer, or if the transport hands it back because the leader was unreachable. The transport only hands
+//! back a proposal if it sent none of it, so we can send the proposal to the next leader without the risk of applying
+//! it twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub(super) enum Target {
     AnyLeader,
     /// Only this member. If raft does not accept the proposal at once, it is refused rather than kept.
     ThisMember,
-    /// Any leader except the one that the proposal has failed to reach in this term.
+    /// Any leader other than the given member in the given term, which the proposal has already failed to reach.
     Except(MemberId, Term),
 }
 
@@ -50,10 +51,11 @@ pub(super) struct ProposalQueue {
     bytes: u64,
     /// Whether `queue` has grown since it was last offered to raft.
     has_new: bool,
-    /// The deadlines of resent proposals by request ID, so that a proposal that is returned again keeps its deadline.
+    /// The deadlines of the proposals that we have resent, by request ID. If the transport hands such a proposal back
+    /// again, it keeps its original deadline.
     deadlines: BTreeMap<u64, Instant>,
-    /// The IDs of withdrawn proposals, and when to forget each. They are kept because the transport may still return
-    /// them.
+    /// The IDs of proposals whose clients have stopped waiting, each with the time at which we can forget it. We
+    /// remember them because the transport may still hand them back as unsent, and they must not be resent then.
     withdrawn: BTreeMap<u64, Instant>,
 }
 
@@ -104,15 +106,17 @@ impl ProposalQueue {
         self.withdrawn.insert(id, now + 2 * self.timeout);
     }
 
-    /// Offers newly arrived proposals to raft, and refuses those that may not wait. Call this before raft takes any
-    /// other input, because a proposal that needs this member to lead must not outlive its term.
+    /// Offers newly arrived proposals to raft, and refuses those that can neither be accepted nor wait. Call this
+    /// before raft takes any other input. That input could end the term, and a proposal that is only valid under our
+    /// leadership must not survive into the next term.
     pub(super) fn propose_new(&mut self, raft: &mut Raft, router: &dyn Router) {
         if !std::mem::take(&mut self.has_new) {
             return;
         }
         self.propose(raft, router);
-        // A leader accepts no proposals during a leadership transfer. NOT_LEADER would be wrong then: the front thread
-        // would look for the leader, find this member, and send the request again at once.
+        // Raft accepts no proposals during a leadership transfer, even though we are still the leader. Answering
+        // NOT_LEADER would then cause a busy loop: the front thread would look for the leader, find this member, and
+        // send the request again at once.
         let leads = raft.soft_state().role == raft::Role::Leader;
         self.refuse_where(router, |position, proposal| match proposal.target {
             Target::ThisMember if leads => Some(error::LEADER_CHANGED),
@@ -165,7 +169,8 @@ impl ProposalQueue {
         self.refuse_where(router, |_, proposal| {
             (proposal.until <= now).then_some(error::TIMEOUT)
         });
-        // Verify the count, because leaked bytes would add up until the member refused every write.
+        // Verify the byte count. Any error in it would accumulate until the queue appeared full and the member refused
+        // every write.
         let held: u64 = self.queue.iter().map(|proposal| cost(proposal.data.len())).sum();
         invariant!(held == self.bytes, "the proposal queue must count its bytes");
     }

@@ -25,7 +25,7 @@ impl RaftStage {
     /// Warns about a hung WAL sync. It would otherwise go unlogged, because a slow sync is only reported once it ends.
     fn warn_of_stalled_disk(&mut self, router: &dyn Router) {
         let stalled_ticks = self.inflight_writes.stalled_ticks();
-        // Writes that a full disk refuses are retried, and have a warning of their own.
+        // Don't report a full disk as a stall. Its writes are being retried, and it has its own warning.
         let is_stalled = !self.wal_full && stalled_ticks > self.request_ticks;
         let raft_status = &self.shared.raft_status;
         if is_stalled == raft_status.wal_is_stalled() {

@@ -174,7 +174,7 @@ fn locked() -> (Rig, Users) {
 }
 
 impl Rig {
-    /// Replaces users and roles, as an entry does.
+    /// Gives the member the users and roles in `users`, as applying an auth entry would.
     fn set_auth(&mut self, users: &Users) {
         self.store.set_extra(Arc::new(state_machine::Shared {
             auth: users.auth(),
@@ -233,12 +233,12 @@ fn read(rig: &mut Rig, context: Context, key: &str, range_end: &str) -> Result<(
     }
 }
 
-/// CVE-2023-32082 and CVE-2026-33413: each method checks its user.
+/// CVE-2023-32082 and CVE-2026-33413: every method must check that its caller is authorized.
 #[test]
 fn every_method_requires_the_user_of_its_rule() {
     for &method in Method::ALL {
         let rule = Rule::of(method, &Bytes::new());
-        // An empty request would be refused for another reason.
+        // `MemberAdd` needs a valid request, because an empty one would be refused before its user is checked.
         let message: Bytes = match method {
             Method::MemberAdd => pb::MemberAddRequest {
                 peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
@@ -480,7 +480,7 @@ fn a_half_close_does_not_overtake_a_message_that_waits_for_its_token() {
     assert!(matches!(asked[..], [ApplyRequest::Leader { .. }]), "{asked:?}");
 }
 
-/// A client asks for a new token on a connection that still sends the old one.
+/// A client that logs in again may still send its old, invalid token with the `Authenticate` request.
 #[test]
 fn authenticate_ignores_an_invalid_token() {
     let (mut rig, _) = locked();
@@ -492,7 +492,7 @@ fn authenticate_ignores_an_invalid_token() {
     assert_eq!(outcome, Outcome::Pending);
 }
 
-/// etcd checks the form of a request before it looks for its user: v3rpc/key.go.
+/// Like etcd (v3rpc/key.go), we validate a request before we identify its user.
 #[test]
 fn an_invalid_request_is_refused_before_its_user_is_checked() {
     let (mut rig, _) = locked();
@@ -622,13 +622,14 @@ fn wrong_passwords_and_unknown_users_get_the_same_error() {
         rig.jobs_run = 0;
         assert_eq!(login(&mut rig, 1, name, password), Outcome::Pending);
         assert_eq!(rig.reply(1), Some(Err(error::AUTH_FAILED)));
-        // The password of an unknown user is hashed as well, so that the response takes as long.
+        // A job hashes a password even for an unknown user, so that the response time doesn't reveal which users exist.
         assert_eq!(rig.jobs_run, 1, "{name}");
     }
     assert_eq!(rig.decided(), []);
 }
 
-/// The name `root` is no secret, so it can have its own error, which etcdctl uses to warn about a lockout.
+/// Everyone knows that `root` exists, so a specific error for that user reveals nothing. etcdctl uses the error to warn
+/// about a lockout.
 #[test]
 fn a_password_for_root_without_one_gets_an_error_of_its_own() {
     let (mut rig, mut users) = (rig(false), Users::new());
@@ -678,7 +679,7 @@ fn a_password_changed_during_authentication_returns_no_token() {
     assert_eq!(rig.reply_now(1), Some(Err(error::AUTH_FAILED)));
 }
 
-/// CVE-2021-28235: the entry contains only the hash.
+/// CVE-2021-28235: the raft entry must contain only the password's hash, never the password itself.
 #[test]
 fn passwords_are_hashed_before_they_are_proposed() {
     let (mut rig, _) = locked();
@@ -731,7 +732,7 @@ fn login_from(rig: &mut Rig, token: u64, client: &str, name: &str, password: &st
     assert_eq!(outcome, Outcome::Pending);
 }
 
-/// This also covers another user at the guesser's own address, which may belong to a proxy.
+/// The last case has a different user log in from the guesser's own address, as happens when both are behind a proxy.
 #[test]
 fn a_client_that_guesses_passwords_does_not_delay_others() {
     let others = [
@@ -743,13 +744,13 @@ fn a_client_that_guesses_passwords_does_not_delay_others() {
         let (mut rig, _) = locked();
         rig.hold_jobs = true;
         for token in 1..=1100 {
-            // All addresses with the same first 64 bits may belong to one client.
+            // Vary the guesser's IPv6 address within its /64 prefix. All of these addresses must count as one client.
             let guesser = match guesser.strip_suffix(":1") {
                 Some(network) => format!("{network}:{token}"),
                 None => guesser.to_owned(),
             };
             login_from(&mut rig, token, &guesser, guessed, "guess");
-            // One job runs and 1024 requests wait.
+            // The first 1025 logins are accepted: one is being checked and 1024 fill the queue.
             let refused = (token > 1025).then_some(Err(error::REQUEST_TOO_MANY_REQUESTS));
             assert_eq!(rig.reply_now(token), refused, "{token}");
         }
@@ -774,7 +775,7 @@ fn a_known_client_logs_in_before_many_new_clients() {
     assert_eq!(proposed(&mut rig).1.authenticate.unwrap().name, "a");
 }
 
-/// A password whose client has gone is not hashed.
+/// If a client disconnects while its login is queued, its password is never hashed.
 #[test]
 fn cancelled_logins_need_no_job() {
     let (mut rig, _) = locked();
@@ -807,7 +808,7 @@ fn summary(responses: &[WatchResponse]) -> Vec<(i64, &str, usize)> {
         .collect()
 }
 
-/// CVE-2026-73499: the range end is checked as it is in the request.
+/// CVE-2026-73499: permissions must be checked for the range end exactly as the client sent it.
 #[test]
 fn a_watch_needs_permission_to_read_its_range() {
     let (mut rig, _) = locked();
@@ -817,7 +818,8 @@ fn a_watch_needs_permission_to_read_its_range() {
     for (key, range_end) in [("a", ""), ("a", "\0"), ("", ""), ("d", ""), ("a", "c")] {
         rig.watch(1, watch_of(key, range_end));
     }
-    // Go's client fetches a new token if the text says that its token is invalid.
+    // The reason must be the full gRPC error text, because etcd's Go client reads it to decide whether to fetch a new
+    // token.
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
     assert_eq!(
         summary(&rig.responses(1)),
@@ -873,7 +875,8 @@ fn watchers_are_cancelled_when_their_user_loses_the_permission() {
     assert_eq!(summary(&rig.responses(2)), expected);
 }
 
-/// The frontend receives published views one at a time, whereas new requests already read the newest view.
+/// A frontend is told about views one at a time, but new requests read the newest view straight away. A watcher can
+/// therefore be newer than the view that the frontend is handling.
 #[test]
 fn permissions_of_watchers_are_checked_in_the_newest_view() {
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -904,7 +907,8 @@ fn permissions_of_watchers_are_checked_in_the_newest_view() {
     rig.front.stream_close(Token(1));
     rig.front.stream_close(Token(2));
 
-    // The first watcher waits for the disk. The creation of the second one moves the front thread to the newest revision.
+    // The watcher on stream 3 has to wait for the disk, and loses its permission meanwhile. Creating a watcher on
+    // stream 4 then advances the frontend to the newest revision, whose events must not reach stream 3.
     rig.commit();
     rig.disk.set_cold(true);
     rig.hold_jobs = true;
@@ -917,7 +921,8 @@ fn permissions_of_watchers_are_checked_in_the_newest_view() {
     assert_eq!(summary(&rig.responses(3)), [(0, "", 0), (0, denied, 0)]);
 }
 
-/// CVE-2023-32082. The keys may be attached after the request has arrived.
+/// CVE-2023-32082. Permissions are checked on the keys in the response, because keys can be attached to the lease after
+/// the request has arrived.
 #[test]
 fn lease_keys_are_returned_only_to_users_who_may_read_them() {
     let (mut rig, _) = locked();
@@ -946,7 +951,8 @@ fn lease_keys_are_returned_only_to_users_who_may_read_them() {
     }
 }
 
-/// A snapshot that began before authentication was enabled continues. Afterwards, a snapshot needs a user.
+/// A snapshot download that is under way when authentication is enabled continues. Any download that starts later needs
+/// a logged-in user.
 #[test]
 fn a_snapshot_needs_a_user_while_authentication_is_on() {
     let (mut rig, mut users) = (rig(false), Users::new());
@@ -983,7 +989,8 @@ fn a_snapshot_needs_a_user_while_authentication_is_on() {
     }
 }
 
-/// The forwarding member has already checked its client's user.
+/// A request forwarded by another member needs no credentials, because that member has already checked the client's
+/// user.
 #[test]
 fn other_members_need_no_user() {
     let (mut rig, _) = locked();
@@ -1108,7 +1115,8 @@ fn a_member_that_has_not_caught_up_reveals_only_its_status() {
     assert_eq!(read(&mut rig, Context::default(), "a", ""), Ok(()));
 }
 
-/// The token comes from a member that is ahead of this one, or from the history that a restore has discarded.
+/// A token can have an auth revision that this member hasn't reached for two reasons. It may come from a member that is
+/// ahead of this one, or from a history that a restore has discarded.
 #[test]
 fn a_signed_token_with_a_future_revision_counts_only_if_the_member_reaches_it() {
     let (mut rig, mut users) = (rig(true), Users::new());

@@ -74,7 +74,8 @@ fn a_put_is_proposed_and_answered_when_applied() {
     assert_eq!(rig.front.next_tick(), None, "no deadline is left behind");
 }
 
-/// Protobuf libraries disagree about a repeated oneof, so the client's own bytes must not reach the raft log.
+/// Protobuf libraries decode a oneof that occurs twice in different ways. If the client's own bytes reached the raft
+/// log, members could therefore apply different requests.
 #[test]
 fn a_request_is_encoded_again_before_it_is_proposed() {
     let mut rig = Rig::new();
@@ -232,7 +233,7 @@ fn a_lone_voter_serves_linearizable_reads_without_a_read_index_request() {
     let response: pb::RangeResponse = decode(rig.call(1, Method::Range, &get("k")));
     assert_eq!(response.kvs[0].value, "1");
     assert_eq!((response.count, response.header.unwrap().revision), (1, 2));
-    // The entry is committed and not applied yet. The read waits for it, and sees it.
+    // This put is committed but not yet visible to readers. The read must wait for it and return the new value.
     rig.apply_unpublished(|txn| {
         txn.put(b"k", b"2", LeaseId::NONE);
     });
@@ -277,7 +278,7 @@ fn gathered_reads_share_one_read_index_request() {
         "an answer does not serve reads that came after its question"
     );
     let second = questions(&mut rig);
-    // A late reply to the first request must not count for the second one.
+    // A late reply to the first read index request must not be taken as the reply to the second request.
     rig.front.handle(
         FrontendEvent::ReadIndex {
             id: first[0],
@@ -300,7 +301,7 @@ fn gathered_reads_share_one_read_index_request() {
     }
 }
 
-/// etcd issue 20418: a reply to the first attempt must not count for the second one.
+/// etcd issue 20418: each attempt needs its own ID, so that a reply can't be mistaken for the reply to another attempt.
 #[test]
 fn an_unanswered_read_index_request_is_repeated_with_a_new_id() {
     let mut rig = Rig::new();
@@ -319,7 +320,7 @@ fn an_unanswered_read_index_request_is_repeated_with_a_new_id() {
     );
     rig.drain();
     assert!(rig.reply(1).is_some(), "any of them came after the read");
-    // If this member becomes the only voter, it knows the index itself.
+    // Once this member is the only voter, it uses its own commit index instead of waiting for a read index.
     rig.call(2, Method::Range, &get("k"));
     rig.shared.raft_status.set_read_gate(true);
     rig.front.handle(FrontendEvent::FirstCommitInTerm, rig.now);
@@ -391,7 +392,8 @@ fn a_large_range_is_read_in_a_job() {
     assert_eq!((range.kvs.len(), range.more, range.count), (500, true, 10_001));
 }
 
-/// The keys that a transaction visits are added up: those of all comparisons, and of the ranges in both branches.
+/// A transaction is large if it visits many keys in total, counting all its comparisons and the ranges in both
+/// branches.
 #[test]
 fn a_large_txn_is_read_in_a_job() {
     let mut rig = Rig::new();
@@ -470,7 +472,8 @@ fn a_large_txn_is_read_in_a_job() {
     for (what, txn, is_large) in &cases {
         check(&mut rig, what, txn, *is_large);
     }
-    // To count at a past revision, the keys that have changed since must be visited one by one.
+    // Counting keys at a past revision has to visit every key that has changed since, so these puts make the counts a
+    // large read.
     rig.apply(|txn| {
         for i in 0..800 {
             txn.put(format!("k{i}").as_bytes(), b"w", LeaseId::NONE);
@@ -590,7 +593,8 @@ fn proposals_are_refused_while_too_many_entries_wait_to_be_applied() {
     assert_eq!(rig.call(2, Method::Put, &put("k", "v")), refused);
 }
 
-/// etcd before 3.5.37 and 3.6.18 would take the empty field for "all further keys", and delete them.
+/// etcd releases before 3.5.37 and 3.6.18 would read an empty but present `range_end` as "all keys from here on", and
+/// delete all of those keys.
 #[test]
 fn an_empty_range_end_is_left_out_of_a_proposal() {
     let mut rig = Rig::new();
@@ -643,7 +647,7 @@ fn learners_and_members_without_a_leader_refuse_requests() {
     let refused = Outcome::Done(Err(error::NOT_SUPPORTED_FOR_LEARNER));
     assert_eq!(rig.call(1, Method::Range, &get("k")), refused);
     assert_eq!(rig.call(1, Method::Put, &put("k", "v")), refused);
-    // The member's own health check is treated like any read.
+    // A learner does not refuse the read that the member makes for its own health check.
     let is_health_check = Context {
         is_health_check: true,
         ..Context::default()
@@ -688,7 +692,7 @@ fn the_status_has_the_fields_of_the_release_line() {
         assert_eq!(status.version, line.release().to_string());
         assert!(status.db_size > 0 && status.db_size_in_use > 0);
         assert_eq!(status.header.unwrap().revision, 2);
-        // As etcd of each release line prints them.
+        // etcd 3.7 formats an alarm without the trailing space that older releases print.
         let alarm = match line {
             ReleaseLine::V3_7 => "memberID:5 alarm:NOSPACE",
             _ => "memberID:5 alarm:NOSPACE ",

@@ -63,7 +63,7 @@ fn join(mut pieces: StreamedResponse) -> Bytes {
     joined.into()
 }
 
-/// A connection that gets all large responses in pieces.
+/// Returns the context of a connection whose large responses are always streamed in pieces.
 fn short_of_memory() -> Context {
     static ROOT: std::sync::LazyLock<Budget> = std::sync::LazyLock::new(|| Budget::new(1 << 30));
     let memory = ROOT.child();

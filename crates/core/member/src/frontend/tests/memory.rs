@@ -90,7 +90,8 @@ fn range_streams_that_are_not_read_are_refused_beyond_their_memory() {
 #[test]
 fn a_range_stream_that_has_begun_survives_a_shortage_without_reading_ahead() {
     let mut rig = with_memory(1 << 20);
-    // The first chunk has ten keys, which is enough for the budget to treat this connection as large.
+    // The stream's first chunk has ten of these keys, which is enough for the memory budget to treat this connection as
+    // a large consumer.
     (0..100).for_each(|number| rig.put(&format!("k{number}"), &"v".repeat(7000)));
     rig.open_on(1, 1, Method::RangeStream);
     let request = pb::RangeRequest {

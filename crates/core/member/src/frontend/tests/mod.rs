@@ -47,7 +47,8 @@ pub(super) struct Rig {
     pub(super) hold_jobs: bool,
     pub(super) jobs: Vec<FrontendJob>,
     pub(super) jobs_run: usize,
-    /// The root budget. Replace it before the first connection.
+    /// The member's memory budget, from which each connection gets its own. To use another limit, replace it before the
+    /// first connection is made.
     pub(super) memory: Budget,
     connections: std::collections::BTreeMap<u64, Budget>,
 }
@@ -332,7 +333,8 @@ impl Rig {
         self.open_on(0, token, method);
     }
 
-    /// The context of a call on a connection that has logged in. The number 0 stands for the member itself.
+    /// Returns the context for a call on the logged-in connection number `connection`. Connection 0 stands for the
+    /// member's internal calls.
     pub(super) fn on(&mut self, connection: u64) -> Context {
         if connection == 0 {
             return Context::default();
@@ -369,7 +371,7 @@ impl Rig {
         self.send(token, &request);
     }
 
-    /// All messages of a stream, and its end.
+    /// Returns all messages that a stream has to send, and its final status if it has ended.
     pub(super) fn receive<M: Message + Default>(
         &mut self,
         token: u64,

@@ -10,7 +10,8 @@ const WINDOW: usize = 256;
 const ALLOWANCE: usize = 4;
 const REFUSED: Outcome = Outcome::Done(Err(error::REQUEST_TOO_MANY_REQUESTS));
 
-/// A frontend whose apply stage is behind, so that the write window never grows because of idleness.
+/// Returns a frontend whose apply stage appears to be behind. This keeps the write queue from releasing the extra
+/// writes that it allows when the member is idle.
 fn busy() -> Rig {
     let rig = Rig::new();
     rig.shared.raft_status.set_committed(rig.index + 1);
@@ -191,7 +192,7 @@ fn watch_history(rig: &mut Rig, connection: u64, token: u64) {
     rig.drain();
 }
 
-/// Like [`watch_history`], without a step of catching up.
+/// Like [`watch_history`], but doesn't let the watcher start catching up.
 fn ask_for_history(rig: &mut Rig, connection: u64, token: u64) {
     rig.open_on(connection, token, Method::Watch);
     let create = WatchCreateRequest {
@@ -220,7 +221,7 @@ fn streams_that_are_not_read_share_the_limit_of_their_connection() {
     for token in 1..=1000 {
         watch_history(&mut rig, 1, token);
         rig.settle();
-        // The connection takes the first frames of each stream, and cannot send them.
+        // Simulate a connection that takes the first frames of each stream but can't send them to its client.
         let poll = rig.front.stream_poll(Token(token), 64 << 10, rig.now);
         held += poll.frames.iter().map(Frame::len).sum::<usize>();
     }
@@ -273,7 +274,7 @@ fn many_watchers_catch_up_while_clients_write() {
     for token in 0..1000 {
         ask_for_history(&mut rig, 0, token);
     }
-    // Each batch of writes gives the watchers only one step of catch-up.
+    // After each batch of writes, the lagging watchers get only one catch-up step.
     for _ in 0..20 {
         for _ in 0..10 {
             rig.apply_unpublished(|txn| txn.put(b"k", b"v", LeaseId::NONE));

@@ -146,7 +146,8 @@ fn a_range_stream_polled_early_waits_for_its_read_index() {
     assert_eq!(answer.kvs[0].value, "2");
 }
 
-/// Tokens are reused, so late results of a closed stream must not reach a later call with the same token.
+/// The number (`Token`) that identifies a stream is reused after it closes. Late results for the closed stream must not
+/// reach a later call with the same number.
 #[test]
 fn a_closed_stream_frees_its_token() {
     let mut rig = Rig::new();
@@ -511,7 +512,8 @@ fn a_slow_watcher_uses_limited_memory_and_delays_no_other() {
     assert_eq!(seen, (2..102).collect::<Vec<_>>());
 }
 
-/// etcd issue 17529: a watcher that was starved past a compaction is cancelled, and must not skip events.
+/// etcd issue 17529: if a compaction removes events that a lagging watcher still needs, the watcher must be cancelled
+/// instead of skipping them.
 #[test]
 fn a_watcher_starved_past_a_compaction_is_cancelled() {
     let mut rig = Rig::new();
@@ -581,7 +583,7 @@ fn watchers_survive_an_installed_snapshot() {
     rig.watch(1, everything_from(9));
     rig.put("k", "2");
     assert_eq!(rig.responses(1).len(), 4);
-    // Revisions 3 to 6 have no events, as after an installed snapshot.
+    // The frontend never receives the events of revisions 3 to 6, just as when a snapshot is installed.
     for _ in 3..7 {
         rig.apply_unpublished(|txn| {
             txn.put(b"k", b"jumped", LeaseId::NONE);
@@ -605,7 +607,8 @@ fn watchers_survive_an_installed_snapshot() {
     assert_eq!(seen[&2], [9, 10]);
 }
 
-/// etcd issue 19179: the newest compacted revision is still sent, even if it is a deletion.
+/// etcd issue 19179: a watch that starts exactly at the compaction revision receives that revision's event, even if the
+/// event is a deletion.
 #[test]
 fn etcd_19179_a_watch_from_the_compacted_revision_sees_its_deletion() {
     let mut rig = Rig::new();
@@ -624,8 +627,8 @@ fn etcd_19179_a_watch_from_the_compacted_revision_sees_its_deletion() {
     assert_eq!(events, [(1, 3), (0, 4)]);
 }
 
-/// "From now on" must not include a put that a client could already have read, even if the hub hasn't received that put
-/// yet.
+/// A watch without a start revision must not report a put that a client could already have read, even if that put's
+/// event hasn't reached the watch hub yet.
 #[test]
 fn a_watch_from_now_on_starts_after_the_newest_readable_revision() {
     let mut rig = Rig::new();

@@ -34,7 +34,8 @@ struct Client {
     token: u64,
     watch_id: i64,
     create: WatchCreateRequest,
-    /// The first revision to receive: the requested one, or the one after the response to its creation.
+    /// The first revision that the watcher should receive. Unless it asked for a start revision, this is the revision
+    /// after the one in its `created` response.
     from: Option<i64>,
     received: Vec<mvccpb::Event>,
     /// Whether the last response was a fragment, so that the next one may continue its revision.
@@ -68,7 +69,7 @@ impl Client {
             let mut got = got.clone();
             if self.create.prev_kv {
                 let prev = got.prev_kv.take();
-                // The previous value may be compacted before it is read.
+                // A missing previous value is acceptable if a compaction may have removed it before it was read.
                 if prev.is_some() || change.revision > model.compacted {
                     assert_eq!(prev, change.prev, "{what}: previous of {}", change.revision);
                 }
@@ -128,7 +129,7 @@ impl Run {
         config.request_bytes_max = 2000;
         config.progress_interval = Duration::from_secs(1);
         let mut rig = Rig::with(config);
-        // In two of three runs, connections are often full.
+        // Two out of three runs use a small limit on unsent bytes, so that connections often reach it.
         rig.front
             .set_watch_bytes_max([usize::MAX, 20_000, 500][seed as usize % 3]);
         Run {
@@ -358,7 +359,8 @@ impl Run {
             for token in self.streams.clone() {
                 any |= self.read(token, usize::MAX);
             }
-            // A poll without frames can still make room, so that events are queued for a stream that was already read.
+            // Even a poll that returns no frames can make room on a connection. New events may then be queued for a
+            // stream that we have already read, so check the queues too.
             any |= self
                 .streams
                 .iter()

@@ -20,15 +20,17 @@ use crate::ids::IdMap;
 /// The limit on unsent bytes across all watch streams of a connection. An event counts once for each watcher that
 /// receives it.
 const CONNECTION_BYTES: usize = 32 << 20;
-/// Stalled streams can raise a connection's limit by at most this factor.
+/// Streams that the client isn't reading can raise their connection's limit on unsent bytes by at most this factor.
 const STALLED_FACTOR_MAX: usize = 8;
-/// If none of a connection's waiting streams has resumed for this long, we assume that its unsent bytes belong to
-/// stalled streams.
+/// If none of a connection's waiting streams has resumed for this long, we assume that the connection's unsent bytes
+/// belong to stalled streams, which the client isn't reading.
 const STALL_INTERVAL: Duration = Duration::from_millis(250);
-/// If memory has been short for this many intervals and no stream has continued, the largest connections are evicted.
+/// If memory has been short for this many stall checks in a row and no waiting stream has resumed, the connections that
+/// use the most memory are evicted.
 const SHORTAGES_BEFORE_EVICTION: u32 = 20;
-/// A stream is charged at most the budget's limit divided by this. Until memory is short, streams accept revisions of
-/// any size, and charging a huge revision in full would trigger an eviction.
+/// A stream is charged at most `1 / CHARGE_DIVISOR` of the memory budget's limit. While memory isn't short, a stream
+/// may queue a revision of any size. Without this cap, a single huge revision could exhaust the budget and get a
+/// connection evicted.
 const CHARGE_DIVISOR: usize = 32;
 
 /// The connections that have watch streams, by the IDs of their budgets.
@@ -37,9 +39,9 @@ pub(super) struct Backlogs {
     /// See [`CONNECTION_BYTES`].
     pub(super) connection_bytes: usize,
     connections: IdMap<u64, Backlog>,
-    /// The connections that may have room and waiting streams, in the order of their turns.
+    /// A round-robin queue of the connections that have waiting streams and may now have room for them.
     ready: VecDeque<u64>,
-    /// Whether a stream has waited since the last search for stalled streams.
+    /// Whether any stream has had to wait for room on its connection since the last check for stalled streams.
     has_waiting: bool,
     /// How many consecutive stall checks have found memory short, without any stream resuming in between.
     shortages: u32,
@@ -51,9 +53,11 @@ pub(super) struct Backlogs {
 struct Backlog {
     streams: usize,
     bytes: usize,
-    /// The part of `bytes` that does not count, because its streams are stalled.
+    /// The part of `bytes` that belongs to streams that the client isn't reading. It doesn't count towards the
+    /// connection's limit.
     stalled_bytes: usize,
-    /// Whether a stream has resumed, or the queue has become non-empty, since the last stall check.
+    /// Whether there has been activity in `waiting` since the last stall check: either a stream has resumed, or the
+    /// first stream has begun to wait.
     has_moved: bool,
     /// How much of `bytes` is charged to the budget (see [`CHARGE_DIVISOR`]). The reservation in `memory` is only
     /// updated when the two differ noticeably.
@@ -64,7 +68,7 @@ struct Backlog {
     is_ready: bool,
 }
 
-/// One stream's share of its connection's backlog.
+/// Tracks how much of a connection's unsent bytes belong to one of its streams.
 #[derive(Debug, Default)]
 pub(super) struct Share {
     connection: u64,
@@ -126,7 +130,7 @@ impl Backlogs {
         let budget = backlog.memory.budget();
         let charge = |bytes: usize| bytes.min(budget.limit() / CHARGE_DIVISOR);
         backlog.charged_bytes = backlog.charged_bytes + charge(bytes) - charge(before);
-        // All front threads share the budget, so it is not updated for each small event.
+        // Update the memory budget only for noticeable changes, because all front threads share it.
         if backlog.bytes == 0
             || backlog.charged_bytes.abs_diff(backlog.memory.bytes()) >= budget.negligible_bytes()
         {
@@ -137,7 +141,7 @@ impl Backlogs {
         }
     }
 
-    /// Adds a stream to the queue of its connection, unless it is there already.
+    /// Makes a stream wait for room on its connection, unless it is already waiting.
     pub(super) fn wait(&mut self, share: &mut Share, token: Token) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
@@ -229,8 +233,9 @@ impl Backlog {
     fn is_full(&self, bytes_max: usize) -> bool {
         let budget = self.memory.budget();
         match self.bytes - self.stalled_bytes {
-            // No watch bytes are in flight, so let the watchers proceed unless the whole member is short of memory.
-            // Otherwise the connection's other calls could starve them.
+            // The connection has no unsent watch data, apart from stalled streams. Count it as full only if the whole
+            // member is short of memory. If we checked the connection's own budget, its other calls could starve its
+            // watchers.
             0 => budget.is_short(),
             moving => moving >= bytes_max || !budget.has_room(),
         }

@@ -20,7 +20,7 @@ const SCAN_LIMITS: HistoryLimits = HistoryLimits {
     rows_max: 2_000,
 };
 
-/// The same limits on a pool thread.
+/// The bytes and rows that one scan may read when it runs as a job on a pool thread.
 const JOB_LIMITS: HistoryLimits = HistoryLimits {
     bytes_max: 1024 * 1024,
     rows_max: 10_000,
@@ -32,17 +32,19 @@ const STEP_MATCHES: usize = 1_000;
 /// The target number of matches per watcher. Every step visits all watchers that are behind, so it has to deliver
 /// enough events to justify that cost.
 const WATCHER_MATCHES: usize = 4;
-/// A step stops early after this many matches, or four times its target if that is more. The cap is needed because step
-/// lengths are only estimates, and a job's scan isn't sized by matches at all.
+/// A catch-up step stops early after this many matches (pairs of an event and a watcher), or after four times its
+/// target number if that is more. The cap is needed because we only estimate how many revisions will produce the
+/// target, and a scan in a job ignores the target altogether.
 const STEP_MATCHES_MAX: usize = 100_000;
 
 /// The most streams that one step resumes after they have waited for room on their connection.
 const STEP_STREAMS_MAX: usize = 16;
 
-/// If a job serves more watchers than this, it reads the events of all keys.
+/// A job normally reads only the events for its watchers' keys. With more watchers than this, it reads the events of
+/// all keys instead.
 const JOB_SPANS_MAX: usize = 64;
 
-/// The position of the sweep.
+/// The progress of the sweep, which is the pass over the history that all lagging watchers share.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
     /// A logical clock that ticks when a scan starts or a watcher falls behind. A scan only serves the watchers that
@@ -50,7 +52,8 @@ pub(super) struct CatchUp {
     clock: u64,
     /// The revision at which the sweep continues.
     cursor: Revision,
-    /// After this revision the sweep starts again, if watchers wait for older events.
+    /// The revision at which the current sweep through the history ends. If watchers are waiting for older events by
+    /// then, a new sweep starts.
     sweep_end: Revision,
     /// If a job is running, the `clock` value at which its scan started.
     job: Option<u64>,
@@ -65,7 +68,7 @@ struct LastStep {
     revisions: usize,
     /// The number of (event, watcher) matches found.
     matches: usize,
-    /// The revision of the hub at that time.
+    /// The hub's revision when the step ran.
     hub_revision: Revision,
 }
 
@@ -108,7 +111,8 @@ impl HistoryJob {
         let mut wanted = |key: &[u8]| spans.as_ref().is_none_or(|spans| contains(spans, key));
         let history = view.history(self.from, self.to, JOB_LIMITS, &mut wanted, Wait::Block)?;
         if self.prev_kv {
-            // Load the previous values now. Each event caches its own, so the front thread won't need the disk.
+            // Load the previous values while we are on a pool thread. Each event caches its previous value, so the
+            // front thread won't need the disk to send it.
             for event in history.events.iter().filter(|event| !event.is_create()) {
                 event.encoded_with_previous(|| view.previous(event, Wait::Block))?;
             }
@@ -226,7 +230,8 @@ impl Hub {
         }
     }
 
-    /// The next revision to scan: the oldest that is needed at or after the cursor, or the oldest of all.
+    /// Returns the revision at which the next scan starts. This is the oldest revision that a watcher needs at or after
+    /// the cursor. When the sweep starts over, it is the oldest revision that any watcher needs.
     fn next_scan(&mut self) -> Option<Revision> {
         let oldest = self.waiting.first()?.0;
         let CatchUp {
@@ -280,8 +285,8 @@ impl Hub {
             matches += found;
             for id in left {
                 self.fall_behind(id, revision);
-                // If the watcher wasn't parked, it failed because a page isn't in memory. This scan continues without
-                // it.
+                // A watcher misses events either because its stream is full, which parks it, or because a page isn't in
+                // memory, which leaves it `Behind`. Either way, this scan continues without the watcher.
                 stuck |= self.watchers[&id].state == WatcherState::Behind;
             }
         }
@@ -296,7 +301,8 @@ impl Hub {
             hub_revision: self.revision,
         });
         match (stuck, self.waiting.first()) {
-            // A previous value is on a page that is not in memory.
+            // A watcher needs a previous value from a page that is not in memory, so scan again in a job that may wait
+            // for the disk.
             (true, Some((next, _))) => {
                 let (from, began) = (*next, self.catch_up.arrival());
                 self.start_job(view, from, began)

@@ -32,7 +32,7 @@ impl Span {
 /// Watchers by their keys.
 #[derive(Debug)]
 pub(super) struct Index {
-    /// Never iterated, because its order is random.
+    /// The watchers of single keys. Never iterate over this map, because its order is random.
     keys: HashMap<Bytes, BTreeSet<WatcherId>>,
     ranges: IntervalTree,
 }
@@ -86,13 +86,14 @@ impl Index {
 type NodeId = u32;
 const NIL: NodeId = NodeId::MAX;
 
-/// A treap over (start, end). Each node knows the furthest end in its subtree.
+/// An interval tree, implemented as a treap ordered by (start, end). Each node stores the greatest range end in its
+/// subtree.
 #[derive(Debug)]
 struct IntervalTree {
     root: NodeId,
     nodes: Vec<Node>,
     free: Vec<NodeId>,
-    /// The source of the priorities.
+    /// The state from which the nodes' pseudo-random priorities are generated.
     sequence: u64,
 }
 
@@ -108,7 +109,7 @@ struct Node {
     right: NodeId,
 }
 
-/// Orders ends; `None` comes last.
+/// Compares two range ends. `None` means that there is no upper bound, so it sorts last.
 fn compare_ends(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
     match (a, b) {
         (Some(a), Some(b)) => a.cmp(b),
@@ -342,7 +343,7 @@ mod tests {
         }
     }
 
-    /// A deep tree would make the recursion of an insert as deep as the number of ranges.
+    /// Inserts recurse to the depth of the tree, so a degenerate tree would need one stack frame for every range.
     #[test]
     fn the_tree_stays_shallow_with_ordered_ranges_and_with_those_chosen_for_another_seed() {
         let filled = |seed, order: &[u64]| {

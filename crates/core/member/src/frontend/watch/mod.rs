@@ -71,8 +71,8 @@ struct Watcher {
     span: Span,
     /// The start revision in the request; 0 means "from now on".
     start: Revision,
-    /// The first revision whose events the watcher has not received. While it is synced, it has also received
-    /// everything up to the revision of the hub.
+    /// The first revision whose events the watcher has not received. For a synced watcher this can be out of date,
+    /// because such a watcher has also received everything up to the hub's revision.
     next: Revision,
     /// The revision in the watcher's last progress notification. The client relies on having all events up to it.
     notified: Revision,
@@ -84,8 +84,8 @@ struct Watcher {
     no_delete: bool,
     prev_kv: bool,
     fragment: bool,
-    /// `None` if the watcher didn't ask for progress notifications. Otherwise, whether to send one at the next
-    /// interval, which is unnecessary if it has received events since the last interval.
+    /// Whether to send a progress notification at the next interval, or `None` if the watcher didn't ask for them.
+    /// Sending events sets this to false, because they already show progress.
     progress: Option<bool>,
     _memory: Reservation,
 }
@@ -120,14 +120,15 @@ pub(super) struct Hub {
     watchers_made: u64,
     synced: Index,
     synced_count: usize,
-    /// The watchers that are behind and not parked.
+    /// The watchers that are catching up from the store, by key. Parked watchers, which wait for room on their stream,
+    /// are not included.
     behind: Index,
-    /// The same watchers, by the first revision that they need.
+    /// The watchers in `behind`, ordered by the first revision that they need.
     waiting: BTreeSet<(Revision, WatcherId)>,
     /// Synced watchers have received all events up to this revision.
     revision: Revision,
-    /// The last revision published in a batch, or that of the snapshot that replaced the store. `revision` can be ahead
-    /// of this, because new watchers also advance it to the newest view.
+    /// The revision of the last published batch of events, or of the snapshot that replaced the store. The `revision`
+    /// field can be ahead of this one, because creating a watcher can advance it to the newest view.
     last_published: Revision,
     catch_up: catch_up::CatchUp,
     progress: BTreeSet<(Instant, Token)>,
@@ -142,7 +143,7 @@ pub(super) struct Hub {
 /// The settings of a hub.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
-    /// Responses are split at this size, for clients that request it.
+    /// The size in bytes at which responses are split into fragments, for watchers that ask for fragmentation.
     pub(super) fragment_bytes: usize,
     /// The interval between progress notifications, without jitter.
     pub(super) progress_interval: Duration,
@@ -235,7 +236,8 @@ impl Hub {
             .is_some_and(|stream| stream.is_empty() || !stream.is_blocked(&self.backlogs))
     }
 
-    /// Creates a watcher. `view` is the newest view, loaded after `Shared::want_views`.
+    /// Creates a watcher. `view` must be the newest view, and must have been loaded after calling `Shared::want_views`,
+    /// so that no events are missed.
     pub(super) fn create(&mut self, token: Token, request: WatchCreateRequest, view: &View) {
         let Some(stream) = self.streams.get(&token) else {
             return;
@@ -322,7 +324,8 @@ impl Hub {
         memory: Reservation,
     ) {
         if self.synced_count == 0 {
-            // No watcher is synced, so the hub can skip any batches up to this view that it hasn't received.
+            // No watcher is receiving live events, so the hub can jump ahead to this view and skip the batches that it
+            // hasn't received yet.
             self.revision = self.revision.max(view.revision);
         }
         let current = view.revision.max(self.revision);
@@ -335,8 +338,8 @@ impl Hub {
             watch_id,
             span,
             start,
-            // "From now on" must start after every revision that a read could have returned, even if this hub hasn't
-            // received that batch yet.
+            // A watch without a start revision must start after every revision that a read could have returned, even if
+            // this hub hasn't received that revision's events yet.
             next: if start == Revision::ZERO {
                 current + 1
             } else {
@@ -398,8 +401,8 @@ impl Hub {
         }
     }
 
-    /// Whether the watcher has received everything up to the revision of the hub, and that revision is not before its
-    /// start (etcd: watchable_store.go, progressIfSync).
+    /// Whether the watcher may be sent a progress notification. It must have received everything up to the hub's
+    /// revision, and that revision must not be before its start revision (etcd: watchable_store.go, progressIfSync).
     fn is_current(&self, watcher: &Watcher) -> bool {
         watcher.state == WatcherState::Synced
             && self.revision >= watcher.start
@@ -422,8 +425,8 @@ impl Hub {
                 continue;
             }
             if revision > self.revision + 1 && self.synced_count > 0 {
-                // A batch is missing, for example after an installed snapshot. All watchers read the store again, each
-                // from its own position.
+                // We have missed some revisions, for example because a snapshot was installed. Every watcher now has to
+                // catch up from the store, starting at its own position.
                 self.demote_all(view.revision);
                 return;
             }
@@ -478,8 +481,9 @@ impl Hub {
         self.add_behind(id);
     }
 
-    /// Queues those events of a revision that a watcher wants. `header` is the revision in the response header. Returns
-    /// false, and queues nothing, if the queue is full or a page is not in memory.
+    /// Queues the events of one revision for a watcher, leaving out those that it filters. `header` is the revision to
+    /// put in the response header. Returns false, and queues nothing, if the stream's queue is full or a needed page is
+    /// not in memory.
     fn queue_events<'a>(
         &mut self,
         id: WatcherId,
@@ -510,8 +514,8 @@ impl Hub {
         let Ok(encoded) = encoded else {
             return false;
         };
-        // Check again, because encoding a huge revision takes long enough for other front threads to use up the memory
-        // on their own copies.
+        // Check again that the stream has room. Encoding a huge revision takes a while, and other front threads may
+        // have used up the memory meanwhile by encoding the same revision for their own watchers.
         if encoded.len() > 64 && stream.is_blocked(&self.backlogs) {
             return false;
         }
@@ -568,7 +572,8 @@ impl Hub {
         self.events_pending -= sent;
         self.events_sent += sent;
         stream.count_unsent(&mut self.backlogs);
-        // Ask for another poll even if the queue is empty, because that is how we learn that these frames were sent.
+        // If we returned frames, ask for another poll even if the queue is now empty. That next poll tells us that the
+        // frames have been sent.
         let (more, counts) = (stream.unsent_bytes() > 0, stream.counts);
         if stream.has_room() && !stream.parked.is_empty() {
             match self.backlogs.is_full(&stream.share) {
@@ -668,8 +673,8 @@ impl Hub {
         if stream.is_blocked(&self.backlogs) {
             watcher.state = WatcherState::Parked;
             stream.parked.insert(id);
-            // If the stream's own queue has room, it is the connection that is full, so wait for a turn there.
-            // Otherwise a later poll drains the queue and unparks the watcher.
+            // The stream is blocked by either its connection or its own queue. If the queue has room, wait for room on
+            // the connection. If not, the watcher resumes once a later poll has drained the queue.
             if stream.has_room() {
                 self.backlogs.wait(&mut stream.share, watcher.stream);
             }

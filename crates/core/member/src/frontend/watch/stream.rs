@@ -14,11 +14,12 @@ use super::index::WatcherId;
 use crate::frontend::encode::{Header, WatchHead, event_field_len, watch_response};
 use crate::frontend::{Frame, FrameCounts};
 
-/// When this many bytes are queued, the stream receives no further events. Its watchers catch up from the store after
-/// the client has read. A single revision may exceed the limit, however large it is.
+/// Once this many bytes are queued, the stream receives no further events. Its watchers catch up from the store after
+/// the client has read some responses. A revision is always queued whole, so it can take the queue past this limit by
+/// any amount.
 pub(super) const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// Parked watchers resume once the queue has shrunk below this many bytes.
+/// Watchers that were paused (parked) by a full queue resume once it has shrunk below this many bytes.
 pub(super) const QUEUE_BYTES_LOW: usize = QUEUE_BYTES_MAX / 2;
 
 /// The events of several revisions are joined to one response up to this size.
@@ -27,8 +28,8 @@ const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// The approximate memory of a queued item besides its events.
 const ITEM_BYTES: usize = 64;
 
-/// Batches smaller than this stop counting as unsent as soon as they leave the queue, because the stream's fixed memory
-/// charge covers them.
+/// When `pop` returns fewer bytes than this, they stop counting as unsent right away. The fixed amount of memory that
+/// is charged for every stream already covers them.
 const TAKEN_BYTES_MIN: usize = 1 << 10;
 
 /// The events of one response.
@@ -55,7 +56,7 @@ pub(super) struct WatchStream {
     /// The bytes returned by the last `pop`. They count as unsent until the next `pop`.
     taken_bytes: usize,
     pub(super) share: Share,
-    /// The messages of the last `pop` by kind.
+    /// How many messages of each kind the last `pop` returned.
     pub(super) counts: FrameCounts,
     /// The number of queued events.
     pub(super) queued_events: u64,
@@ -118,7 +119,7 @@ impl WatchStream {
         self.queued_bytes < QUEUE_BYTES_LOW
     }
 
-    /// The bytes in the queue, and those that the connection may still hold.
+    /// The bytes in the queue, plus those that were handed to the connection but may not have been sent yet.
     pub(super) fn unsent_bytes(&self) -> usize {
         self.queued_bytes + self.taken_bytes
     }
@@ -145,8 +146,9 @@ impl WatchStream {
         self.queue.push_back(Item::Control(head));
     }
 
-    /// Queues the events of one revision, which stay in one response. `revision` is the revision in the header. They
-    /// are joined to the previous response if it is small and belongs to the same watcher.
+    /// Queues the events of one revision, keeping them together in one response. `revision` goes in the response
+    /// header. If the previous response is small and belongs to the same watcher, the events are added to that
+    /// response.
     pub(super) fn push_events(
         &mut self,
         watch_id: i64,
@@ -182,8 +184,8 @@ impl WatchStream {
         });
     }
 
-    /// Takes messages from the queue, up to `bytes_max` bytes. If a client has requested it, its responses are split at
-    /// `fragment_bytes`.
+    /// Takes messages from the queue, up to `bytes_max` bytes. For watchers that asked for fragmentation, responses are
+    /// split at `fragment_bytes`.
     pub(super) fn pop(&mut self, bytes_max: usize, header: Header, fragment_bytes: usize) -> Vec<Frame> {
         let mut frames = Vec::new();
         let mut taken = 0;
@@ -231,8 +233,8 @@ impl WatchStream {
     }
 }
 
-/// Splits a response as etcd does (v3rpc/watch.go, sendFragments). A response below the limit remains whole. A fragment
-/// takes events as long as it stays below the limit, but at least one.
+/// Splits a response into fragments as etcd does (v3rpc/watch.go, sendFragments). A response smaller than `limit` is
+/// not split. Each fragment holds as many events as fit below `limit`, but always at least one event.
 fn put_fragments(frames: &mut Vec<Frame>, mut head: WatchHead, events: &[Bytes], limit: usize) {
     let whole = head.len() + events.iter().map(event_field_len).sum::<usize>();
     if whole < limit || events.len() < 2 {

@@ -56,7 +56,7 @@ pub enum Renewal {
     Renewed(i64),
     /// There is no such lease.
     NotFound,
-    /// This member is not the leader's active lessor (the primary), so the request must go to the leader.
+    /// This member does not run the lease timers (it is not the primary), so the request must go to the leader.
     NotPrimary,
     /// The lease has expired and can no longer be renewed. Use [`Lessor::wait`] to wait for its revocation.
     Expired,

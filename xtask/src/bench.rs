@@ -122,7 +122,7 @@ pub struct Options {
     scenarios: Vec<String>,
 }
 
-/// The requirements of the servers for their clients.
+/// The security features that are enabled during a benchmark.
 #[derive(Clone, Copy, Default, clap::Args)]
 pub struct Protection {
     /// TLS between clients and members, and between members.
@@ -151,7 +151,8 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
         false => !(is_overload(name) && protected),
     };
     if names.is_empty() {
-        // Clusters of any size above one use the three-member rows.
+        // `ROWS` only has rows for one and for three members, so any cluster with more than one member uses the
+        // three-member rows.
         let rows = ROWS
             .iter()
             .filter(|row| size.is_none_or(|size| (row.0 > 1) == (size > 1)))
@@ -541,7 +542,7 @@ fn healthy(port: u16) -> bool {
     page(port, "/health").is_ok_and(|text| text.contains("\"health\":\"true\""))
 }
 
-/// The response to a GET request, with its head.
+/// Sends a GET request and returns the raw response, including the status line and headers.
 fn page(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(2)))?;

@@ -43,7 +43,7 @@ fn check(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
     found
 }
 
-/// The name and the comments of a test, or `None` if there is no such test.
+/// Returns the name and doc comment of the test `name` in the source `text`, or `None` if there is no such test.
 fn words_of(text: &str, name: &str) -> Option<String> {
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let place = lines

@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::peers::{self, CURRENT_LINE, LINES, NEXT_LINE};
 use crate::{cargo_test, clients, console, release_binary, root, run, run_selected};
 
-/// The black-box tests of the quick form: swapping binaries and mixed clusters, with etcd 3.7.
+/// The black-box tests that `--quick` runs. They cover binary swaps and mixed clusters, with etcd 3.7 only.
 const QUICK: &[&str] = &[
     "swap::etcd_3_7",
     "rolling::clients_do_not_notice_replaced_members_of_3_7",

@@ -76,7 +76,7 @@ fn run_tests(etcd: &Path, options: &Options) -> Result<(), String> {
         .args(arguments)
         .env("ETCD_PROGRAM", etcd)
         .env("ETCD_PROGRAM_IS_OURS", options.etcd.is_none().to_string())
-        // Only the module's own go.mod selects the versions.
+        // Turn off Go workspaces, so that dependency versions come only from the module's own go.mod.
         .env("GOWORK", "off")
         .current_dir(copy))
     .map_err(|error| format!("Kubernetes' storage tests at {}: {error}", etcd.display()))

@@ -22,7 +22,8 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// The only permitted exception, needed because the peer protocol carries Raft messages.
 const EXCEPTION: (&str, &str) = ("rafthttp", "raft");
 
-/// `member` is large and changes often, so below `programs` only these crates may depend on it.
+/// The only crates outside the `programs` layer that may depend on `member`. We keep this list short because `member`
+/// is large and changes often.
 const MEMBER_USERS: &[&str] = &["console", "usage-stats"];
 
 /// A crate below `crates`.

@@ -181,16 +181,18 @@ fn cargo(args: &[&str]) -> Result<(), String> {
     run(Command::new("cargo").args(args).current_dir(root()))
 }
 
-/// Builds the binary as `cargo test` does, with debug assertions. The quick forms of black-box tests use this one.
+/// Builds the debug binary, as `cargo test` does. The quick variants of the black-box tests run against it.
 fn debug_binary() -> Result<PathBuf, String> {
-    // Selecting a test of the whole workspace gives the features of `cargo test`, so that nothing is built twice.
+    // Also select a test of the workspace, so that cargo enables the same features as for `cargo test` and can reuse
+    // that build.
     cargo(&["build", "--workspace", "--bin=mainstay", "--test=conformance"])?;
     Ok(target().join("debug/mainstay"))
 }
 
 /// Builds the binary that users run, for benchmarks and the long forms of black-box tests.
 fn release_binary() -> Result<PathBuf, String> {
-    // Without `--package`, the features are those of `cargo run --release`, so that nothing is built twice.
+    // Leave out `--package`, so that cargo enables the same features as for `cargo run --release` and can reuse that
+    // build.
     cargo(&["build", "--release", "--bin=mainstay"])?;
     Ok(target().join("release/mainstay"))
 }
@@ -206,8 +208,8 @@ fn cargo_test(args: &[&str]) -> Command {
     command
 }
 
-/// Runs the tests whose names contain one of the filters, or all tests if there is none. `tests` must already have its
-/// `--`. Unlike cargo, this fails if a filter matches no test.
+/// Runs the tests whose names contain one of `filters`, or all tests if `filters` is empty. The command `tests` must
+/// already include the `--` separator. Unlike cargo, this fails if a filter matches no test.
 fn run_selected(tests: &mut Command, filters: &[impl AsRef<str>]) -> Result<(), String> {
     let mut list = Command::new(tests.get_program());
     list.args(tests.get_args()).arg("--list").current_dir(root());

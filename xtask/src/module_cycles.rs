@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Files and folders whose imports do not count.
 const EXCEPTIONS: &[&str] = &[
-    // A snapshot opens cursors and streams, and both hold the snapshot.
+    // A bbolt snapshot creates cursors and streams, which in turn keep a reference to the snapshot.
     "crates/storage/bbolt/src/snapshot.rs",
     // The help texts of `ctl` and `utl` refer to each other's commands.
     "crates/programs/cli/src/utl/",
@@ -20,7 +20,7 @@ const EXCEPTIONS: &[&str] = &[
 pub struct Imports(BTreeMap<String, BTreeSet<String>>);
 
 impl Imports {
-    /// Adds the imports in `code`, which has no tests.
+    /// Records the imports in `code`, which is the source of `file` with its tests removed.
     pub fn add(&mut self, file: &str, code: &str) {
         let Some((source, path)) = file.split_once("/src/") else {
             return;

@@ -85,7 +85,8 @@ fn all() -> impl Iterator<Item = &'static Mutant> {
     GROUPS.iter().flat_map(|(_, mutants)| *mutants)
 }
 
-/// Runs the mutants that an argument selects, by their group or by a part of their name. Without arguments, runs all.
+/// Runs the mutants selected by `args`, each of which is a group name or part of a mutant's name. With no arguments,
+/// runs all mutants.
 pub fn run_all(args: &[String]) -> Result<(), String> {
     let mut chosen: Vec<&Mutant> = all().filter(|_| args.is_empty()).collect();
     for arg in args {
@@ -143,7 +144,8 @@ pub fn run_all(args: &[String]) -> Result<(), String> {
     }
 }
 
-/// The first judge that finds a mutant, and its failure.
+/// Runs the tests assigned to a mutant (its judges) until one fails. Returns that judge and its failure, or `None` if
+/// the mutant survives.
 fn first_failure(judges: &Judges, mutant: &Mutant) -> Result<Option<(&'static str, String)>, String> {
     for judge in mutant.judges.split(", ") {
         if let Some(failure) = judges.run(judge, Some(mutant.name))? {
@@ -177,8 +179,8 @@ pub fn violations(root: &Path) -> Vec<String> {
     found
 }
 
-/// Copies the files of the repository, and passes the name and text of each through `change`. Unchanged files are not
-/// written, so that a second run builds little.
+/// Copies the repository to `tree`, letting `change` rewrite each file's text. Files that are already up to date aren't
+/// written again, so that cargo has little to rebuild on the next run.
 fn copy_tree(
     tree: &Path,
     mut change: impl FnMut(&str, &str) -> Result<String, String>,

@@ -8,7 +8,7 @@ use crate::{root, run, target};
 
 /// The release lines that Mainstay can replace.
 pub const LINES: [&str; 3] = ["3.5", "3.6", CURRENT_LINE];
-/// The newest of them.
+/// The newest release line that Mainstay can replace.
 pub const CURRENT_LINE: &str = "3.7";
 /// The next release line, of which only pre-releases exist. The long form of the interop tests needs it.
 pub const NEXT_LINE: &str = "3.8";
@@ -103,7 +103,7 @@ fn released() -> Result<String, String> {
         return Err(unreachable(&String::from_utf8_lossy(&output.stderr)));
     }
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    // Without access to a proxy, Go may print the name of the module alone.
+    // If Go can't reach a module proxy, it may print just the module's name without any versions.
     match text.split_whitespace().nth(1) {
         Some(_) => Ok(text),
         None => Err(unreachable("it is empty")),

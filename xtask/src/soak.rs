@@ -61,7 +61,8 @@ fn one_minute(peers: &Path, server: &Server) -> Result<(), String> {
     ctl(&["defrag"])
 }
 
-/// The names of the checks that have findings. A single member without backups always has `member-single` and `backup`.
+/// Runs `doctor` and returns the names of the checks that report a finding. `member-single` and `backup` always do,
+/// because the soak test runs a single member without backups.
 fn findings(server: &Server) -> Result<String, String> {
     let output = Command::new(target().join("release/mainstay"))
         .args(["doctor", "-w", "json", "--endpoints", &server.url])

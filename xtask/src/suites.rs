@@ -14,14 +14,14 @@ use std::time::{Duration, Instant};
 
 use crate::{peers, root, run, target};
 
-/// The time limit for tests that aren't marked `long`. Against etcd, the slowest takes half as long.
+/// The time limit for tests that aren't marked `long`. It is twice as long as the slowest of them takes with etcd.
 const TEST_SECONDS_MAX: u64 = 120;
 
-/// The time limit for `long` tests. Against etcd, `TestMemberAdd` starts about a hundred members and takes a third as
-/// long.
+/// The time limit for tests marked `long`. It is three times as long as `TestMemberAdd`, which starts about a hundred
+/// members, takes with etcd.
 const LONG_SECONDS_MAX: u64 = 900;
 
-/// How long a test program may run after its own time limit, to print where it hangs.
+/// How long we let a test program run past its own time limit, so that it can print where it is stuck.
 const GRACE_SECONDS: u64 = 15;
 
 /// An environment variable that tags a run's processes, so that leftovers can be found. It needs the `EXPECT_` prefix,
@@ -60,7 +60,7 @@ pub struct Options {
 struct Test {
     suite: String,
     name: String,
-    /// A pattern of `go test`. If it is empty, all subtests run.
+    /// A `go test` pattern that selects subtests. If it is empty, all subtests run.
     subtests: String,
     kind: Kind,
 }
@@ -69,11 +69,12 @@ struct Test {
 enum Kind {
     /// Always runs.
     Usual,
-    /// The quick form skips it, and its time limit is higher.
+    /// A slow test. It gets a higher time limit, and `--quick` skips it.
     Long,
     /// Always runs, but has a race that can fail it on a busy machine. After a failure it is retried on its own.
     Race,
-    /// Depends on timing. The quick form skips it, and after a failure it is retried on its own.
+    /// A test that depends on timing. `--quick` skips it, and after a failure it is retried with no other tests
+    /// running.
     Clock,
     /// Never runs, for this reason.
     Skip(String),
@@ -138,7 +139,7 @@ fn select(list: Vec<Test>, options: &Options) -> Result<(Vec<Test>, Vec<String>)
     Ok((chosen, left_out))
 }
 
-/// The sources and programs of the suites.
+/// The paths and settings needed to run etcd's test suites.
 struct Site {
     /// The directory of the module with the tests.
     tests: PathBuf,
@@ -265,7 +266,8 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
     })
 }
 
-/// The package `common` needs a build tag that selects what it tests.
+/// Returns the Go build tags for a suite. etcd's `common` suite needs the `e2e` tag in order to run against real
+/// binaries.
 fn tags(suite: &str) -> &'static str {
     if suite == "common" { "e2e" } else { "" }
 }
@@ -463,7 +465,8 @@ impl Site {
             .arg(self.tests.join("fixtures"))
             .env("TMPDIR", scratch.0.join("tmp"))
             .env("HOME", scratch.0.join("home"))
-            // The suites expect that a new binary upgrades its cluster.
+            // The suites expect a new binary to raise the cluster version. Mainstay would otherwise keep following the
+            // cluster's existing version.
             .env("ETCD_EMULATED_VERSION", "3.7")
             .env(MARK, format!("{}-{job}", self.mark))
             .current_dir(folder)
@@ -486,7 +489,8 @@ impl Site {
         Ok((ended, String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    /// Kills the processes that a test left behind. In a process namespace there are none.
+    /// Kills any processes that a test left behind. This only matters when the test didn't run in its own PID
+    /// namespace.
     fn sweep(&self, job: usize) {
         let wanted = format!("{MARK}={}-{job}", self.mark);
         let Ok(processes) = fs::read_dir("/proc") else {
@@ -524,7 +528,8 @@ struct Scratch(PathBuf);
 
 impl Scratch {
     fn new(site: &Site, name: &str) -> Result<Scratch, String> {
-        // The directory contains unix sockets, whose paths must be short.
+        // Keep the directory name short, because the tests create Unix sockets in it and socket paths have a length
+        // limit.
         let folder = std::env::temp_dir().join(format!("es{}-{name}", site.mark));
         fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
         Ok(Scratch(folder))
@@ -562,9 +567,9 @@ fn result_of(name: &str, ended: Option<bool>, log: &str) -> Outcome {
     let mut parts = verdicts.iter().filter(|(_, of)| *of != name).peekable();
     // If all subtests were skipped, the test has checked nothing, although Go reports a success.
     let nothing_ran = parts.peek().is_some() && parts.all(|(word, _)| *word == "SKIP");
-    // Ignore the suite's goroutine leak check, which runs when the process exits. Some tests stop a program without
-    // waiting for it. That rarely matters in etcd's own runs, where many tests share a process, but here every test is
-    // the last in its process.
+    // Ignore failures of the suite's goroutine leak check, which runs when the test process exits. Some tests stop a
+    // program without waiting for it, and so leave a goroutine behind briefly. etcd's own runs rarely notice, because
+    // many tests share one process, but we run each test in its own process.
     let leak = "\nPASS\nUnexpected goroutines running after all test(s).";
     match top {
         Some("PASS" | "SKIP") if ended != Some(true) && !log.contains(leak) => Outcome::Fail,

@@ -18,7 +18,7 @@ struct Absence {
     reason: &'static str,
 }
 
-/// The crates that the simulator can run, and others that are just as deterministic.
+/// The directories whose code must be deterministic. They include all crates that the simulator runs.
 const DETERMINISTIC: &[&str] = &[
     "crates/base/",
     "crates/storage/",
@@ -32,7 +32,7 @@ const DETERMINISTIC: &[&str] = &[
 const ABSENCES: &[Absence] = &[
     Absence {
         folders: DETERMINISTIC,
-        // `zap` only formats a `SystemTime` that it is given.
+        // `zap.rs` is exempt because it only formats a `SystemTime` that it is given, and never reads the clock.
         except: &[
             "crates/base/logging/",
             "crates/base/failpoint/",

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{Options, Scratch, field, load, start_cluster};
 
-/// The name of each variant, its `--console`, and whether consoles are open.
+/// The configurations to compare, as (name, value of `--console`, whether ten consoles are open).
 const VARIANTS: [(&str, &str, bool); 3] = [
     ("off", "off", false),
     ("default", "read-only", false),
@@ -32,7 +32,8 @@ const PAGES: [(&str, &str); 10] = [
 /// Each console refreshes its page and its health bar this often.
 const REFRESH: Duration = Duration::from_secs(5);
 
-/// The differences are small, so they need more rounds than the comparison with etcd.
+/// How many times each configuration is measured. The differences are small, so this needs more rounds than the
+/// comparison with etcd.
 const ROUNDS: usize = 7;
 
 /// Prints the medians of each row.

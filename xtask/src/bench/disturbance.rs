@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use super::{Figure, Protection, Scratch, Server, field, file_megabytes, free_port, load, url};
 
-/// How long the undisturbed puts are measured.
+/// How long we measure put latency without any background work, as a baseline.
 const UNDISTURBED: Duration = Duration::from_secs(5);
 /// How long a learner or a backup may take.
 const WORK_SECONDS_MAX: u32 = 300;
 
-/// Returns the 99th percentile and the maximum of the puts during `work`. `peers` is the directory of etcd's programs.
+/// Returns the 99th percentile and maximum put latency while the task named by `work` runs. `peers` is the directory
+/// containing etcd's programs.
 pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, String> {
     let (dir, elsewhere) = (Scratch::new()?, Scratch::in_memory()?);
     let servers = [Server::start(binary, &dir.0, Protection::default())?];
@@ -26,7 +27,8 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
         "compaction" => "fill-history",
         _ => "fill-gigabyte",
     };
-    // Each operation of these scenarios creates one revision.
+    // Each operation that loads the data creates one revision, so the operation count gives us a revision to compact
+    // at.
     let revision = field(&load(&servers, &tool, data, "1", Protection::default())?, "ops")?.to_string();
     let compact = || etcdctl(peers, endpoint, &["compact", "--physical", &revision]);
     let undisturbed = undisturbed_puts(Command::new(&tool), endpoint)?;

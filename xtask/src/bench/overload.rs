@@ -64,7 +64,7 @@ pub fn measure(binary: &Path, tool: &Path, kind: &str, members: usize) -> Result
     Ok(FIGURES.into_iter().zip(values).map(figure).collect())
 }
 
-/// Adds the value and the note of each figure to `values`.
+/// Runs the overload scenario, and appends a value and a note to `values` for each entry of `FIGURES`.
 fn overload(
     servers: &[Server],
     client: &dyn Fn(&[&str]) -> Command,
@@ -93,12 +93,13 @@ fn overload(
     let note = format!("undisturbed: {undisturbed:.1} ms; {capacity:.0} requests/s; {memory:.0} MB");
     values.push((latency, note));
 
-    // Keep the rate above 0, which the tool would take as a request to measure the capacity again.
+    // Send at least one request per second, because the load tool treats a rate of 0 as an instruction to measure the
+    // capacity again.
     let (latency, counts) = load(&format!("-rate={}", (10.0 * capacity).max(1.0)))?;
     values.push((latency, counts.trim().to_owned()));
     values.push((leader.status_megabytes("VmHWM:")?, String::new()));
 
-    // The member gets time to revoke leases and to free memory.
+    // Run a round of normal puts and discard the result, to give the member time to revoke leases and free memory.
     undisturbed_puts(client(&[]), &leader.url)?;
     values.push((leader_changes()? - changes_before, String::new()));
     let after = undisturbed_puts(client(&[]), &leader.url)?;

@@ -8,17 +8,17 @@ use std::process::{Command, Stdio};
 use super::switch;
 use crate::target;
 
-/// The judge that runs seeds of the simulation. All other judges are tests: `PACKAGE/lib [FILTER]` or
-/// `PACKAGE/tests [FILTER]`.
+/// The name of the judge that runs the simulator. A judge is a check that should catch a mutant, and all other judges
+/// are tests, named `PACKAGE/lib [FILTER]` or `PACKAGE/tests [FILTER]`.
 pub const SIMULATION: &str = "sim/sim";
 
 /// The simulator must catch a mutant within this many seeds.
 const SEEDS_MAX: &str = "600";
 /// The number of seeds that must pass with no mutant active.
 const SOUND_SEEDS: &str = "20";
-/// The time limit for a judge. A run that exceeds it is inconclusive.
+/// The time limit for one run of the tests or simulator against a mutant. A run that exceeds it is inconclusive.
 const TIME_MAX: &str = "30m";
-/// The exit code of `timeout` in that case.
+/// The exit code with which the `timeout` command reports that the time limit was exceeded.
 const TIMED_OUT: i32 = 124;
 
 /// The working directory and executable of each built judge, by `PACKAGE/TARGET`.
@@ -56,7 +56,8 @@ impl Judges {
         ))
     }
 
-    /// Runs a judge with or without a mutant. Returns its first failure.
+    /// Runs the tests (or the simulator) named by `judge`, with `mutant` switched on if one is given. Returns the first
+    /// failure, if any.
     pub fn run(&self, judge: &str, mutant: Option<&str>) -> Result<Option<String>, String> {
         let (name, filter) = judge.split_once(' ').unwrap_or((judge, ""));
         let (dir, program) = self
@@ -101,7 +102,8 @@ impl Judges {
     }
 }
 
-/// Narrows a judge to the single test that failed. After a crash or a failed seed, returns the whole judge.
+/// Returns a judge (a test selection) that runs only the test named in `failure`. If the failure was a crash or a
+/// simulator seed rather than a named test, returns `judge` unchanged.
 pub fn narrowed(judge: &str, failure: &str) -> String {
     match judge.split(' ').next() {
         Some(name) if !failure.contains(' ') => format!("{name} {failure}"),

@@ -1,4 +1,4 @@
-//! Defects in the limits for clients that send too much, or read too little.
+//! Mutants that break the limits on clients that send too much or read their responses too slowly.
 
 use super::{Mutant, mutant};
 

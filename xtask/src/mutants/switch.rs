@@ -10,7 +10,7 @@ use super::Mutant;
 /// The environment variable with the name of the active mutant.
 pub const VARIABLE: &str = "MAINSTAY_MUTANT";
 
-/// The source with the defects of all these mutants.
+/// Returns `source` with all of `mutants` inserted, each behind its own run-time switch.
 pub fn insert(source: &str, mutants: &[&Mutant]) -> Result<String, String> {
     let mut insertions = Vec::new();
     for Mutant {

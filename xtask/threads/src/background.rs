@@ -20,8 +20,8 @@ use crate::single_run::SingleRun;
 use crate::source::{Member, PeerState};
 use crate::surroundings::in_parallel;
 
-/// Three front threads race to be the first user of a single-threaded lane, and must all get the same worker. A worker
-/// that outlives the pool shows up as a deadlock.
+/// Three front threads race to be the first to use one of the console pool's single-threaded queues (a lane), and all
+/// must get the same worker thread. If a worker outlives the pool, the test reports a deadlock.
 pub fn console_pool() {
     let pool = LazyPool::default();
     let threads = in_parallel(3, move |_| {
@@ -80,7 +80,8 @@ pub fn doctor() {
     });
 }
 
-/// A server with one front thread. Its clock advances a second on every read, so every reader collects a new batch.
+/// A fake server with one front thread. Its clock advances by a second each time it is read, so the usage statistics
+/// always look stale and every reader fetches a new batch from the front thread.
 struct Host {
     seconds: AtomicU64,
     views: mvcc::ViewSource,
@@ -107,8 +108,9 @@ impl usage_stats::Host for Host {
     }
 }
 
-/// Checks for a deadlock. Readers hold the usage tables while they wait for the front thread, which counts a write and
-/// reads the metrics before it answers them.
+/// Checks the usage statistics for a deadlock. Readers hold the lock on the usage tables while they wait for the front
+/// thread. Before the front thread answers them, it counts a write and reads the metrics, so neither may need that
+/// lock.
 pub fn usage() {
     const COLLECTIONS: u64 = 4;
     let ((front, questions), timeline) = (mpsc::channel(), Arc::<Timeline>::default());

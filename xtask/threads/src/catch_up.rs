@@ -1,4 +1,4 @@
-//! A scenario for the WAL positions of followers that catch up.
+//! A concurrency test for the WAL read positions that a leader keeps for followers that are catching up.
 
 use std::cell::RefCell;
 use std::path::Path;

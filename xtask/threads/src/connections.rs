@@ -22,7 +22,7 @@ use crate::resolver::Resolver;
 use crate::shared::Shared;
 use crate::surroundings::in_parallel;
 
-/// The last report about the only peer.
+/// Records whether the test's only peer was last reported as active.
 #[derive(Default)]
 struct IsActive(AtomicBool);
 
@@ -69,8 +69,8 @@ fn empty_table() -> (Arc<Shared>, Arc<IsActive>) {
     (Arc::new(table), handler)
 }
 
-/// The apply stage adds a member while the transport thread registers the same ID as a remote (a peer that is not a
-/// known member yet) and connects to it.
+/// Races two updates of the peer table for the same ID. The apply stage adds it as a member, while the transport thread
+/// adds it as a remote (a peer that isn't a known member yet) and connects to it.
 pub fn peer_table() {
     let (table, handler) = empty_table();
     let was_remote = Arc::new(AtomicBool::new(false));
@@ -101,8 +101,8 @@ pub fn peer_table() {
     );
 }
 
-/// The command to start a remote's tasks can arrive after the command for the member that replaces it. Only the
-/// member's tasks may be running at the end.
+/// A peer is first known as a remote (not yet a member) and then as a member, but the commands to start its tasks can
+/// arrive in the opposite order. Only the member's tasks may be running at the end.
 pub fn peer_tasks() {
     let ((table, _), (commands, queue)) = (empty_table(), mpsc::channel());
     let (shared, starter) = (table.clone(), commands.clone());
@@ -134,7 +134,8 @@ pub fn peer_tasks() {
     assert_eq!(running, [false]);
 }
 
-/// Three threads wake one call each, while the connection takes the ready ones.
+/// Three threads each wake a different call on one connection, while the connection collects the woken calls. No
+/// wake-up may be lost.
 pub fn ready_calls() {
     let ready = Arc::new(ReadyCalls::default());
     for slot in 0..3 {

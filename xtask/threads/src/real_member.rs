@@ -1,4 +1,4 @@
-//! Scenarios with the real stages and frontends of a member, for the views and flags that they share.
+//! Concurrency tests that run a real member, to check the store views and flags that its threads share.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -36,8 +36,8 @@ pub fn views() {
         if front.number == 0 {
             return front.watch(&seen);
         }
-        // These types also work for the put, because both requests start with the key and both responses with the
-        // header.
+        // We use the range request and response types for the put as well. That works because in both methods the
+        // request's first field is the key and the response's first field is the header.
         let request = pb::RangeRequest {
             key: "key".into(),
             ..Default::default()
@@ -53,7 +53,8 @@ pub fn views() {
     driver.workers.close();
 }
 
-/// A follower syncs a committed entry to its WAL while also applying it. The data file may only commit after both.
+/// A follower applies a committed entry while it is still syncing that entry to its WAL. It must not commit the data
+/// file until both have finished.
 pub fn durable_index() {
     let member = |name: &str| InitialMember {
         name: name.to_owned(),
@@ -154,7 +155,7 @@ impl Front<'_> {
         }
     }
 
-    /// Expects each revision after the creation of the watcher, once and in order.
+    /// Creates a watcher, and checks that it receives every later revision exactly once and in order.
     fn watch(&mut self, seen: &AtomicI64) {
         let create = pb::WatchCreateRequest {
             key: "key".into(),

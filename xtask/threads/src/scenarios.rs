@@ -134,7 +134,8 @@ fn stage() {
     );
 }
 
-/// Two workers and two clients use a stage and the parker as the driver does.
+/// Two client threads send messages to a stage while two workers run it and park when idle, as in the server's driver.
+/// A lost wake-up shows up as a deadlock.
 fn workers() {
     let shared = Arc::new((Stage::<(), mpsc::Sender<()>>::empty(), WorkerParker::default()));
     shared.0.install(());
@@ -160,7 +161,7 @@ fn workers() {
     shared.1.close();
 }
 
-/// The first job waits for the second, so both threads must wake up.
+/// The first job blocks until the second job has run, so the test deadlocks unless both pool threads wake up.
 fn pool() {
     let pool = Pool::start("pool", 2).unwrap();
     let ((to_first, from_second), (done, wait)) = (mpsc::channel(), mpsc::channel());
@@ -189,8 +190,9 @@ fn mailbox() {
     });
 }
 
-/// After two client requests, the raft stage hands work to the other three stages. Each of those blocks, as if on a
-/// frozen disk, until all three are running. The scenario deadlocks if one blocked stage holds up another.
+/// Checks that one blocked stage doesn't hold up the others. After two client requests, the raft stage hands work to
+/// the other three stages. Each of them blocks, as if on a frozen disk, until all three are running, so the test
+/// deadlocks unless they run in parallel.
 fn hand_over() {
     let (driver, (done, wait)) = (Driver::new(), mpsc::channel());
     let (all_run, mut requests) = (Arc::new(shuttle::sync::Barrier::new(3)), 0);
@@ -253,7 +255,7 @@ fn alarms() {
     driver.timer.get().unwrap().unpark();
 }
 
-/// The term identifies the message.
+/// Builds a raft message. The tests use `term` as an ID to tell messages apart.
 fn message(term: u64) -> Box<Message> {
     Box::new(Message::new(
         MessageKind::Propose,
@@ -263,7 +265,7 @@ fn message(term: u64) -> Box<Message> {
     ))
 }
 
-/// Stream 2 replaces stream 1 while messages arrive.
+/// A peer's message stream is replaced by a new stream while messages are being queued for it.
 fn stream_queue() {
     let queue = Arc::new(StreamQueue::new(3));
     let (sent, wait) = mpsc::channel();
@@ -309,7 +311,8 @@ fn pipeline_queue() {
     assert_eq!(sent, terms[0]);
 }
 
-/// Only one of these messages fits into the budget.
+/// Three threads race to reserve memory for a large message. The budget only fits one such message, so two reservations
+/// must never overlap.
 fn peer_budget() {
     let mut large = message(1);
     large.context = vec![0; 100 << 20].into();
@@ -354,9 +357,10 @@ fn request_ids() {
     assert_ne!(ids[0], ids[1]);
 }
 
-/// Readers search the blocks without a lock, while the writer fills slots, adds blocks and drops old ones.
+/// Readers search the in-memory blocks of recent revisions without a lock, while the writer appends revisions, adds
+/// blocks and drops old blocks.
 fn recent_revisions() {
-    /// Two of these fill a block.
+    /// Use 1 MiB records, so that the writer needs a new block after every two.
     static RECORD: [u8; 1 << 20] = [0; 1 << 20];
     let mut writer = RecentWriter::new(Revision::ZERO);
     for newest in (1..=6).map(Revision) {
@@ -379,8 +383,8 @@ fn recent_revisions() {
     }
 }
 
-/// Each commit sets all keys to the same value, so a reader sees a different value or an invalid page if a page is
-/// reused too early.
+/// Checks that pages aren't reused while a reader still needs them. Each commit sets all keys to one value, so if a
+/// page were reused too early, the reader would see mixed values or an invalid page.
 fn pins() {
     const KEYS: u8 = 6;
     const COMMITS: u8 = 4;

@@ -116,7 +116,8 @@ pub struct Options {
 /// A stage whose work the scenario chooses.
 type AnyStage<M> = Stage<Box<dyn FnMut(&mut Vec<M>, &Driver) + Send>, M>;
 
-/// The parts of the server's driver that the timer and the hand-over use.
+/// A cut-down version of the server's driver, with only the parts needed to test the timer and the passing of work
+/// between stages.
 pub struct Driver {
     pub raft: AnyStage<ToRaft>,
     pub wal: AnyStage<ToWal>,
@@ -183,7 +184,7 @@ impl Driver {
     }
 }
 
-/// Runs `work` on several threads with the number of the thread, and returns the results.
+/// Runs `work` on `threads` threads, passing each its thread number, and returns the results.
 pub fn in_parallel<T: Send + 'static>(threads: u8, work: impl Fn(u8) -> T + Send + Sync + 'static) -> Vec<T> {
     let work = Arc::new(work);
     let spawn = |number| {

@@ -53,7 +53,8 @@ impl Browser {
     pub fn start() -> Browser {
         let home = Member::new("browser");
         let is_root = fs::metadata(&home.dir).is_ok_and(|dir| dir.uid() == 0);
-        // Chromium reads descriptor 3 and writes descriptor 4. It refuses to run its sandbox as root.
+        // Chromium expects DevTools commands on file descriptor 3 and replies on descriptor 4, so the shell redirects
+        // our pipes to those. As root, Chromium only starts with its sandbox turned off.
         let mut child = Command::new("sh")
             .args(["-c", r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >&2"#])
             .arg(variable("MAINSTAY_BROWSER"))
@@ -93,8 +94,8 @@ impl Browser {
 
     /// Sets the width of the window in pixels, and the theme of the system: `light` or `dark`.
     pub fn emulate(&mut self, width: u32, theme: &str) {
-        // Make narrow windows tall. Otherwise the bottom menu would cover a control, and which one would depend on the
-        // installed fonts.
+        // Make narrow windows tall, so that the whole page fits. Otherwise the menu at the bottom of the window could
+        // cover a control that a test needs, depending on the installed fonts.
         let height = 1280 * 1000 / width;
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
         self.call("Emulation.setDeviceMetricsOverride", size);
@@ -114,7 +115,7 @@ impl Browser {
         self.call("Page.navigate", json!({"url": url}));
     }
 
-    /// The value of a JavaScript expression, or of its promise. The expression must not throw.
+    /// Evaluates a JavaScript expression and returns its value, awaiting it if it is a promise. Panics if it throws.
     pub fn eval(&mut self, expression: &str) -> Value {
         self.try_eval(expression)
             .unwrap_or_else(|error| panic!("{expression:.200}: {error}"))
@@ -288,7 +289,8 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // `wait` closes the pipe, which makes Chromium exit. A signal would only reach its launcher script.
+        // `wait` closes the browser's command pipe, which makes Chromium exit. We can't kill it with a signal, because
+        // our child process may only be Chromium's launcher script.
         let _ = self.child.wait();
     }
 }

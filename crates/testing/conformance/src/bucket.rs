@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 
-/// A failure of the requests that [`Bucket::fail`] selects.
+/// The ways in which the fake S3 server can misbehave. Use [`Bucket::fail`] to choose the affected requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Responds with this status. Like S3, it echoes the request headers in the error.

@@ -14,8 +14,8 @@ pub struct CheckingClient {
 }
 
 impl CheckingClient {
-    /// Starts a command of the interop tool. `endurance` writes to and watches every member of a cluster, while
-    /// `steady` is a single client of one member.
+    /// Starts the interop tool (our Go test client) with the subcommand `command`. Use `endurance` to write to and
+    /// watch every member of a cluster, or `steady` for a single client of one member.
     pub fn start(harness: &Harness, command: &str, endpoints: &[String], args: &[&str]) -> CheckingClient {
         let mut child = Command::new(harness.peers.join("tool"))
             .args([command, "-endpoint", &endpoints.join(",")])
@@ -29,7 +29,8 @@ impl CheckingClient {
         CheckingClient { child, input, output }
     }
 
-    /// Waits until `endurance` has this many more acknowledged operations through each member.
+    /// Waits until the client has completed another `operations` successful operations through each member. Only for a
+    /// client that runs the `endurance` subcommand.
     pub fn wait(&mut self, operations: u32) {
         self.command(&format!("wait {operations}"));
     }
@@ -39,7 +40,8 @@ impl CheckingClient {
         self.command("check")
     }
 
-    /// The outages, latencies and errors that `endurance` has seen since the first call, by member and kind of request.
+    /// Returns the outages, latencies and errors that the `endurance` client has measured since this method was first
+    /// called, grouped by member and kind of request.
     pub fn probes(&mut self) -> serde_json::Value {
         let mut report: serde_json::Value =
             serde_json::from_str(&self.command("probes")).expect("the tool prints JSON");

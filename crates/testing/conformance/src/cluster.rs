@@ -37,9 +37,9 @@ pub struct Cluster<'a> {
     pub programs: Vec<Program>,
     /// The directory and the addresses of each member.
     pub members: Vec<Member>,
-    /// The process of each member that runs.
+    /// Each member's process, or `None` while that member is stopped.
     pub servers: Vec<Option<Server>>,
-    /// Flags of all members.
+    /// Command-line flags that are passed to every member.
     pub flags: Vec<String>,
     /// The snapshot settings, if they differ from the defaults.
     pub snapshots: Option<SnapshotSettings>,
@@ -47,9 +47,9 @@ pub struct Cluster<'a> {
     pub scheme: &'static str,
     /// The scheme of the client URLs.
     pub client_scheme: &'static str,
-    /// Flags of all clients, for etcdctl and for the interop tool.
+    /// Command-line flags that are passed to etcdctl and to the interop tool (our Go test client).
     pub client_flags: Vec<String>,
-    /// Whether [`Cluster::ctl`] and its relatives run our own client rather than etcd's.
+    /// Whether methods such as [`Cluster::ctl`] run Mainstay's etcdctl rather than etcd's.
     pub has_own_client: bool,
 }
 
@@ -127,7 +127,7 @@ impl<'a> Cluster<'a> {
         self.members[at].peer().replace("http", self.scheme)
     }
 
-    /// `--initial-cluster` with these members.
+    /// Builds the `--initial-cluster` flag for the members whose indexes are in `of`.
     pub fn initial(&self, of: &[usize]) -> String {
         let member = |at: &usize| format!("m{at}={}", self.peer(*at));
         let members: Vec<String> = of.iter().map(member).collect();
@@ -200,7 +200,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Stops, starts, and waits.
+    /// Restarts member `at`, and waits until it serves requests again.
     pub fn restart(&mut self, at: usize, how: Stop) {
         self.stop(at, how);
         self.spawn(at, &[]);
@@ -225,7 +225,8 @@ impl<'a> Cluster<'a> {
             .expect("etcdctl runs");
         let mut stdin = child.stdin.take().expect("a pipe");
         let input = input.to_owned();
-        // A command that does not read its input may exit before all is written.
+        // Ignore write errors, because a command that doesn't read its stdin may exit before we have written
+        // everything.
         let writer = thread::spawn(move || drop(stdin.write_all(input.as_bytes())));
         let output = child.wait_with_output().expect("etcdctl ends");
         writer.join().expect("the writer ends");

@@ -79,7 +79,7 @@ impl Console {
         self.send("POST", &format!("{}api/{name}", self.base), &request.to_string())
     }
 
-    /// Makes a call. Returns the HTTP status and the body.
+    /// Calls the console API endpoint `name`, and returns the HTTP status and the JSON body.
     pub fn call(&self, name: &str, request: Value) -> (u16, Value) {
         let reply = self.post(name, &request);
         (
@@ -88,7 +88,7 @@ impl Console {
         )
     }
 
-    /// Makes a call that must succeed.
+    /// Calls the console API endpoint `name` and returns the JSON body. Panics unless the status is 200.
     pub fn ok(&self, name: &str, request: Value) -> Value {
         let (status, response) = self.call(name, request);
         assert_eq!(status, 200, "{name}: {response}");

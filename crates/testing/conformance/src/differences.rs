@@ -9,7 +9,7 @@ use crate::{Harness, Program};
 /// One program's observed behaviour, as a short text for each flag, metric or request.
 pub type Observations = BTreeMap<String, String>;
 
-/// Observes etcd and Mainstay at the same time.
+/// Runs `look` against etcd and Mainstay in parallel, and returns both sets of observations.
 pub fn observe_both(
     harness: &Harness,
     look: impl Fn(&Harness, Program) -> Observations + Sync,
@@ -21,8 +21,9 @@ pub fn observe_both(
     })
 }
 
-/// Fails if a difference is not listed, or if a listed difference no longer exists. A name that one program lacks is
-/// shown as "-" for that program.
+/// Compares etcd's observations (`theirs`) with Mainstay's (`ours`). Panics if they differ in a way that
+/// docs/reference/differences.md doesn't list, or if a listed difference no longer exists. An observation that one
+/// program lacks is shown as "-".
 pub fn check_differences(kind: &str, theirs: &Observations, ours: &Observations) {
     assert!(
         theirs.len() > 5,

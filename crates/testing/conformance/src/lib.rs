@@ -47,7 +47,7 @@ impl Harness {
     /// another one. A test that uses etcd or the interop tool must be marked `#[ignore]`, because only
     /// `cargo xtask interop` builds them.
     pub fn find() -> Harness {
-        // A test program is in `target/PROFILE/deps`.
+        // Test executables are in `target/PROFILE/deps`, one directory below the `mainstay` binary.
         let test = std::env::current_exe().expect("the test's own file");
         let built = test
             .ancestors()
@@ -121,7 +121,8 @@ impl Harness {
                 format!("{line}\n")
             })
             .collect();
-        // The tool answers before it has read everything. Without a thread, both pipes could fill up.
+        // Write the requests from another thread. The tool starts responding before it has read all its input, so if we
+        // only read its output afterwards, both pipes could fill up and deadlock.
         let writer = std::thread::spawn(move || input.write_all(lines.as_bytes()));
         let output = child.wait_with_output().expect("the tool ends");
         writer
@@ -155,13 +156,14 @@ impl Harness {
         answer.answers[0].clone()
     }
 
-    /// Starts the tool's `load`, which writes keys until it is ended. The journal records each write.
+    /// Starts a background client (the interop tool's `load` command) that keeps writing keys until it is stopped. It
+    /// records each write in the file `journal`, so that the test can verify the data later.
     pub fn start_load(&self, endpoint: &str, journal: &Path, args: &[&str]) -> BackgroundTool {
         let journal = journal.to_string_lossy();
         self.start_tool(&[&["load", "-endpoint", endpoint, "-journal", &journal], args].concat())
     }
 
-    /// Starts a command of the tool that runs until it is ended.
+    /// Starts the interop tool in the background, for commands that keep running until they are stopped.
     pub fn start_tool(&self, args: &[&str]) -> BackgroundTool {
         let child = Command::new(self.peers.join("tool"))
             .args(args)
@@ -266,7 +268,7 @@ pub fn differences(one: &Path, other: &Path) -> String {
     .1
 }
 
-/// A command of the interop tool that runs until it is ended.
+/// An interop tool process that keeps running in the background until the test stops it.
 pub struct BackgroundTool(Child);
 
 impl BackgroundTool {
@@ -277,7 +279,7 @@ impl BackgroundTool {
         assert!(status.success(), "the load failed: {status}");
     }
 
-    /// Waits until the journal has grown by this many lines.
+    /// Waits until the background client has appended `lines` more lines to `journal`, its record of writes.
     pub fn wait_for_lines(&mut self, journal: &Path, lines: usize) {
         let count = || fs::read(journal).map_or(0, |text| text.iter().filter(|b| **b == b'\n').count());
         let (start, deadline) = (count(), Instant::now() + Duration::from_secs(60));
@@ -321,7 +323,8 @@ pub enum Stop {
 
 /// A member's directory and ports, which stay the same across restarts.
 pub struct Member {
-    /// The directory of the member. It holds the data directory, the server log and the journal of the load.
+    /// The member's scratch directory. It holds the data directory, the server log, and the journal in which the
+    /// background client records its writes.
     pub dir: PathBuf,
     client: u16,
     peer: u16,
@@ -351,7 +354,8 @@ impl Member {
         }
     }
 
-    /// The same directory with other ports, for a second process.
+    /// Returns a `Member` with the same directory but new ports, so that a test can start a second process on the same
+    /// data.
     pub fn with_other_ports(&self) -> Member {
         Member {
             dir: self.dir.clone(),
@@ -413,7 +417,7 @@ impl Member {
         self.dir.join("data")
     }
 
-    /// The file in which the load records its writes.
+    /// The path of the journal, in which the background client records its writes for later verification.
     pub fn journal(&self) -> PathBuf {
         self.dir.join("journal.jsonl")
     }
@@ -477,7 +481,8 @@ impl Member {
         server
     }
 
-    /// The state that clients see, as JSON: at the current revision and at the given ones.
+    /// Returns the server's state as clients see it, as JSON. The keys are read at the current revision and at each of
+    /// `revisions`.
     pub fn state(&self, harness: &Harness, revisions: &[i64]) -> serde_json::Value {
         let revisions: Vec<String> = revisions.iter().map(ToString::to_string).collect();
         let text = harness.tool(&[
@@ -490,7 +495,7 @@ impl Member {
         serde_json::from_str(&text).expect("the tool prints JSON")
     }
 
-    /// Compares the keys and leases of the server with the journal.
+    /// Checks the server's keys and leases against the writes that the background client recorded in its journal.
     pub fn verify(&self, harness: &Harness) -> String {
         let journal = self.journal();
         harness.tool(&[
@@ -696,7 +701,7 @@ pub fn signal(child: &Child, name: &str) {
 /// server is restarting.
 pub fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
-    // Test programs that run at the same time begin with different ports.
+    // Derive the first port from the process ID, so that test programs running in parallel don't try the same ports.
     let start = std::process::id().wrapping_mul(331);
     loop {
         let next = start.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed));

@@ -1,5 +1,5 @@
-//! Attacks on a member with TLS and authentication. Another client writes, reads and watches during all of them: every
-//! request has to succeed, and the member's memory has to stay bounded.
+//! Attacks a member that has TLS and authentication enabled. Meanwhile a well-behaved client writes, reads and watches.
+//! All of that client's requests must succeed, and the member's memory use must stay bounded.
 
 use conformance::checking_client::CheckingClient;
 use conformance::keys::Keys;
@@ -22,7 +22,7 @@ const KINDS: &[&str] = &[
 /// The limit for the member's anonymous memory, in kB.
 const KILOBYTES_MAX: u64 = 1 << 20;
 
-/// Connections that the long form keeps open without requests.
+/// How many idle connections the test keeps open in a long run (`cargo xtask interop --all`).
 const IDLE_CONNECTIONS: u64 = 10_000;
 
 #[test]
@@ -111,14 +111,15 @@ fn large_and_unread_responses_need_bounded_memory() {
             .expect("a number")
             >> 10
     };
-    // The tool fetches 16 lists, 800 MB in total, and compares them with each other.
+    // Sixteen clients each list the keys, 800 MB in total, and the tool checks that they all get the same result.
     harness.tool(&["lists", "-clients=16", "-endpoint", &endpoint]);
     assert!(highest_megabytes() < 400, "{}", highest_megabytes());
     assert_eq!(send("attack", "unread", "-seconds=0")["sent"], 1);
     assert!(highest_megabytes() < 800, "{}", highest_megabytes());
     steady.check();
     steady.end();
-    // Clients ask for 10 GB of events and 270 MB of writes within a second. The tool fails for unexpected errors.
+    // Overload the member twice: with watches that ask for 10 GB of events, and with 270 MB of transactions within a
+    // second. The tool fails if it gets an unexpected error.
     for kind in ["watches", "transactions"] {
         harness.tool(&[
             "overload",

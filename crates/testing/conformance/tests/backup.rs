@@ -1,4 +1,5 @@
-//! Scheduled backups and the backup commands, with directories, with a bucket that fails, and next to real etcd.
+//! Tests scheduled backups and the backup commands. The backups go to directories or to a fake S3 bucket with injected
+//! failures, and some of the clusters include real etcd members.
 
 use std::process::Command;
 use std::{fs, thread};
@@ -89,7 +90,8 @@ fn restore_with_etcd(line: &'static str) {
     let bucket = Bucket::start();
     let mut harness = with_target(&bucket.url());
     harness.env.push(("ETCD_BACKUP_INTERVAL", "1s".to_owned()));
-    // With only two voters, a backup can only be verified if the etcd member confirms its hash.
+    // A backup is verified by comparing its hash with another member's. The only other member here runs etcd, so this
+    // checks that verification works against etcd.
     let programs = [Program::Etcd(line), Program::Mainstay(line)];
     let cluster = Cluster::start(&harness, &format!("backup-{line}"), &programs, &[]);
     for key in ["a", "a", "b"] {
@@ -126,7 +128,8 @@ fn backups_continue_without_the_member_that_made_them() {
 
     cluster.flags = [
         "--backup-interval=1s",
-        // A member prunes only after it has checked the end of the log archive, which can take one interval.
+        // Use a short log archive interval. A member only deletes old backups after it has checked where the log
+        // archive ends, and that can take a whole interval.
         "--backup-log-interval=1s",
         "--backup-retention=0",
         "--backup-keep=none",
@@ -210,7 +213,7 @@ fn a_stalled_upload_holds_no_pages_and_does_not_delay_the_stop() {
     let bucket = Bucket::start();
     let (plain, harness) = (Harness::find(), with_target(&bucket.url()));
     let mut cluster = Cluster::start(&plain, "backup-stall", &[OURS], &[ONCE]);
-    // This is enough for a multipart upload.
+    // Write 17 MiB, so that the backup is large enough to need a multipart upload.
     for _ in 0..17 {
         assert!(cluster.try_ctl(0, &["put", "a"], &"x".repeat(1 << 20)).0);
     }
@@ -283,7 +286,7 @@ fn deleted_keys_come_back_from_encrypted_backups() {
     check(&format!("{get} --yes"), 0);
     assert_eq!(keys(), "app/a secret-a app/b newer z 2 ");
 
-    // This interval already has a backup, so a restart must not take another.
+    // The current backup interval already has a backup, so the member must not take another when it restarts.
     server.stop(Stop::Kill);
     let server = member.start(&harness, OURS, &[&encrypt, ONCE]);
     eventually("the member lists the target", || {
@@ -371,7 +374,7 @@ fn refused_requests_leave_no_content_in_the_log_archive() {
     eventually("the log archive runs", || (archived() > 0).then_some(()));
     check("ctl user add root:pw", 0);
     check("ctl auth enable", 0);
-    // Digits without a pattern, which gzip cannot shrink to less than a third.
+    // Use random-looking digits as the value, so that gzip can't shrink it to less than a third of its size.
     let noise: String = (1..6000u64).map(|n| n.wrapping_pow(23).to_string()).collect();
     let noise = &noise[..60_000];
     for request in ["put a", "del", "user get", "role delete"] {

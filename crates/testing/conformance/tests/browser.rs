@@ -406,7 +406,7 @@ fn other_site() -> String {
 fn another_site_can_neither_change_a_key_nor_show_the_console_in_a_frame() {
     visit(1, &[READ_WRITE], |visit| {
         let home = visit.home();
-        // The attacker even has a valid editing token, so only its origin can stop the request.
+        // Give the attacking page a valid editing token, so that only the server's origin check can stop its request.
         let editing = Console::new(visit.cluster.members[0].client_port()).ok("editing", json!({"on": true}));
         let request = json!({
             "method": "POST",

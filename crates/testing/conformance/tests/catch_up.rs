@@ -44,7 +44,8 @@ fn join(harness: &Harness, writes: u32) {
     fill(harness, &mut cluster, &endpoints, writes);
     cluster.make_leader(0);
     let load = harness.start_tool(&["overwrite", "-endpoint", &endpoints, "-clients=64"]);
-    // Let memory use level off before measuring: the in-memory raft log and the load's buffers need time to fill.
+    // Let memory use level off before measuring it, because the in-memory raft log and the buffers for client requests
+    // take a while to fill.
     wait_for_revisions(&cluster, 7_000);
 
     let member = Member::new("catch-up-learner");
@@ -75,8 +76,8 @@ fn join(harness: &Harness, writes: u32) {
         eventually("the learner is promoted", || {
             cluster.ask(0, PROMOTE, &format!("ID: {id}"))
         });
-        // Promotion only requires the raft log to be up to date, so the new voter may still be installing the snapshot
-        // and applying later entries.
+        // A learner can be promoted as soon as its raft log is up to date, even while it is still installing the
+        // snapshot and applying the later entries. Wait until it has finished that too.
         eventually("the new voter is healthy", || member.healthy().then_some(()));
         drop(end);
         (
@@ -110,8 +111,8 @@ fn join(harness: &Harness, writes: u32) {
     );
 }
 
-/// Fills the store using large batches. Then pushes those batches out of the raft log with small writes and restarts
-/// all members, so that they don't distort the memory measurement.
+/// Fills the store quickly, using large batches. Those batches would distort the memory measurement, so we then push
+/// them out of the raft log with small writes, and restart all members.
 fn fill(harness: &Harness, cluster: &mut Cluster<'_>, endpoints: &str, writes: u32) {
     let began = Instant::now();
     let write = |args: &[&str]| harness.tool(&[&["overwrite", "-endpoint", endpoints], args].concat());

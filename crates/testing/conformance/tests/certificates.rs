@@ -43,7 +43,8 @@ fn a_member_is_cut_off_when_its_peer_certificate_is_revoked() {
             params.serial_number = Some((at as u64 + 10).into())
         });
         let mut flags = keys.server("peer-", "ca", name);
-        // Only one member has the revocation list, so it must close both its outgoing and its incoming connections.
+        // Give the revocation list to member 0 only. Since its peers know nothing of the revocation, member 0 has to
+        // close both its outgoing and its incoming connections itself.
         flags.extend((at == 0).then(|| format!("--peer-crl-file={}", keys.path("crl"))));
         cluster.spawn(at, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     }

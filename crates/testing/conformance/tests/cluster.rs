@@ -41,8 +41,8 @@ fn check_restarts(harness: &Harness, name: &str, programs: [Program; 3]) {
     cluster.end();
 }
 
-/// A follower that needs compacted entries installs a snapshot. It must also start again if it is killed right after
-/// that.
+/// Checks that a follower catches up from a snapshot when the leader has already compacted the entries it needs. The
+/// follower must also be able to restart if it is killed right after installing the snapshot.
 fn catch_up(harness: &Harness, name: &str, leader: Program, lagging: Program, third: Program) {
     let mut cluster = Cluster::new(harness, name, &[leader, lagging, third], &[]);
     cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
@@ -110,7 +110,8 @@ fn a_follower_that_lags_behind_installs_a_snapshot() {
     }
 }
 
-/// `doctor` says nothing about a healthy cluster, also if members run etcd, and finds a member that is down.
+/// `doctor` must report nothing for a healthy cluster, even if some members run etcd, and must report a member that is
+/// down.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_doctor_finds_a_member_that_is_down() {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 const WRITABLE: &str = "--console=read-write";
 const SECRET: &str = "/registry/secrets/shop/db";
 
-/// One member, and a tab in which editing is on.
+/// A test fixture with a single member and a simulated console tab that has editing enabled.
 struct Setup {
     server: Server,
     member: Member,
@@ -95,7 +95,7 @@ fn golden(name: &str) -> Vec<u8> {
     .unwrap()
 }
 
-/// One field of each row.
+/// Extracts the field at the JSON pointer `pointer` from each row.
 fn column(rows: &Value, pointer: &str) -> Value {
     rows.as_array()
         .unwrap()
@@ -104,7 +104,7 @@ fn column(rows: &Value, pointer: &str) -> Value {
         .collect()
 }
 
-/// The rows of all pages.
+/// Calls a paginated console endpoint until the last page, and returns all the rows.
 fn all_rows(tab: &Console, name: &str, mut request: Value) -> Value {
     let mut rows = Vec::new();
     loop {
@@ -117,7 +117,7 @@ fn all_rows(tab: &Console, name: &str, mut request: Value) -> Value {
     }
 }
 
-/// The responses of all calls that name no key.
+/// Calls each console endpoint that doesn't take a specific key, and returns the responses as one string.
 fn all_lists(tab: &Console) -> String {
     let calls = [
         ("keys", json!({})),
@@ -135,7 +135,8 @@ fn all_lists(tab: &Console) -> String {
         .concat()
 }
 
-/// The responses of every call that takes a key. Modifying calls pass a wrong expected revision, so nothing changes.
+/// Calls each console endpoint that takes a key, and returns the responses. Endpoints that modify the key are given a
+/// wrong expected revision, so nothing changes.
 fn all_about(tab: &Console, key: &str, revision: i64) -> Vec<(u16, Value)> {
     let request = json!({"key": key, "revision": revision, "from": revision, "expected": 1, "all": true});
     let mut edited = request.clone();
@@ -307,7 +308,7 @@ fn history_has_each_revision_and_puts_a_deleted_key_back() {
             .all(Value::is_u64)
     );
 
-    // The compaction keeps revision 4, because it is the value at revision 5.
+    // The key's value from revision 4 survives this compaction, because it is still the current value at revision 5.
     setup.ctl("--user=root:pw compact 5 --physical");
     assert_eq!(column(&history(), "/revision"), json!([7, 6, 4]));
     assert_eq!([2, 4, 99].map(|revision| at(revision).0), [410, 200, 400]);

@@ -4,10 +4,10 @@
 use conformance::{Harness, Member, Program, Stop};
 use serde_json::Value;
 
-/// etcd 3.7.1 needs 439,000 kB for the long form.
+/// The memory limit for Mainstay, set to what etcd 3.7.1 needs in the long version of this test.
 const MEMORY_KILOBYTES_MAX: u64 = 439_000;
 
-/// Runs the tool's `crowd` against a new server and returns its counters.
+/// Starts a server, opens many watches on it with the interop tool's `crowd` command, and returns the tool's counters.
 fn run_crowd(harness: &Harness, size: &[&str]) -> Value {
     let member = Member::new("crowd");
     let server = member.start(

@@ -31,7 +31,7 @@ fn normalize(value: &mut Value) {
             let is_invalid = map.get("code") == Some(&json!(3));
             if is_invalid && map.get("message").is_some_and(|m| !of_etcd(m)) {
                 map.insert("message".into(), json!("bad JSON"));
-                // etcd 3.5 repeats the message in this field.
+                // etcd 3.5 repeats the JSON parser's message in the `error` field, so normalise that too.
                 map.entry("error").and_modify(|error| *error = json!("bad JSON"));
             }
             map.values_mut().for_each(normalize);
@@ -55,9 +55,9 @@ const NOT_FOR_3_5: &[&str] = &[
     ": 1e0",
 ];
 
-/// A transaction that fails because it reads a compacted revision. It is skipped before 3.7, where etcd's members
-/// disagree on whether its put is stored and Mainstay's members all store it (etcd issue 18667,
-/// docs/reference/differences.md).
+/// A transaction that puts a key and then fails by reading a compacted revision. We skip it for releases before 3.7,
+/// because there etcd's members disagree on whether the put takes effect, whereas Mainstay's members all store it (etcd
+/// issue 18667, docs/reference/differences.md).
 const NOT_BELOW_3_7: &str =
     "success: { request_put: { key: 'a' } } success: { request_range: { key: 'a' revision: 4 } }";
 
@@ -431,8 +431,8 @@ fn kv_calls_return_the_same_as_in_etcd() {
         format!("{} {}", many(128), many(1).replace("success", "failure")),
         format!("success: {{ request_txn: {{ {} }} }}", many(129)),
         format!("success: {{ request_txn: {{ {} }} }}", compares(129)),
-        // These requests have two faults: too many operations, and operations without a key. Both programs must pick
-        // the same error.
+        // Each of these requests is invalid in two ways: it has too many operations, and the operations have no key.
+        // Mainstay must report the same one of the two errors as etcd.
         "success: { request_put: {} } ".repeat(129),
         "compare: {} ".repeat(129),
     ] {
@@ -497,7 +497,7 @@ fn lease_calls_return_the_same_as_in_etcd() {
         });
     }
     let ignored = [RANDOM_FIELDS, &["TTL"][..]].concat();
-    // The remaining TTL changes, so only the granted one is compared.
+    // A lease's remaining TTL depends on timing, so we only compare the TTL that it was granted with.
     agree("calls-leases", &asked, &ignored);
 }
 
@@ -570,7 +570,8 @@ const WATCHES: &[(&[&str], usize)] = &[
         1,
     ),
     (&["", "create_request: { key: 'w' }"], 1),
-    // Without a watch there is no progress notification, so the first response belongs to the second message.
+    // A progress request gets no response while the stream has no watch, so the first response is the one to the create
+    // request.
     (&["progress_request: {}", "create_request: { key: 'w' }"], 1),
     (&["create_request: { key: 'x' }", "progress_request: {}"], 2),
     (
@@ -815,8 +816,8 @@ fn odd_gateway_bodies_return_the_same_as_in_etcd() {
                 .map(move |(route, _)| Question::new(&format!("POST /v3/{route}"), body))
         })
         .collect();
-    // If only one program accepts a body, revisions and counts differ in all later responses. Ignore those fields, so
-    // that the difference is reported only once.
+    // If only one of the two servers accepts a request, their revisions and counts differ in all later responses.
+    // Ignore those fields, so that the difference is reported only once.
     let ignored = [
         RANDOM_FIELDS,
         &[

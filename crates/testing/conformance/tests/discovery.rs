@@ -47,7 +47,7 @@ fn members_find_each_other(harness: &Harness, name: &str, service: Program, prog
     });
     assert_eq!(names, ["m0", "m1", "m2"], "{name}");
 
-    // The token admits three members only.
+    // The discovery token was set up for three members, so a fourth member must be refused.
     for late in [Program::Etcd("3.7"), Program::Mainstay("3.7")] {
         let member = Member::new(&format!("{name}-late"));
         let mut server = spawn(harness, &member, late, &flags("late", &at));
@@ -62,7 +62,7 @@ fn members_find_each_other(harness: &Harness, name: &str, service: Program, prog
         }
     }
 
-    // A member with a WAL does not ask the discovery service.
+    // A member that already has a WAL must restart without the discovery service.
     running.stop(Stop::Term);
     servers.remove(2).stop(Stop::Term);
     let mut again = start(2);
@@ -92,7 +92,8 @@ fn mixed_members_find_each_other_through_mainstay() {
     members_find_each_other(&harness, "discovery-ours", ours, [etcd, ours, etcd]);
 }
 
-/// A missing or invalid cluster size ends the start with etcd's error. If the service is down, the member tries again.
+/// If the discovery service has no valid cluster size, the member must exit with the same error as etcd. If the service
+/// is merely down, the member must keep retrying.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_wrong_cluster_size_ends_the_start_and_a_missing_service_does_not() {

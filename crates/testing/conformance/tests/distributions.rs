@@ -73,7 +73,8 @@ const KUBESPRAY: &str = "ETCD_NAME={name} ETCD_DATA_DIR={data} ETCD_INITIAL_CLUS
     ETCD_PEER_CERT_FILE={keys}peer.crt ETCD_PEER_KEY_FILE={keys}peer.key ETCD_PEER_TRUSTED_CA_FILE={keys}ca.crt
     ETCD_PEER_CLIENT_CERT_AUTH=True";
 
-/// The Helm chart. Each member advertises its pod, which can't be reached from outside Kubernetes, and the shared service.
+/// Settings from Bitnami's Helm chart. Each member advertises two client URLs: its pod's, which is unreachable from
+/// outside Kubernetes, and that of the shared service.
 const BITNAMI: &str = "ETCD_NAME={name} ETCD_DATA_DIR={data} ETCD_INITIAL_CLUSTER={cluster}
     ETCD_LISTEN_CLIENT_URLS=http://{client} ETCD_ADVERTISE_CLIENT_URLS=http://{inside},http://{service}
     ETCD_LISTEN_PEER_URLS=http://{peer} ETCD_INITIAL_ADVERTISE_PEER_URLS=http://{peer} ETCD_LOG_LEVEL=info
@@ -94,9 +95,10 @@ enum Pki {
     Rsa,
     /// One CA signs ECDSA certificates.
     Ecdsa,
-    /// An intermediate CA signs, and the CA file also has the root from before a rotation.
+    /// An intermediate CA signs the certificates. The CA file also contains an old root, left over from a CA rotation.
     Bundle,
-    /// The peer port has a CA of its own, and each certificate file ends with its CA.
+    /// Peer and client certificates come from separate CAs, and each certificate file has its CA's certificate
+    /// appended.
     TwoCas,
 }
 
@@ -198,7 +200,8 @@ impl Drop for Process {
 }
 
 impl Deployment {
-    /// If `is_ours` is set, the members also take backups, and each has one deliberate problem for `doctor` to find.
+    /// Prepares a cluster with the settings of one installer. If `is_ours` is set, the members also take backups, and
+    /// each is given one deliberate problem for `doctor` to find.
     fn new((template, count, pki, reach): Distribution, is_ours: bool) -> Deployment {
         let harness = Harness::find();
         let members: Vec<Member> = (0..count).map(|_| Member::new("distribution")).collect();
@@ -380,7 +383,8 @@ fn check(settings: &str) {
     for member in &deployment.members {
         fs::remove_dir_all(member.data()).expect("the data is lost");
     }
-    // The load balancer still accepts connections, and `recover` can't know that no member is behind it.
+    // The load balancer still accepts connections although all members are gone. `recover` can't tell it from a live
+    // member, so we pass its URL in `--unrelated`.
     let unrelated = match reach {
         Reach::Service => deployment.client_flags.replace("--endpoints", "--unrelated"),
         _ => String::new(),

@@ -53,7 +53,8 @@ impl Fence {
 fn fences(text: &str) -> Result<Vec<Fence>, String> {
     let mut found: Vec<Fence> = Vec::new();
     let mut lines = text.lines().enumerate();
-    // Whether only blank lines came after the last code block with commands.
+    // Whether we have seen only blank lines since the last shell block. If so, a `text` block here is its expected
+    // output.
     let mut follows = false;
     while let Some((number, line)) = lines.next() {
         let Some(info) = line.trim_start().strip_prefix("```") else {
@@ -97,14 +98,14 @@ fn fences(text: &str) -> Result<Vec<Fence>, String> {
     Ok(found)
 }
 
-/// One script for a document. The output of each code block goes to its own file.
+/// Combines a page's code blocks into one shell script, which writes each block's output to a separate file.
 fn script(fences: &[Fence]) -> String {
     let mut text = String::from("set -euo pipefail\ntrap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n");
     let first_server = fences
         .iter()
         .position(|fence| fence.has_own_terminal())
         .unwrap_or(fences.len());
-    // A subshell is a terminal: its variables end with it.
+    // Use a subshell to imitate a separate terminal, so that its variables aren't visible to later terminals.
     text.push_str("(\n:\n");
     for (number, fence) in fences.iter().enumerate() {
         let commands = &fence.commands;
@@ -129,7 +130,7 @@ fn script(fences: &[Fence]) -> String {
     text
 }
 
-/// Starts the script of a code block without the variables of this shell.
+/// Returns a command that runs code block `number` in a clean environment, as if in a new terminal.
 fn own_terminal(number: usize) -> String {
     format!(
         "env -i PATH=\"$PATH\" HOME=\"$HOME\" MAINSTAY_PEERS=\"${{MAINSTAY_PEERS-}}\" \
@@ -137,8 +138,8 @@ fn own_terminal(number: usize) -> String {
     )
 }
 
-/// Whether the output contains each shown line, in order. Numbers, identifiers and times match any others, and `...`
-/// matches any text.
+/// Checks that `output` contains each line of `shown` (the output printed in the docs), in order. Any word containing a
+/// digit matches any other such word, and `...` matches any text.
 fn shows(output: &str, shown: &str) -> Result<(), String> {
     let mut rest = output.lines();
     for line in shown.lines().filter(|line| !line.trim().is_empty()) {
@@ -233,7 +234,7 @@ fn run_document(harness: &Harness, path: &Path) {
         !words.is_empty() || !text.contains("ip address add"),
         "{name} needs a network namespace: install iproute2, and permit `unshare --map-root-user --net`"
     );
-    // A server in a code block that should end would otherwise run forever.
+    // Set a time limit, in case a code block that is expected to finish starts a server that runs forever.
     words.extend(["timeout", "120", "bash", "script"]);
     let search = std::env::var("PATH").unwrap_or_default();
     let output = Command::new(words[0])
@@ -421,7 +422,7 @@ fn links_lead_to_pages_and_headings() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Messages and comments send their readers to pages too.
+/// Error messages and comments refer to documentation pages by path, so check that those pages exist.
 #[test]
 fn pages_that_the_sources_name_exist() {
     let mut sources = files(&root().join("packaging"), &[""]);
@@ -494,7 +495,8 @@ fn with_current_files(page: &str) -> String {
     text
 }
 
-/// The pages contain copies, because mdBook's includes would leave a gap for those who read the plain Markdown.
+/// The pages contain copies of the example files, which can go stale. We don't use mdBook's includes instead, because
+/// people who read the plain Markdown wouldn't see the included text.
 #[test]
 fn copies_of_the_examples_are_up_to_date() {
     for document in documents() {

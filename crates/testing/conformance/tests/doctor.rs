@@ -134,7 +134,8 @@ fn a_member_reports_its_problems_until_they_are_repaired() {
     keys.pair("peer", &ca, "");
     page_with(member.client_port(), "unsafe-no-fsync");
 
-    // Opening a named pipe hangs, like a read from a disk that does not respond.
+    // Replace the key file with a named pipe. Opening the pipe blocks, which imitates a disk that has stopped
+    // responding.
     fs::remove_file(&key).expect("removed");
     assert!(conformance::run(Path::new("mkfifo"), &[&key]).0);
     let timed_out = || get(port, "/doctor").filter(|page| page.contains("have not finished"));

@@ -43,12 +43,13 @@ impl Machine {
             flags.join(" ")
         );
         fs::write(units.join("etcd.service"), unit).expect("written");
-        // The paths in the unit are looked up below the machine's root.
+        // Paths in the systemd unit are resolved relative to the fake machine's root, so link the real directory into
+        // it.
         let top: PathBuf = dir.components().take(2).collect();
         symlink(&top, root.join(top.file_name().expect("a name"))).expect("a link");
         symlink(&harness.mainstay, root.join("tools/mainstay")).expect("a link");
-        // Stub out the supervisors. A member reports whatever is running the tests as its supervisor, and the pasted
-        // commands must not touch that.
+        // Replace `systemctl`, `docker` and similar tools with no-ops. A member detects whatever supervises this test
+        // run as its own supervisor, so the commands that `doctor` suggests could otherwise affect the real machine.
         for supervisor in ["systemctl", "journalctl", "docker", "podman", "kubectl", "crictl"] {
             symlink("/bin/true", root.join("tools").join(supervisor)).expect("a link");
         }
@@ -313,7 +314,8 @@ fn a_removed_member_is_reported_on_its_machine_until_it_can_join() {
         errors.contains("Skipping an endpoint").then_some(())
     });
 
-    // Create the marker that `recover --join` leaves behind. It stops the member from starting unless told to join.
+    // Create the marker that `recover --join` leaves behind. While it exists, the member only starts if it is told to
+    // join a cluster.
     let wal = cluster.members[0].data().join("member/wal");
     fs::remove_dir_all(cluster.members[0].data()).expect("removed");
     fs::create_dir_all(wal.join("fffffffffffffffe-0000000000000000.wal")).expect("created");

@@ -107,7 +107,8 @@ fn a_3_7_member_answers_like_etcd_3_7() {
     check_same_responses("3.7");
 }
 
-/// A member of the release line `older` must refuse a directory of the line `newer`, and leave it unchanged.
+/// Checks that a member emulating release `older` refuses a data directory written by release `newer`, and leaves it
+/// unchanged.
 fn check_newer_is_refused(newer: &'static str, older: &'static str, words: &str) {
     let harness = Harness::find();
     let member = Member::new(&format!("newer-{newer}-{older}"));
@@ -170,7 +171,8 @@ fn an_emulated_release_line_limits_the_cluster_version() {
         let version = harness.ask_one(&member.endpoint(), "GET /version", "");
         (version["etcdcluster"].clone(), status["storageVersion"].clone())
     };
-    // The versions rise one line at a time. A restart as the same line must not raise them.
+    // Upgrade one minor version at a time. Restarting with the same emulated version must not raise the stored
+    // versions.
     for (line, stored) in [
         ("3.5", json!("")),
         ("3.5", json!("")),
@@ -213,7 +215,8 @@ fn a_cluster_keeps_its_release_when_mainstay_takes_over() {
         let etcd = Program::Etcd(line);
         let mut cluster = Cluster::start(&harness, &format!("takes-over-{line}"), &[etcd; 3], &[]);
         cluster.put(0, "before");
-        // One member joins without data, the others go on with their directories.
+        // Switch the cluster to Mainstay. Member 1 is replaced by a new, empty member, while the other two keep their
+        // data directories.
         cluster.replace(1, 0, DEFAULT, &[]);
         cluster.wait(1);
         for at in [0, 2] {
@@ -228,7 +231,7 @@ fn a_cluster_keeps_its_release_when_mainstay_takes_over() {
             assert!(server.starts_with(line), "{line}: {version}");
             assert_eq!(version["etcdcluster"], json!(format!("{line}.0")));
         }
-        // etcd of the same release takes the directories back.
+        // Switch back to the original etcd release, on the same data directories.
         for at in [0, 1, 2] {
             cluster.programs[at] = etcd;
             cluster.restart(at, Stop::Term);
@@ -280,7 +283,8 @@ fn a_leader_tells_restored_members_of_3_5_the_cluster_version() {
     });
 }
 
-/// The cluster has no leader, so the new member cannot learn the cluster version from the raft log.
+/// The new member joins while the cluster has no leader, so it can't learn the cluster version from the raft log. It
+/// must still emulate the cluster's release, both after joining and after a restart.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_restarts_directly_after_its_join_keeps_the_release_line() {

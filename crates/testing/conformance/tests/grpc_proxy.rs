@@ -50,7 +50,7 @@ impl Drop for Proxy {
     }
 }
 
-/// Calls that change nothing, so that their responses do not depend on the order.
+/// Read-only requests, which give the same responses in whatever order they are sent.
 fn reads() -> Vec<Question> {
     let mut questions: Vec<Question> = [
         ("etcdserverpb.KV/Range", r#"key: "a""#),
@@ -137,7 +137,7 @@ fn a_proxy_responds_like_its_member() {
     }
     let questions = reads();
     let expected = harness.ask(&member.endpoint(), &questions);
-    // Serializable reads come from the cache the second time.
+    // Send everything twice, because the proxy answers a repeated serializable read from its cache.
     for _ in 0..2 {
         let found = harness.ask(&proxy.endpoint(), &questions);
         for ((question, expected), found) in questions.iter().zip(&expected).zip(found) {
@@ -191,7 +191,8 @@ fn proxies_with_a_leasing_prefix_never_show_an_old_value() {
         harness.ask_one(&writer.endpoint(), "etcdserverpb.KV/Put", &put);
         let direct = r#"key: "tenant/k""#;
         let expected = harness.ask_one(&member.endpoint(), "etcdserverpb.KV/Range", direct);
-        // Read twice through each proxy. The first read acquires the key, and the second is served from memory.
+        // Read twice through each proxy. The first read makes the proxy cache the key, and the second is served from
+        // that cache.
         for proxy in proxies.iter().chain(&proxies) {
             let found = harness.ask_one(&proxy.endpoint(), "etcdserverpb.KV/Range", read);
             assert_eq!(found["kvs"][0]["value"], expected["kvs"][0]["value"], "{number}");

@@ -34,7 +34,8 @@ fn mainstay_and_etcd_join_each_others_clusters() {
             let name = format!("joining-{}-{was:?}", etcd.line()).replace(['(', ')', '"'], "");
             let mut programs = [was; 3];
             if etcd.line() == "3.8" {
-                // Without a member of 3.7, the cluster would have version 3.8, which Mainstay cannot join.
+                // Keep one 3.7 member in the cluster. Otherwise the cluster version would rise to 3.8, and Mainstay
+                // couldn't join.
                 programs[1] = ours;
             }
             let mut cluster = Cluster::start(&harness, &name, &programs, &[]);
@@ -122,7 +123,8 @@ fn a_forwarded_promotion_needs_and_carries_the_token_of_root() {
     }
 }
 
-/// A third member starts with wrong settings next to a cluster of two.
+/// A third member tries to join a two-member cluster with wrong settings. Mainstay must exit with the same error as
+/// etcd.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_cannot_join_exits_with_etcds_error() {
@@ -237,7 +239,7 @@ fn a_member_of_another_cluster_is_rejected() {
     }
 }
 
-/// The initial corruption check finds the difference.
+/// A member whose data differs from its peers' must fail the corruption check at startup.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_whose_data_differs_does_not_start() {
@@ -266,7 +268,8 @@ fn a_member_whose_data_differs_does_not_start() {
             .collect();
         assert!(!places.is_empty());
         for at in places {
-            // Change every copy in the same way, so that the file stays valid and only its hash differs.
+            // Change every copy of the value in the data file in the same way, so that the file stays valid and only
+            // its hash differs.
             bytes[at + 1] ^= 1;
         }
         fs::write(&db, bytes).expect("written");

@@ -14,7 +14,8 @@ fn every_acknowledged_write_survives_sigkill() {
             Program::Mainstay("3.7"),
             &["--snapshot-count=500", "--snapshot-catchup-entries=50"],
         );
-        // The journal grows all the time, so later rounds of the long form verify it less often.
+        // Verification gets slower as the journal of writes grows, so after ten rounds we only verify every tenth
+        // round.
         if member.journal().exists() && (round < 10 || round % 10 == 0) {
             eprintln!("kill round {round}: {}", member.verify(&harness).trim());
         }

@@ -1,5 +1,5 @@
-//! Locks and elections through the JSON gateway: clients wait or disconnect, leases end, and the member restarts. Each
-//! scenario runs with etcd and with Mainstay, and both must return the same facts.
+//! Tests locks and elections through the JSON gateway while clients wait or disconnect, leases expire, and the member
+//! restarts. The scenarios run against both etcd and Mainstay, and the results must match.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -189,7 +189,8 @@ fn elections_behave_as_in_etcd() {
     agree("elections", elections);
 }
 
-/// A cancelled call deletes its key, but that deletion can arrive after the client has retried through another member.
+/// A client cancels a lock call and retries it with the same lease, so both calls use the same key. The cancelled call
+/// cleans up by deleting its key, and that deletion can arrive after the retry. It must not remove the retry's key.
 #[test]
 fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
     let harness = Harness::find();
@@ -216,7 +217,8 @@ fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
         let repeated = wait_for(port, path, body(2));
         eventually("the key is written again", || (version() == "2").then_some(()));
         drop(first);
-        // Cancel another call as a barrier. Once its key is gone, the first call's deletion has been proposed too.
+        // We need to know when the first call's cleanup has run. Start and cancel another call: once that call's key is
+        // gone, the earlier cleanup must have been proposed too.
         let last = leaver(3);
         wait_for_queue(port, name, 3);
         drop(last);
@@ -231,8 +233,9 @@ fn a_cancelled_call_does_not_delete_the_key_of_a_repeated_one() {
     server.stop(Stop::Term);
 }
 
-/// Two calls with the same lease share a key. If the later call is cancelled, it deletes the key provided that the mod
-/// revision is still that of its own write. The winner must therefore rewrite the key to keep it safe.
+/// Two lock calls with the same lease share one key. When the later call is cancelled, it deletes that key unless
+/// someone has written to it since. The earlier call must therefore rewrite the key when it wins the lock, or it could
+/// lose the lock to that deletion.
 #[test]
 fn a_winner_disarms_the_deletion_of_a_later_call_with_its_lease() {
     let harness = Harness::find();
@@ -246,7 +249,8 @@ fn a_winner_disarms_the_deletion_of_a_later_call_with_its_lease() {
         post(port, path, &body(1));
         let winner = wait_for(port, path, body(2));
         wait_for_queue(port, name, 2);
-        // Play the part of the later call by hand: first its write, and then its conditional deletion.
+        // Imitate the later lock call by hand: write the shared key now, and send the conditional deletion further
+        // down.
         post(port, "kv/put", &json!({ "key": key, "lease": 2 }));
         let written = post(port, "kv/range", &json!({ "key": key }))[2]["kvs"][0]["mod_revision"].clone();
         post(port, "lease/revoke", &json!({ "ID": 1 }));
@@ -266,7 +270,8 @@ fn a_winner_disarms_the_deletion_of_a_later_call_with_its_lease() {
     server.stop(Stop::Term);
 }
 
-/// etcd lets both calls succeed, although the clients have lost their place in the queue.
+/// A waiting lock or campaign call must fail if its key is deleted. This differs from etcd, which lets the call succeed
+/// even though the client has lost its place in the queue.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_call_fails_if_its_key_is_deleted_while_it_waits() {
@@ -293,7 +298,7 @@ fn a_call_fails_if_its_key_is_deleted_while_it_waits() {
     }
 }
 
-/// The commands of etcdctl and the services of the server use the same keys, so they wait for each other.
+/// `etcdctl lock` and the server's lock service use the same keys, so each must wait for a lock that the other holds.
 #[test]
 fn etcdctl_and_the_lock_service_share_one_queue() {
     let harness = Harness::find();
@@ -352,7 +357,7 @@ fn a_lock_is_released_after_a_change_of_users() {
     let change = [&program, "ctl", &endpoints, root, "user", "add", "new:secret"];
     ctl(&[root], &[&["lock", "t", "--"], &change[..]].concat());
     ctl(&[root], &["lock", "t", "true"]);
-    // The renewals need a new token, too.
+    // Lease renewals must also log in again when their token becomes invalid.
     let mut holder = Command::new(&harness.mainstay)
         .args(["ctl", &endpoints, root, "lock", "--ttl=6", "u"])
         .stdout(Stdio::null())

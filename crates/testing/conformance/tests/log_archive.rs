@@ -13,13 +13,13 @@ use crate::backup::{ONCE, OURS, hash, json, tool, with_target};
 
 const EACH_SECOND: [&str; 2] = [ONCE, "--backup-log-interval=1s"];
 
-/// The duration of a long form.
+/// How long the tests should keep running, if `MAINSTAY_ARCHIVE_MINUTES` asks for a long run.
 fn long_form() -> Option<Duration> {
     let minutes: u64 = std::env::var("MAINSTAY_ARCHIVE_MINUTES").ok()?.parse().ok()?;
     Some(Duration::from_secs(minutes * 60))
 }
 
-/// Yields `count` round numbers, and in the long form continues until its time is up.
+/// Yields at least `count` round numbers. In a long run, it keeps yielding until the requested time is up.
 fn rounds(count: usize) -> impl Iterator<Item = usize> {
     let end = Instant::now() + long_form().unwrap_or_default();
     (0..).take_while(move |round| *round < count || Instant::now() < end)
@@ -46,7 +46,7 @@ fn wait_for_archive(cluster: &Cluster<'_>) -> u64 {
     status["header"]["revision"].as_u64().expect("a revision")
 }
 
-/// Waits for the beginning of a second, and returns it.
+/// Waits until the wall clock reaches the next whole second, and returns that time.
 fn next_second() -> String {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
     let second = now() + 1;
@@ -145,7 +145,7 @@ fn each_second_of_a_run_with_faults_has_the_state_that_the_cluster_had() {
         check(&cluster, "ctl snapshot save live.db", 0);
         moments.push((content(&cluster, "live.db"), next_second()));
     }
-    // The log archive has to reach beyond the last moment.
+    // Write once more, so that the log archive extends past the last point in time that we are going to restore.
     cluster.put(0, "end");
     wait_for_archive(&cluster);
     for (expected, time) in moments {
@@ -186,15 +186,16 @@ fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
             );
         }
     }
-    // The long form uses the default archive interval, which is as long as the timeout below. Sleep first so that the
-    // wait doesn't time out.
+    // Long runs use the default archive interval, which is as long as the timeout in `wait_for_archive`. Sleep first,
+    // so that the timeout can't expire before the next upload.
     thread::sleep(long_form().map_or(Duration::ZERO, |_| Duration::from_secs(30)));
     let revision = wait_for_archive(&cluster);
     let at = format!("--rev={revision}");
     let keys = |command| json(&check(&cluster, &format!("{command} get a z {at} -w json"), 0))["kvs"].take();
     assert_eq!(keys("backup"), keys("ctl"));
     assert!(gaps(&cluster).is_empty());
-    // A backup may be unverified, because the load compacts often.
+    // Accept backups that are merely unverified, because the background client's frequent compactions can prevent
+    // verification. None may be damaged.
     let mut verify = std::process::Command::new(&harness.mainstay);
     let output = verify
         .args(["backup", "verify", "--all"])
@@ -285,7 +286,8 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
     });
 }
 
-/// Fills this many WAL segments while all uploads fail. The restart at the end purges the segments that are not held.
+/// Starts a member and fills `segments` WAL segments while all uploads fail. It then restarts the member, which purges
+/// any segments that `--backup-log-hold` doesn't keep for the log archive.
 fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, segments: u32, hold: &str) -> Cluster<'a> {
     let flags = [
         ONCE,
@@ -298,7 +300,7 @@ fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, segments: u32,
     let mut cluster = Cluster::start(harness, &format!("archive-hold-{hold}"), &[OURS], &flags);
     wait_for_archive(&cluster);
     bucket.fail(Some(("PUT", "", Fault::Status(403))));
-    // The lease does not exist, so these entries do not make the data file larger.
+    // These puts name a lease that doesn't exist, so they fail. They fill the WAL without growing the data file.
     for _ in 0..33 * segments {
         assert!(
             cluster
@@ -360,7 +362,8 @@ fn a_backup_follows_a_gap() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
     let mut cluster = write_during_outage(&harness, &bucket, 2, "128MB");
-    // The member must release the held WAL segment, because it can't close the gap and the backup may need the space.
+    // The log archive now has a gap, so the member starts a new backup. It must also release the WAL segment that it
+    // was keeping for the archive, because that segment can't fill the gap and the backup may need the disk space.
     eventually("the backup has begun", || {
         let log = cluster.server(0).log();
         let (_, rest) = log.split_once("the log archive needs a new backup")?;
@@ -391,7 +394,8 @@ fn a_stalled_target_delays_no_write_and_loses_no_second() {
     bucket.fail(Some(("PUT", ".log", Fault::Stall)));
     cluster.put(0, "a");
     eventually("the upload stalls", || bucket.is_stalled().then_some(()));
-    // Wait two seconds, because the first may end before the member has noticed the write.
+    // Wait for two second boundaries after each write, because the first may pass before the member's archiver has
+    // noticed the write.
     let write = |round: usize| {
         (
             cluster.ctl(0, &["put", "a", &round.to_string()]),
@@ -421,7 +425,8 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
     let mut cluster = Cluster::start(&harness, "archive-fork", &[OURS], &EACH_SECOND);
-    // Add some shared revisions, because `--at=latest` refuses a history that has lost half of its revisions.
+    // Add some revisions before the history forks, because `--at=latest` refuses a history that has lost half of its
+    // revisions.
     for _ in 0..4 {
         cluster.ctl(0, &["put", "a", "zero"]);
     }
@@ -429,10 +434,11 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     let (data, old) = (cluster.members[0].data(), cluster.members[0].dir.join("old"));
     cluster.stop(0, Stop::Term);
     conformance::copy(&data, &old);
-    // Restore points have one-second resolution, so keep the later writes out of the first backup's second.
+    // Wait for the next second. Restore points have one-second resolution, so the following writes must not fall in the
+    // same second as the first backup.
     next_second();
-    // Fork the history three times. The second fork reuses the first fork's indexes, terms and revisions, and the third
-    // is shorter.
+    // Fork the history three times, by restarting from the same old data directory and writing different values. The
+    // second fork has the same indexes, terms and revisions as the first, and the third has fewer.
     let times = [("one", 2), ("two", 2), ("three", 1)].map(|(value, puts)| {
         fs::remove_dir_all(&data).expect("the data");
         conformance::copy(&old, &data);

@@ -1,5 +1,5 @@
-//! Membership changes in a cluster with one voter: learners are added, updated and removed, and cannot be promoted.
-//! Mainstay must answer like etcd, and each program must continue on the directory of the other one.
+//! Tests membership changes in a cluster with one voter, by adding, updating and removing learners that aren't ready
+//! for promotion. Mainstay must respond like etcd, and each must be able to start on the other's data directory.
 
 use conformance::{Harness, Member, Program, Question, Stop, without};
 use serde_json::{Value, json};
@@ -31,7 +31,8 @@ fn ask(harness: &Harness, member: &Member, seen: &mut Vec<Value>, method: &str, 
             ],
         );
     }
-    // Members are sorted by ID, and the ID depends on the second in which the member was added.
+    // Put the members in a stable order. The server sorts them by ID, and IDs vary between runs because they depend on
+    // the time at which a member was added.
     for members in answer
         .answers
         .iter_mut()
@@ -69,8 +70,9 @@ fn learners(harness: &Harness, member: &Member, first: Program, then: Program) -
     );
     assert_eq!(added["member"]["peerURLs"], json!(["http://127.0.0.1:9"]));
     let learner = id_of(&added["member"]);
-    // Try a URL that is in use, and then one learner too many. Member IDs derive from the URLs and the current second,
-    // so the first request adds a second URL to avoid failing with a duplicate ID instead.
+    // Two additions must be refused: one whose peer URL is already in use, and one that exceeds the learner limit. The
+    // first has an extra URL because member IDs are derived from the URLs and the current second. With identical URLs,
+    // it could fail for a duplicate ID instead.
     ask(
         harness,
         member,
@@ -120,9 +122,9 @@ fn learners(harness: &Harness, member: &Member, first: Program, then: Program) -
     let server = member.start(harness, first, &[]);
     ask(harness, member, &mut seen, LIST, "linearizable: true");
     ask(harness, member, &mut seen, "etcdserverpb.KV/Range", "key: 'k'");
-    // Changes that are refused at apply time must come after the last restart, because etcd accepts them when it
-    // replays its WAL. They use new URLs, since reusing the first learner's URL within the same second would produce
-    // the same member ID.
+    // Test refused membership changes only after the last restart, because etcd wrongly accepts them when it replays
+    // its WAL. Use new peer URLs here: member IDs are derived from the URLs and the current second, so reusing the
+    // first learner's URL could produce its ID again.
     ask(
         harness,
         member,

@@ -9,8 +9,8 @@ const TXN: &str = "etcdserverpb.KV/Txn";
 const PUT: &str = "etcdserverpb.KV/Put";
 const RANGE: &str = "etcdserverpb.KV/Range";
 
-/// A transaction that puts a key. The nested transactions are in its failure branch, because clients cannot decode
-/// deeply nested responses either.
+/// Builds a transaction that puts a key and contains `depth` levels of nested transactions. The nesting goes in the
+/// failure branch, which doesn't run, because clients couldn't decode a deeply nested response.
 fn nested(depth: usize, key: &str) -> String {
     let put = format!("success {{ request_put {{ key: '{key}' value: 'v' }} }}");
     let open = "failure { request_txn { ".repeat(depth);
@@ -18,7 +18,8 @@ fn nested(depth: usize, key: &str) -> String {
     format!("{put} {open} {put} {close}")
 }
 
-/// A put of the key `w` whose `lease` is a string and whose `prev_kv` is a group.
+/// A hand-encoded put of the key `w` with wrong protobuf wire types: `lease` is encoded as a string and `prev_kv` as a
+/// group.
 const WRONG_WIRE: &str = "hex:0a01771201761a036162632324";
 
 fn check(harness: &Harness, line: &'static str) {

@@ -170,7 +170,8 @@ const COUNTED: &[&str] = &[
     "etcd_server_healthcheck{name=\"serializable_read\",type=\"livez\"}",
 ];
 
-/// Sends requests to a server. Returns the counters that must be equal, among them those of all gRPC methods of etcd.
+/// Starts a server, sends it a fixed set of requests, and returns the counters that must match between etcd and
+/// Mainstay. These include the per-method gRPC counters.
 fn count_requests(harness: &Harness, member: &Member, program: Program) -> BTreeMap<String, f64> {
     let server = member.start(harness, program, &["--metrics=extensive"]);
     for n in 0..5 {
@@ -226,9 +227,10 @@ fn count_requests(harness: &Harness, member: &Member, program: Program) -> BTree
             "grpc_server_msg_sent",
         ];
         let of_call = counts.iter().any(|start| name.starts_with(start)) && name.contains("etcdserverpb");
-        // Timing decides whether a client that disconnects counts as finished or as canceled.
+        // Skip the status counters for `LeaseKeepAlive`. Whether a disconnected stream counts as finished or as
+        // cancelled depends on timing.
         let of_call = of_call && !(name.contains("handled_total") && name.contains("\"LeaseKeepAlive\""));
-        // The number of messages depends on the size of the file.
+        // Skip the message counter for `Snapshot`, because it depends on the size of the data file.
         let of_call = of_call && !(name.contains("msg_sent") && name.contains("\"Snapshot\""));
         of_call || name.starts_with("etcd_server_learner_promote_failures")
     });
@@ -275,10 +277,10 @@ impl Drop for Watcher {
     }
 }
 
-/// The programs have files of different sizes, but the metrics must agree with Status. The number of open descriptors
-/// must be plausible.
+/// Checks that the size metrics agree with the server's own `Status` response, since etcd's and Mainstay's files differ
+/// in size and can't be compared directly. Also checks that the number of open file descriptors is plausible.
 fn check_sizes(harness: &Harness, member: &Member, page: &Page) {
-    // A commit between the two requests may change the size.
+    // Retry, because a commit between fetching the metrics and fetching the status can change the file size.
     eventually("the metrics have the size of the status", || {
         let page = Page::of(member.client_port());
         let status = harness.ask_one(&member.endpoint(), "etcdserverpb.Maintenance/Status", "");
@@ -331,7 +333,8 @@ fn summary(answer: &str) -> String {
             .find(|line| line.to_ascii_lowercase().starts_with(wanted));
         out.push_str(&format!(" | {}", line.unwrap_or_default().to_ascii_lowercase()));
     }
-    // etcd runs its checks in any order. Other tests compare the metrics.
+    // Sort the lines, because etcd lists its health checks in random order. The body of `/metrics` is left out, since
+    // other tests compare it.
     let mut lines: Vec<&str> = body.lines().collect();
     lines.sort_unstable();
     if !head.contains("version=0.0.4") && !head.contains("application/json; charset=utf-8") {
@@ -566,7 +569,7 @@ fn log_lines_that_scripts_read_have_etcds_fields() {
         let fields = |log: &str| field_names(&line_of(log, message).unwrap_or_default());
         assert_eq!(fields(&theirs), fields(&ours), "{message}");
     }
-    // Slow reads have a prefix. Values never appear in the server log.
+    // The warning about a slow read must have etcd's `prefix` field, and the log must never contain stored values.
     for log in [&theirs, &ours] {
         assert!(
             log.contains("\"prefix\":\"read-only range \",\"request\":\"key:\\\"k\\\""),
@@ -660,7 +663,7 @@ fn a_data_file_with_much_free_space_is_defragmented_at_the_start() {
             let size = status["dbSize"].as_str().and_then(|text| text.parse().ok());
             size.expect("a size")
         };
-        // The first threshold is too high for a defragmentation, the second one is low enough.
+        // With a threshold of 100 MB the member must skip defragmentation at startup, and with 3 MB it must defragment.
         let mut seen = Vec::new();
         for megabytes in [100, 3] {
             let flag = format!("--bootstrap-defrag-threshold-megabytes={megabytes}");
@@ -689,7 +692,8 @@ fn a_data_file_with_much_free_space_is_defragmented_at_the_start() {
     );
 }
 
-/// Reporting readiness here would let a rolling restart move on to the next member too early.
+/// A member without a leader must not tell systemd that it is ready, because a rolling restart would then move on to
+/// the next member too early.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn systemd_is_not_notified_by_a_member_that_accepts_clients_without_a_leader() {
@@ -750,7 +754,7 @@ fn systemd_is_notified_when_clients_are_served() {
         let mut message = [0; 64];
         let len = daemon.recv(&mut message).expect("a message");
         assert_eq!(&message[..len], b"READY=1", "{program:?}");
-        // Clients must be served from this moment on.
+        // The member has told systemd that it is ready, so it must accept requests straight away.
         member.ctl(&harness, &["put", "k", "v"]);
         child.end();
     }

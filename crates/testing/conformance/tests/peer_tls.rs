@@ -1,5 +1,5 @@
-//! TLS between the members of a cluster of Mainstay and etcd: with certificates of one authority, with self-signed
-//! ones, and with a member that the others reject.
+//! Tests peer TLS in clusters that mix Mainstay and etcd. It covers certificates from a shared CA, self-signed
+//! certificates, and a member whose certificate the others reject.
 
 use conformance::cluster::Cluster;
 use conformance::keys::Keys;
@@ -11,7 +11,7 @@ const MIXED: [Program; 3] = [
     Program::Mainstay("3.7"),
 ];
 
-/// Makes an authority and a pair, and returns the flags of members that use them for their peer URLs.
+/// Creates a CA and a certificate signed by it, and returns the member flags that use them for peer TLS.
 fn peer_flags(cluster: &Cluster<'_>, name: &str) -> Vec<String> {
     let (keys, pair) = (Keys::new(&cluster.members[0].dir), format!("{name}-pair"));
     keys.pair(&pair, &keys.authority(name), "");

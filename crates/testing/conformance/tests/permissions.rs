@@ -10,7 +10,8 @@ use conformance::keys::Keys;
 use conformance::{Answer, Harness, Member, Program, Question, Server, Stop, eventually, free_port, without};
 use serde_json::Value;
 
-/// Key ranges in prototext: inside and outside of the permitted ranges, across their borders, and odd ones.
+/// The key ranges to test, in prototext. They lie inside, outside and across the boundaries of the permitted ranges,
+/// and a few are edge cases.
 const RANGES: &[&str] = &[
     "key: 'r/1'",
     "key: 'w/1'",
@@ -23,7 +24,7 @@ const RANGES: &[&str] = &[
     "key: 'q' range_end: 's'",
     "key: 'p/' range_end: 'p0'",
     "key: 'p/1' range_end: 'p1'",
-    // Two adjacent ranges of one role.
+    // This range spans two adjacent permissions of the same role.
     "key: 'a' range_end: 'c'",
     "key: 'a1' range_end: 'b1'",
     "key: 'c'",
@@ -152,7 +153,7 @@ const USERS_BY_TOKEN: &[Caller] = &[
         then: NO_SPACE,
         ..forged("", "abcdefghijklmnop.1")
     },
-    // These clients keep the tokens that they had before the change.
+    // These clients log in before root changes their user or role, and then keep using their old tokens.
     after(
         "again",
         &[
@@ -191,7 +192,7 @@ const USERS_BY_CERTIFICATE: &[Caller] = &[
     },
 ];
 
-/// Invalid tokens, and valid ones in other headers. A few requests are enough for these clients.
+/// Clients that send an invalid token, or a valid token in an unusual header. We test each with only a few requests.
 const ODD_TOKENS: &[Caller] = &[
     forged("empty token", ""),
     forged("token without an index", "abcdefghijklmnop"),
@@ -489,7 +490,7 @@ fn few_questions() -> Questions {
 }
 
 fn gateway_questions() -> Questions {
-    // The keys are `r/1` and `x/1`.
+    // Request bodies for the JSON gateway. The base64 keys decode to `r/1` and `x/1`.
     const BODIES: &[(&str, &str)] = &[
         ("kv/range", "{\"key\":\"ci8x\"}"),
         ("kv/range", "{\"key\":\"eC8x\"}"),
@@ -548,13 +549,15 @@ fn fact(mut answer: Answer) -> String {
         "mod_revision",
     ];
     if answer.answers.is_empty() && ["OK", "DeadlineExceeded"].contains(&answer.code.as_str()) {
-        // etcd may end an `Observe` stream just before its client does.
+        // An `Observe` stream without messages may be ended by etcd or by the client's deadline, whichever comes first,
+        // so treat both results alike.
         return "silence".to_owned();
     }
     for answer in &mut answer.answers {
         without(answer, RANDOM_FIELDS);
         hide_long_ids(answer);
-        // The server sorts them by ID.
+        // The server sorts these lists by ID, and IDs differ between runs, so sort them again now that the IDs are
+        // hidden.
         for list in ["leases", "members"] {
             if let Some(Value::Array(list)) = answer.get_mut(list) {
                 list.sort_by_key(ToString::to_string);
@@ -712,7 +715,8 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Sends the requests of a client, first those to the gateway, and records the responses.
+    /// Sends `questions` with the credentials of `caller`, and records the responses in `observations`. Requests for
+    /// the JSON gateway go first.
     fn ask(&self, caller: &Caller, questions: Questions, observations: &mut Observations) {
         self.reset();
         let token = match (caller.login, caller.token) {
@@ -736,7 +740,8 @@ impl<'a> Subject<'a> {
         observations: &mut Observations,
     ) {
         let (header, before) = caller.header.unwrap_or((header, ""));
-        // Without an `Accept` header, etcd may run a gateway request as the user in the server's own certificate.
+        // Always send an `Accept` header. Without it, etcd may run a gateway request as the user named in the server's
+        // own certificate.
         let mut flags = vec!["-header=Accept=*/*".to_owned()];
         flags.extend(token.map(|token| format!("-header={header}={before}{token}")));
         let mut endpoint = self.member.endpoint();
@@ -746,7 +751,7 @@ impl<'a> Subject<'a> {
         }
         let (names, mut questions): (Vec<_>, Vec<_>) = questions.into_iter().unzip();
         for request in questions.iter_mut().flat_map(|question| &mut question.request) {
-            // The URL of an existing member.
+            // The placeholder `PEER` stands for the peer URL of an existing member.
             *request = request.replace("PEER", &self.member.peer());
         }
         let answers = self.harness.ask_as(&endpoint, &flags, &questions);
@@ -760,7 +765,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// An authority, a pair for the server, and a pair for each common name of a client.
+/// Creates a CA, a server certificate, and a client certificate for each common name that the tests use.
 fn certificates(member: &Member) -> Keys {
     let keys = Keys::new(&member.dir);
     let ca = keys.authority("ca");

@@ -47,10 +47,10 @@ fn until_question(cluster: &Cluster, at: usize, line: &str) -> Child {
     child
 }
 
-/// Types an answer. The output must contain `expected`.
+/// Types `typed` at the prompt of a running `recover`, and checks that its output contains `expected`.
 #[track_caller]
 fn answer(mut child: Child, typed: &str, expected: &str) -> String {
-    // A command that refuses does not read its input.
+    // Ignore write errors, because `recover` exits without reading its stdin when it refuses to run.
     let _ = writeln!(child.stdin.take().expect("a pipe"), "{typed}");
     let output = child.wait_with_output().expect("it ends");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -170,7 +170,8 @@ fn lose_two(program: Program) {
     let old = all_keys(&cluster, 0);
     kill(&mut cluster, &[0]);
 
-    // The official client sees a revision that the survivor lacks, and keeps its watch through the recovery.
+    // Make etcd's own client see a revision that the surviving member doesn't have. The client keeps its watch open
+    // throughout the recovery.
     cluster.put(1, "lost");
     let mut watch = Command::new(harness.etcd_program("3.7", "etcdctl"))
         .args([
@@ -367,8 +368,8 @@ fn the_data_file_of_another_cluster_counts_as_damage() {
     refuses(&cluster, 0, "", "belongs to another cluster");
 }
 
-/// This member was added by a WAL entry that the data file hasn't applied yet, so its absence from the data file's
-/// member list proves nothing.
+/// The member must notice that its data file belongs to another cluster. It can't tell from its absence in the file's
+/// member list, because the file of a member that has just joined may not list that member yet either.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_has_joined_refuses_the_data_file_of_another_cluster() {
@@ -453,7 +454,8 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     refuses(&cluster, 0, &format!("{identity} --plan"), "the backup as of");
     refuses(&cluster, 1, "--plan", "all entries of this member");
 
-    // If uploads appear while the prompt is open, some members are still running where this machine can't reach them.
+    // Make new uploads appear in the backup target while `recover` waits at its prompt. It must refuse to continue,
+    // because uploads mean that some member is still running where this machine can't reach it.
     let away = outside.dir.join("away");
     fs::rename(&dir, &away).expect("renamed");
     let asking = until_question(&cluster, 1, "");
@@ -477,7 +479,7 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
 fn a_moment_among_unarchived_changes_is_refused() {
     let (harness, outside) = (Harness::find(), Member::new("recover-unarchived"));
     let target = format!("--backup-target={}", outside.dir.join("target").display());
-    // The member has no target, so it uploads nothing.
+    // Start the member without a backup target, so that only the manual backups below are uploaded.
     let flags = ["--backend-batch-interval=5s", "--bcrypt-cost=4"];
     let mut cluster = Cluster::start(&harness, "recover-unarchived", &[OURS], &flags);
     let endpoints = format!("--endpoints={}", cluster.endpoint(0));
@@ -531,7 +533,7 @@ fn the_history_from_before_a_restore_does_not_replace_the_writes_after_it() {
     (0..20).for_each(|_| cluster.put(0, "discarded"));
     let now = ["backup", "now", &target, "--endpoints", &cluster.endpoint(0)];
     assert!(run(&harness.mainstay, &now).0);
-    // The target rounds its times up to whole seconds.
+    // Backup times are rounded up to whole seconds, so wait until the backup's timestamp is in the past.
     let saved = Instant::now();
     cluster.restore(&file);
     eventually("the backup is in the past", || {
@@ -577,7 +579,8 @@ fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, first: Value, seco
             "{flags}: {now}"
         );
         kill(&mut cluster, &[0]);
-        // Each recovery creates a new cluster, and the next one must confirm that all of them are gone.
+        // Each recovery creates a new cluster. Add its ID to `gone`, because the next recovery has to confirm that all
+        // earlier clusters are gone.
         (gone, last) = (format!("m1 m2 {gone} {}", cluster_id(&last)), now);
     }
 }
@@ -612,18 +615,18 @@ fn a_cluster_with_stopped_members_is_left_alone() {
         refuses(&cluster, 0, line, HAS_LEADER);
     }
     refuses(&cluster, 0, &join, "stop all old members");
-    // The data disk is not mounted.
+    // Move the data directory away, as if the data disk weren't mounted.
     let (data, away) = (cluster.members[0].data(), cluster.members[0].dir.join("away"));
     fs::rename(&data, &away).expect("renamed");
     refuses(&cluster, 0, "", HAS_LEADER);
-    // The settings name the parent of the data directory.
+    // Imitate a `--data-dir` that points to the parent of the real data directory.
     fs::create_dir_all(data.join("default/member")).expect("created");
     for line in ["", &join] {
         refuses(&cluster, 0, line, "the data of a member is in");
     }
     fs::remove_dir_all(&data).expect("removed");
     fs::rename(&away, &data).expect("renamed");
-    // The processes hang, as with a stuck disk.
+    // Freeze the other two members, as a stuck disk would.
     for at in [1, 2] {
         assert!(
             run(
@@ -679,7 +682,8 @@ fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
     keys.pair("client", &ca, "");
     cluster.start_all();
     cluster.make_leader(1);
-    // The first member must have the client URLs of the others on its disk.
+    // A linearizable read makes member 0 catch up, so that it has stored the other members' client URLs before it
+    // stops.
     cluster.ctl_until_success(0, &["get", "a"]);
     cluster.stop(0, Stop::Term);
     // Expired and not yet valid certificates also stand in for a wrong clock.
@@ -694,7 +698,8 @@ fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
     for pair in ["expired", "early", "foreign", "missing"] {
         cluster.flags = [usual.clone(), keys.server("peer-", "ca", pair)].concat();
         if pair == "foreign" {
-            // The client ports still accept the member's other certificate.
+            // Only the peer certificate is untrusted so far, so `recover` can still reach the client ports and find the
+            // leader.
             refuses(&cluster, 0, "", "the cluster has a leader");
         }
         cluster.flags.extend(keys.server("", "ca", pair));
@@ -798,7 +803,7 @@ fn repair(damaged: Option<&str>) {
     let id = cluster_id(&all_keys(&cluster, 0));
     cluster.stop(0, Stop::Term);
     cluster.put(1, "after");
-    // The list may include the damaged member.
+    // `--join` must work even if its list of endpoints includes the damaged member itself.
     let mut line = format!("--join={}", [0, 1, 2].map(|at| cluster.endpoint(at)).join(","));
     cluster.flags.push(line.clone());
     match damaged {
@@ -857,13 +862,15 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     keys.pair("foreign", &keys.authority("other"), "");
     (cluster.scheme, cluster.flags) = ("https", keys.server("peer-", "ca", "member"));
     cluster.start_all();
-    // Write far more entries than the empty cluster will accumulate from its starts and elections.
+    // Give the original cluster a much longer raft log than the empty cluster that we start later will get from its
+    // elections.
     (0..60).for_each(|_| cluster.put(0, "a"));
     let old = all_keys(&cluster, 0);
     cluster.stop(0, Stop::Term);
     kill(&mut cluster, &[1, 2]);
 
-    // The first member also starts once without its data, so that the empty cluster lists its client URL.
+    // Start all three members without data, so that they form an empty cluster. Member 0 has to take part so that this
+    // cluster lists its client URL, but it gets its real data back afterwards.
     let (data, away) = (cluster.members[0].data(), cluster.members[0].dir.join("away"));
     fs::rename(&data, &away).expect("renamed");
     for at in [1, 2] {
@@ -875,7 +882,7 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     fs::remove_dir_all(&data).expect("removed");
     fs::rename(&away, &data).expect("renamed");
     for line in [String::new(), format!("--join={}", cluster.endpoint(1))] {
-        // During an election, the command refuses for another reason.
+        // Retry, because during an election `recover` refuses with a different message.
         eventually("recover reports the loss", || {
             recover(&cluster, 0, &line, "nothing was changed")
                 .contains("have lost data")
@@ -883,8 +890,8 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
         });
     }
 
-    // Isolate the member with an untrusted certificate. Otherwise it would follow, lead or exit, depending on the
-    // terms.
+    // Give the member an untrusted peer certificate to keep it isolated. If it could reach the others, it would become
+    // a follower, become the leader or exit, depending on their raft terms.
     cluster.flags = keys.server("peer-", "other", "foreign");
     cluster.spawn(0, &[]);
     let endpoints = format!("--endpoints={}", cluster.endpoint(1));

@@ -103,7 +103,7 @@ fn listed_metrics_occur_in_the_sources() {
         endings.any(has) || v2_counter.is_some_and(has)
     };
     let mut unknown = entries("metrics.md");
-    // The page also has tables of label values, which contain no underscore.
+    // Ignore entries without an underscore. They are label values, which the page lists in tables too.
     unknown.retain(|name| name.contains('_') && !has(name) && !is_assembled(name));
     assert!(unknown.is_empty(), "metrics.md is outdated: {unknown:#?}");
 }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use conformance::{Harness, Member, Program, Question, Stop, copy, differences, eventually};
 
-/// The name of the case, how to damage the directory, and what the last log line must name.
+/// A test case: its name, a function that damages the data directory, and the texts that the member's last log line
+/// must contain.
 type Damage = (&'static str, fn(&Path), &'static [&'static str]);
 
 fn files(dir: &Path, end: &str) -> Vec<PathBuf> {
@@ -83,7 +84,8 @@ const DAMAGES: &[Damage] = &[
                 bytes[at] ^= 0x01;
             });
         },
-        // If the change hits the length of a record, the WAL seems to end there.
+        // Expect only the directory in the error. If the flipped bit is in a record's length, the WAL just appears to
+        // end early.
         &["member/wal"],
     ),
     (
@@ -105,7 +107,8 @@ const DAMAGES: &[Damage] = &[
         "the segment is truncated",
         |data| {
             change(&segments(data)[0], |bytes| {
-                // Records are aligned to eight bytes, so this always cuts through a record.
+                // Records are aligned to eight bytes, so truncating at four bytes past a boundary always splits a
+                // record.
                 let half = used(bytes) / 16 * 8 + 4;
                 bytes.truncate(half);
             });
@@ -177,7 +180,8 @@ const DAMAGES: &[Damage] = &[
     ),
 ];
 
-/// Before 3.7, a member starts from the newest snapshot file. Since 3.7, it does not read these files.
+/// Damage to snapshot files, which only matters before 3.7. Those releases start from the newest snapshot file, whereas
+/// 3.7 doesn't read snapshot files at all.
 const DAMAGES_OF_3_6: &[Damage] = &[
     (
         "a byte of the newest snapshot file is changed",
@@ -275,7 +279,7 @@ fn damaged_directories_of_mainstay_are_refused() {
     check_damages(Program::Mainstay("3.7"), DAMAGES, "damage-ours");
 }
 
-/// Mainstay goes further than etcd here, which refuses to start without the data file for its newest snapshot.
+/// Mainstay rebuilds a lost data file by replaying the WAL. etcd refuses to start in this situation.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_missing_or_empty_data_file_is_rebuilt_from_a_complete_wal() {
@@ -291,7 +295,7 @@ fn a_missing_or_empty_data_file_is_rebuilt_from_a_complete_wal() {
         let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
         member.verify(&harness);
         server.stop(Stop::Term);
-        // etcd continues with the new data file.
+        // etcd must be able to start on the rebuilt data file.
         let server = member.start(&harness, Program::Etcd("3.7"), &[]);
         member.verify(&harness);
         server.stop(Stop::Term);
@@ -351,7 +355,8 @@ fn a_member_waits_for_a_locked_directory() {
         member.ctl(&harness, &["put", "a", "1"]);
         let other = member.with_other_ports();
         let mut waiter = other.spawn(&harness, second, &["--log-level=debug"]);
-        // etcd warns after ten seconds. Before that, nothing shows that it waits for the lock.
+        // Wait for the warning about the locked directory, which etcd logs after ten seconds. It is the only sign that
+        // the second process is waiting for the lock.
         eventually("the second process warns", || {
             assert!(waiter.ended().is_none(), "{second:?} ended:\n{}", waiter.log());
             waiter

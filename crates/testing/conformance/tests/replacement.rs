@@ -11,8 +11,8 @@ use conformance::{Harness, Member, Program, Stop, eventually};
 /// Mainstay without an emulated version, so that it follows the cluster that it joins.
 const JOINER: Program = Program::Mainstay("");
 
-/// The (leader, follower) programs to test: etcd leading on each release line, and in the long form also Mainstay
-/// leading.
+/// The (leader, follower) combinations to test. etcd leads on each release line, and long runs add combinations in
+/// which Mainstay leads.
 fn leaders_and_followers(harness: &Harness) -> Vec<(Program, Program)> {
     let mut pairs = harness.pairs().to_vec();
     pairs.retain(|(etcd, _)| etcd.line() != "3.8");
@@ -80,7 +80,8 @@ fn replace(cluster: &Cluster<'_>, through: usize, old: &str, new: usize) -> Comm
 fn kill_after(command: &mut Command, text: &str) {
     let mut child = command.stdout(Stdio::piped()).spawn().expect("it runs");
     let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    // Also accept the final line, because the previous run may have completed this step before it was killed.
+    // Also accept the command's final line ("the voters ..."). An earlier run may have completed the step that prints
+    // `text` before it was killed, in which case this run skips that step.
     let found =
         lines.any(|line| line.is_ok_and(|line| line.starts_with(text) || line.starts_with("the voters")));
     let _ = child.kill();
@@ -112,8 +113,8 @@ fn a_member_with_an_empty_disk_replaces_itself_although_it_is_killed_at_each_ste
         cluster.stop(2, Stop::Kill);
         cluster.programs[2] = JOINER;
 
-        // Wrong settings must not cause a member's removal. Try a wrong WAL directory, then m2's settings on another
-        // machine.
+        // A member that is started with wrong settings must not remove anyone from the cluster. Try a wrong WAL
+        // directory first, and then m2's settings on a different machine.
         let wal = format!("--wal-dir={}", cluster.members[2].dir.join("other").display());
         run_until(&mut cluster, 2, &[&join, &wal], "check --wal-dir");
         let other = add_machine(&mut cluster, "rejoin-other", JOINER);
@@ -146,7 +147,8 @@ fn a_member_with_an_empty_disk_replaces_itself_although_it_is_killed_at_each_ste
         });
         cluster.stop(2, Stop::Kill);
         run_until(&mut cluster, 2, &[&join], "now serving peer");
-        // The member has a WAL now, and usually no cluster version yet.
+        // Restart the member at a point where it has a WAL but usually hasn't learned the cluster version. It must
+        // still emulate the leader's release.
         cluster.spawn(2, &[&join]);
         let version = eventually("a status", || cluster.status(2))["version"].to_string();
         assert!(version.starts_with(&format!("\"{}", leader.line())), "{version}");
@@ -190,7 +192,7 @@ fn a_joiner_waits_for_one_cluster_and_never_starts_its_own() {
     cluster.stop(1, Stop::Term);
     cluster.spawn(1, &["--auto-promote"]);
     expect_voters(&cluster, &[0, 1]);
-    // A member with data ignores the flag, even if it names another cluster.
+    // A member that already has data must ignore `--join`, even if the flag points to another cluster.
     cluster.stop(1, Stop::Term);
     cluster.spawn(1, &[&format!("--join={}", cluster.endpoint(2))]);
     expect_voters(&cluster, &[0, 1]);
@@ -276,7 +278,7 @@ fn the_leader_is_moved_with_tls_and_authentication() {
             new,
             &[&join, "--join-user=root", &password, "--auto-promote=false"],
         );
-        // Only in the long form, because each run spends five seconds watching the new member.
+        // Test these last steps only in long runs, because each attempt spends five seconds watching the new member.
         if harness.is_long {
             kill_after(&mut command, "promoted");
             kill_after(command.arg("--resume"), "transferred leadership");

@@ -106,8 +106,8 @@ fn watches_and_lease_renewals_survive_a_restart_of_the_member() {
     server.stop(Stop::Term);
 }
 
-/// A restart of the member disturbs neither the owner of a lock, nor a waiting client, a leader or an observer. The
-/// owner keeps the lock until its command ends.
+/// Restarting the member must not disturb a lock's owner, a client waiting for the lock, an election leader or an
+/// observer. The owner keeps the lock until its command ends.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn locks_and_elections_survive_a_restart_of_the_member() {
@@ -127,7 +127,7 @@ fn locks_and_elections_survive_a_restart_of_the_member() {
             });
         };
         let done = member.dir.join(format!("done-{side}"));
-        // The script is in a file, because etcdctl takes arguments that begin with a dash for its own flags.
+        // Put the script in a file, because etcdctl would parse the `-c` of `sh -c` as one of its own flags.
         let script = member.dir.join(format!("script-{side}"));
         let until_done = format!("echo held; until [ -e {} ]; do sleep 0.1; done", done.display());
         fs::write(&script, until_done).expect("a file");
@@ -200,7 +200,8 @@ fn renewals_and_waits_continue_at_the_next_endpoint_if_the_first_one_hangs() {
     );
     let renewed = tool.wait_for_renewal(0);
     cluster.ctl(2, &["put", "l/owner", "held"]);
-    // Without pings, only the renewals notice the silent member.
+    // Turn off keepalive pings, so that the client can only detect the frozen member through its unanswered lease
+    // renewals.
     let args = ["--keepalive-time=0", "lock", "--ttl=6", "l"];
     let mut waiter = RunningTool::start(
         &harness.mainstay,
@@ -282,7 +283,8 @@ fn a_lock_waits_for_its_member_and_keeps_the_exit_code_after_an_outage() {
     assert_eq!(tool.child.wait().expect("it ends").code(), Some(3));
 }
 
-/// The key is deleted before the client learns that it was created, as if the lease had ended during a delay.
+/// A proxy deletes the client's lock key before it passes on each response, as if the lease had expired while the
+/// response was delayed. The client must report an error instead of taking the lock.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_client_whose_key_is_gone_does_not_get_the_lock() {

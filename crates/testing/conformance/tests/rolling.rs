@@ -8,13 +8,13 @@ use conformance::checking_client::CheckingClient;
 use conformance::cluster::{Cluster, SnapshotSettings};
 use conformance::{Harness, Program, Stop};
 
-/// Some members need a snapshot after their restart, and the raft log is compacted now and then.
+/// Snapshot settings that compact the raft log often enough for some restarted members to need a snapshot.
 const SNAPSHOTS: SnapshotSettings = SnapshotSettings {
     count: 1000,
     catchup_entries: 100,
 };
 
-/// How many operations must be acknowledged through each member under each leader.
+/// How many operations must succeed through each member before the test moves leadership on.
 const LED: u32 = 25;
 
 /// Replaces the programs of the members in the order of `steps`. `how` selects the signal for each step.
@@ -42,7 +42,8 @@ fn roll(
         cluster.programs[*at] = *program;
         cluster.spawn(*at, &[]);
         cluster.wait(*at);
-        // At every second step, the next member to be replaced is the leader.
+        // Give every member a turn as leader. On alternate steps, end with the member that is replaced next, so that we
+        // replace both leaders and followers.
         lead_all(&cluster, &mut client, at + 1 + step % 2);
         let counted = client.check();
         eprintln!("{name} {:?} {:.1?}: {counted}", cluster.programs, began.elapsed());
@@ -79,8 +80,8 @@ fn roll_with_each_signal(harness: &Harness, programs: [Program; 3], steps: &[(us
     });
 }
 
-/// The long form replaces all members of a release line, once with each signal. The short form replaces all members of
-/// 3.6, and one member of the other lines.
+/// Runs the rolling migration for one release line. A long run replaces all three members, once using SIGTERM and once
+/// using SIGKILL. A normal run replaces all three only for 3.6, and a single member for the other releases.
 fn check(line: &'static str) {
     let harness = Harness::find();
     let etcd = Program::Etcd(line);
@@ -117,7 +118,8 @@ fn clients_do_not_notice_replaced_members_of_3_7() {
     check("3.7");
 }
 
-/// The last member always runs Mainstay. Without a member of 3.7, the cluster would have version 3.8.
+/// The last member runs Mainstay throughout. If all members ran etcd 3.8, the cluster version would rise to 3.8, which
+/// Mainstay doesn't support.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop --all`"]
 fn clients_do_not_notice_replaced_members_of_etcds_next_release() {

@@ -32,7 +32,8 @@ fn install_unit(cluster: &Cluster, at: usize, more: &str) {
         cluster.peer(at),
         cluster.endpoint(at)
     );
-    // Each member's directory acts as its machine's root, so link to the certificates in the first member's directory.
+    // The certificates are in member 0's directory. Each member's directory serves as the root of its simulated
+    // machine, so the other members need a link to reach them.
     if at != 0 {
         let keys = cluster.members[0].dir.join("keys");
         let link = cluster.members[at]
@@ -147,7 +148,8 @@ fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_l
     let again = paste(&cluster, 0, "mainstay recover || true");
     assert_eq!(after(&again, "usual settings:"), after(&steps, "usual settings:"));
     paste(&cluster, 0, after(&steps, "usual settings:"));
-    // The command also works if the manifest is in place, as that of a crashing pod is.
+    // Run the command again. It must also work when the pod's manifest is already in place, as it would be for a pod
+    // that keeps crashing.
     paste(&cluster, 0, after(&steps, "usual settings:"));
     assert!(read(&cluster, 0, MANIFEST).contains("--name=m0"));
     cluster.spawn(0, &[]);
@@ -243,14 +245,15 @@ fn a_lone_member_keeps_all_keys_when_its_wal_or_a_snapshot_file_is_damaged() {
     let harness = Harness::find();
     let check = |damage: &str, lost: &str| {
         let mut cluster = Cluster::own(&harness, "salvage", 1);
-        // Members of 3.7 don't read snapshot files.
+        // Emulate 3.6, because a 3.7 member never reads snapshot files and wouldn't notice damage to them.
         cluster.programs[0] = Program::Mainstay("3.6");
         cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
         cluster.start_all();
         install_unit(&cluster, 0, "");
         (0..12).for_each(|n| cluster.put(0, &format!("early{n}")));
         if damage == "both" {
-            // The running member doesn't know the target, so it archives no later write.
+            // Configure a backup target and take one backup. The running member doesn't see the new setting, so later
+            // writes won't be archived.
             let target = cluster.members[0].dir.join("target");
             fs::create_dir(&target).expect("a target");
             let settings = read(&cluster, 0, "etc/default/etcd");

@@ -1,5 +1,5 @@
-//! Tests a member over time: quota, leases, compaction, snapshots, downgrade and recovery. Most scenarios run with
-//! etcd and with Mainstay, and both must return the same facts.
+//! Tests a single member's long-term behaviour: quota, leases, compaction, snapshots, downgrade and recovery. Most
+//! scenarios run against both etcd and Mainstay, and the results must match.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -88,7 +88,8 @@ fn nospace(harness: &Harness, member: &Member, program: Program) -> Vec<Value> {
         .and_then(|text| text.parse::<i64>().ok())
         .expect("a revision");
     let compact = format!("revision: {} physical: true", revision + 1);
-    // The number of puts that fit may differ, so revisions are not compared.
+    // etcd and Mainstay may fit a different number of puts into the quota, so we don't compare the revisions in these
+    // responses.
     let mut way_back = facts(
         harness,
         member,
@@ -341,7 +342,8 @@ fn force_new_cluster_recovers_one_of_three_members() {
         twin.ctl(&harness, &["put", "after", "1"]);
         let first = twin.state(&harness, &[]);
         server.stop(Stop::Term);
-        // The flag is needed only once. Both programs must continue on the directory.
+        // `--force-new-cluster` is only needed for one start. Afterwards both Mainstay and etcd must start on the
+        // directory without it.
         for program in [Program::Mainstay("3.7"), Program::Etcd("3.7")] {
             let server = twin.start(&harness, program, &["--name=m0"]);
             assert_eq!(twin.state(&harness, &[]), first, "{program:?} after the recovery");
@@ -425,7 +427,7 @@ fn old_snapshots_and_segments_are_purged() {
             member.check_file(&harness);
         }
     }
-    // Without limits, the member leaves more snapshots than the next one may keep.
+    // Run once with `--max-snapshots=0` (unlimited), so that the next start has surplus snapshot files to purge.
     let server = member.start(
         &harness,
         Program::Mainstay("3.7"),

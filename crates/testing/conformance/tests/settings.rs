@@ -24,7 +24,7 @@ fn output_of(member: &Member, line: &str) -> Vec<u8> {
 #[test]
 fn a_bumped_revision_covers_the_whole_wal_and_reaches_new_members() {
     let (harness, member, joiner) = (Harness::find(), Member::new("bump"), Member::new("bump-joiner"));
-    // The put stays out of the data file, so that the next start finds it only in the WAL.
+    // A long batch interval keeps the put out of the data file, so that the next start finds it only in the WAL.
     let server = member.start(&harness, MAINSTAY, &["--backend-batch-interval=1h"]);
     output_of(&member, "put k v");
     server.stop(Stop::Kill);
@@ -43,7 +43,8 @@ fn a_bumped_revision_covers_the_whole_wal_and_reaches_new_members() {
     }
 }
 
-/// Replaying the WAL onto the older file would give the later writes their revisions from before the bump.
+/// After a revision bump, the member must refuse a data file from before the bump. Replaying the WAL onto that file
+/// would give the later writes lower revisions than clients have already seen.
 #[test]
 fn a_data_file_from_before_a_bump_is_refused() {
     let (harness, member) = (Harness::find(), Member::new("bump-old-file"));
@@ -77,7 +78,8 @@ fn snapshots_reach_pipes_and_links_and_status_checks_their_hash() {
     std::os::unix::fs::symlink("/proc/self/fd/1", member.dir.join("stdout")).expect("a link");
     let piped = output_of(&member, "snapshot save stdout");
 
-    // A temporary file that somebody else has prepared must not receive the data.
+    // Plant files where `snapshot save` puts its temporary file, as an attacker might. The snapshot must not be written
+    // into them.
     let [planted, readable] = ["planted", "readable.part"].map(|name| member.dir.join(name));
     let spies = [&planted, &readable].map(|path| fs::File::create(path).expect("a file"));
     let sizes = || spies.each_ref().map(|spy| spy.metadata().expect("a file").len());
@@ -87,7 +89,8 @@ fn snapshots_reach_pipes_and_links_and_status_checks_their_hash() {
     }
     assert_eq!(sizes(), [0, 0]);
 
-    // A file that is given by its descriptor, like a redirected `/dev/stdout`, must not be replaced by another one.
+    // When the output path refers to an open file descriptor, as `/dev/stdout` does, the snapshot must be written into
+    // that open file instead of replacing it.
     let descriptor = std::os::fd::AsRawFd::as_raw_fd(&spies[0]);
     output_of(
         &member,

@@ -41,7 +41,7 @@ fn help(harness: &Harness, which: Program) -> Observations {
             let line = line.strip_prefix("  --")?;
             let (name, default) = line.split_once(' ').unwrap_or((line, ""));
             let default = default.trim().trim_matches('\'');
-            // `1m` and `1m0s` are the same.
+            // Normalise durations, so that `1m0s` compares equal to `1m`.
             let short = default.strip_suffix("m0s").map(|minutes| {
                 minutes
                     .strip_suffix("h0")
@@ -58,7 +58,7 @@ fn flags_have_etcds_defaults() {
     let harness = Harness::find();
     let (theirs, mut ours) = observe_both(&harness, help);
     for (name, default) in &mut ours {
-        // Mainstay may show a default that etcd leaves out.
+        // Where etcd's help shows no default, ignore the default in Mainstay's help.
         if theirs.get(name).is_some_and(String::is_empty) {
             default.clear();
         }
@@ -107,8 +107,8 @@ fn outcome(harness: &Harness, which: Program, member: &Member, flags: &[&str]) -
     format!("{code}: {}", last_error(&said()).replace(&here, "DIR"))
 }
 
-/// The error with which a program ended: a panic of Go, the last log line above the level `info`, or the first line,
-/// which stands above the usage text.
+/// Extracts the error from a failed program's output. In order of preference, that is a Go panic, the last log line
+/// more severe than `info`, or the first line (which precedes the usage text).
 fn last_error(text: &str) -> String {
     let complaint = text.lines().rev().find_map(|line| {
         let line: Value = serde_json::from_str(line).ok()?;
@@ -130,7 +130,8 @@ fn last_error(text: &str) -> String {
         .unwrap_or_else(|| first().to_string())
 }
 
-/// Invalid values other than "x", and flags that contradict each other.
+/// Command lines that should be refused, because of an invalid value or contradictory flags. The test also tries the
+/// value "x" for every flag, so that case isn't listed here.
 const WRONG: &[&[&str]] = &[
     &["--nope"],
     &["--nope=1"],
@@ -264,7 +265,8 @@ const WRONG: &[&[&str]] = &[
     &["--version", "--nope"],
 ];
 
-/// Starts the program once for each flag with the value "x", and once for each entry of the table.
+/// Records how the program reacts to invalid flags. It is started once with each flag in `names` set to "x", and once
+/// for each entry of `WRONG`.
 fn wrong_flags(harness: &Harness, which: Program, names: &BTreeSet<String>) -> Observations {
     let member = Member::new(&format!("wrong-flags-{}", side(which)));
     let single = names.iter().map(|name| vec![format!("{name}=x")]);
@@ -307,7 +309,7 @@ fn metrics(harness: &Harness, which: Program) -> Observations {
     }
     let page = conformance::http(
         member.client_port(),
-        // HTTP/1.0 has no chunked encoding.
+        // Use HTTP/1.0, so that the response doesn't use chunked encoding.
         "GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n",
     )
     .expect("an answer");
@@ -344,7 +346,8 @@ fn metrics(harness: &Harness, which: Program) -> Observations {
         .collect()
 }
 
-/// The names of the labels. Buckets and quantiles include their values, because dashboards rely on these.
+/// Extracts the label names from a metric's label set. For histogram buckets and quantiles the label's value is kept
+/// too, because dashboards rely on those values.
 fn label_names(set: &str) -> Vec<String> {
     set.trim_end_matches('}')
         .split("\",")
@@ -383,7 +386,7 @@ fn shape_of(value: &Value) -> Value {
         Value::String(_) => json!("text"),
         Value::Number(_) => json!(0),
         Value::Array(list) => {
-            // Members are sorted by ID, and their IDs are random.
+            // Sort the list ourselves, because the server orders members by their IDs, which are random.
             let mut shapes: Vec<Value> = list.iter().map(shape_of).collect();
             shapes.sort_by_key(ToString::to_string);
             shapes.dedup();
@@ -391,8 +394,8 @@ fn shape_of(value: &Value) -> Value {
         }
         Value::Object(map) => map
             .iter()
-            // The number of chunks of a snapshot depends on the size of the file. Whether a compaction has stored its
-            // hash yet depends on timing.
+            // Skip fields that vary between runs. A snapshot's remaining bytes depend on the file size, and the compact
+            // revision of a hash depends on timing.
             .filter(|(key, _)| !key.starts_with("remaining") && !key.starts_with("compact"))
             .map(|(key, value)| {
                 let said = value
@@ -434,7 +437,8 @@ fn ask(harness: &Harness, endpoint: &str, names: Vec<String>, questions: &[Quest
     names.into_iter().zip(answers.iter().map(shape)).collect()
 }
 
-/// The calls that the tool's `edges` generates: odd values for every field of every method.
+/// Returns edge-case requests with unusual values for every field of every method, generated by the interop tool's
+/// `edges` command.
 fn edges(harness: &Harness, form: &[&str]) -> (Vec<String>, Vec<Question>) {
     let text = harness.tool(&[&["edges"], form].concat());
     text.lines()
@@ -481,8 +485,8 @@ fn odd_requests_to_every_method_answer_as_in_etcd() {
 fn bodies_for_every_gateway_route_answer_as_in_etcd() {
     let harness = Harness::find();
     let (mut theirs, mut ours) = edge_answers(&harness, &["-gateway"], "gateway-edges");
-    // The response depends on how fast the server notices that an earlier candidate has disconnected. `locks.rs` tests
-    // elections.
+    // Skip `Observe`, because its response depends on how quickly the server notices that an earlier candidate has
+    // disconnected. `locks.rs` covers elections instead.
     for observations in [&mut theirs, &mut ours] {
         observations.retain(|label, _| !label.starts_with("Election/Observe"));
     }

@@ -1,9 +1,10 @@
-//! A full store, with three members.
+//! Tests how a three-member cluster recovers after its store has reached the quota.
 
 use conformance::cluster::Cluster;
 use conformance::{Harness, Program, eventually};
 
-/// The time limit of 30 s is checked in virtual time, in `crates/core/member/tests/retention.rs`.
+/// This test doesn't check that writes resume within 30 s. `crates/core/member/tests/retention.rs` does that, using a
+/// simulated clock.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_full_store_accepts_writes_again_after_a_compaction_alone() {

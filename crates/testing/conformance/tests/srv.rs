@@ -21,7 +21,8 @@ const SRV: u8 = 33;
 /// Set for the process inside the network namespace.
 const INSIDE: &str = "MAINSTAY_TEST_OWN_NETWORK";
 
-/// Whether this process is inside the network namespace. Outside, runs the test `name` inside.
+/// Returns `true` if this process is already in the test's private network namespace. Otherwise, it reruns the test
+/// `name` in a new namespace and returns `false`.
 fn is_inside(name: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -54,7 +55,7 @@ fn is_inside(name: &str) -> bool {
     let own = own.to_str().expect("its name is text");
     let output = run(&[own, "--exact", name, "--ignored", "--nocapture"]).expect("it was run before");
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    // A name that matches no test would succeed as well.
+    // Check that the test really ran, because the test program also exits successfully when no test matches the name.
     assert!(said.contains("test result: ok. 1 passed"), "inside: {said}");
     std::fs::remove_file(settings).expect("the settings are removed");
     false
@@ -74,7 +75,7 @@ fn answer(question: &[u8], ports: &[u16], by_tcp: bool) -> Vec<u8> {
     let is_srv = is_cut || name == "_etcd-server._tcp.found.test";
     let mut records: Vec<Vec<u8>> = Vec::new();
     if is_srv && kind == SRV {
-        // Priority and weight, port, target.
+        // An SRV record consists of the priority and weight (both zero here), the port, and the target host.
         let record = |port: &u16| [&[0; 4][..], &port.to_be_bytes(), b"\x07members\x04test\x00"].concat();
         records.extend(ports.iter().map(record));
     } else if name == MACHINE && kind == A {
@@ -82,13 +83,14 @@ fn answer(question: &[u8], ports: &[u16], by_tcp: bool) -> Vec<u8> {
     }
     let byte = |number: usize| u8::try_from(number).expect("a small number");
     let mut message = question[..2].to_vec();
-    // The flags of a response with recursion. The code for an unknown name is NXDOMAIN.
+    // Set the DNS header flags for a recursive response. For an unknown name, the response code is NXDOMAIN (3).
     let is_known = is_srv || name == MACHINE;
     message.extend([0x81, if is_known { 0x80 } else { 0x83 }]);
     message.extend([0, 1, 0, byte(records.len()), 0, 0, 0, 0]);
     message.extend(&question[12..at + 5]);
     for record in &records {
-        // The name from the question, the type, the class IN, the time to live, and the length.
+        // Each record starts with a pointer to the name in the question, then its type, the class IN, a TTL, and the
+        // data length.
         message.extend([0xc0, 12, 0, kind, 0, 1, 0, 0, 0, 60, 0, byte(record.len())]);
         message.extend(record);
     }

@@ -1,5 +1,5 @@
-//! etcd and Mainstay take turns on one data directory. They are stopped with SIGTERM or SIGKILL under load, and clients
-//! must see the same state after each change.
+//! Runs etcd and Mainstay in turn on the same data directory, stopping each with SIGTERM or SIGKILL while clients
+//! write. Clients must see the same state after every swap.
 
 use conformance::{Harness, Member, Program, Stop};
 use serde_json::Value;
@@ -24,7 +24,7 @@ fn check(name: &str, legs: &[(Program, Stop)]) {
         quiet.wait_for_lines(&member.journal(), 600);
         quiet.end();
         before = Some(member.state(&harness, &[]));
-        // This load does not compact, so that the pinned revision stays readable.
+        // Turn off compaction for these writes, so that we can still read the revision at which we recorded the state.
         let seed = format!("{}", leg + 1001);
         let mut load = harness.start_load(
             &member.endpoint(),
@@ -51,7 +51,8 @@ fn pins(state: &Value) -> Vec<i64> {
     state["revision"].as_i64().into_iter().collect()
 }
 
-/// Reads at the pinned revision, members and alarms must be the same as before, and all leases must still exist.
+/// Checks that a swap lost nothing. The keys at the revision of `before`, the members and the alarms must be unchanged,
+/// and all leases must still exist.
 fn check_same(before: &Value, after: &Value, leg: &str) {
     let pin = before["revision"].to_string();
     assert_eq!(
@@ -75,7 +76,8 @@ fn check_same(before: &Value, after: &Value, leg: &str) {
 fn alternate(line: &'static str) -> Vec<(Program, Stop)> {
     let legs = if Harness::find().is_long { 10 } else { 5 };
     let programs = [Program::Etcd(line), Program::Mainstay(line)];
-    // The signal changes after every second program, so that each program gets both signals.
+    // The programs alternate on every run and the signals on every second run, so that each program is stopped with
+    // both signals.
     (0..legs)
         .map(|leg| {
             (
@@ -104,7 +106,8 @@ fn etcd_3_7_and_mainstay_take_turns_on_one_directory() {
     check("swap-3.7", &alternate("3.7"));
 }
 
-/// Starts newer programs on one directory, once after each signal.
+/// Runs `programs` in order on one data directory. The whole sequence runs twice, once stopping them with SIGTERM and
+/// once with SIGKILL.
 fn upgrade(name: &str, programs: [Program; 3]) {
     for stop in [Stop::Term, Stop::Kill] {
         check(name, &programs.map(|program| (program, stop)));
@@ -124,7 +127,7 @@ fn a_directory_is_upgraded_from_3_5_through_mainstay_to_3_6() {
     );
 }
 
-/// The WAL still has entries that 3.5 wrote for its v2 store.
+/// Skipping 3.6 is a special case, because the WAL then still contains entries that 3.5 wrote for its v2 store.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_directory_is_upgraded_from_3_5_directly_to_3_7() {

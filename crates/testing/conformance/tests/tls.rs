@@ -210,7 +210,7 @@ fn rejections(server: &Server) -> Vec<String> {
         line.remove("ts");
         line.remove("caller");
         let text = serde_json::to_string(&line).expect("JSON");
-        // The error contains the time of the handshake.
+        // Remove the time of the handshake from the error, because it differs between runs.
         found.push(match text.split_once("current time ") {
             Some((before, after)) => format!("{before}{}", after.get(20..).unwrap_or_default()),
             None => text,
@@ -220,7 +220,7 @@ fn rejections(server: &Server) -> Vec<String> {
     found
 }
 
-/// A ClientHello, built by hand because no current library supports such old versions.
+/// Builds a TLS ClientHello by hand, because current TLS libraries can't offer the obsolete versions that we test.
 fn client_hello(version: [u8; 2], suite: [u8; 2]) -> Vec<u8> {
     // Groups and signature algorithms that every server accepts, so that only the version or the cipher suite can be
     // wrong.
@@ -237,7 +237,8 @@ fn client_hello(version: [u8; 2], suite: [u8; 2]) -> Vec<u8> {
     record
 }
 
-/// Sends bytes that are no complete handshake. Returns the alert that the server sends, if any.
+/// Sends `words`, which must not be a complete TLS handshake, and returns the TLS alert that the server replies with,
+/// if any.
 fn send_bytes(port: u16, words: &[u8]) -> Option<[u8; 2]> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
     stream.write_all(words).expect("sent");
@@ -267,7 +268,7 @@ fn connect(port: u16, keys: &Keys, ca: &str, pair: &str) {
     let mut connection = tls::rustls::ClientConnection::new(side.config(), name).expect("a client");
     let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
     let mut stream = tls::rustls::Stream::new(&mut connection, &mut stream);
-    // The server log has the outcome.
+    // Ignore errors here, because the test checks the outcome in the server's log.
     let request = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     let _ = stream.write_all(request).and_then(|()| stream.flush());
     let _ = stream.read(&mut [0; 1]);
@@ -308,7 +309,8 @@ fn rejected_connections_are_logged_as_in_etcd() {
             connect(port, &keys, "ca", "elsewhere");
             connect(port, &keys, "ca", "expired");
         }
-        // One line for each connection, except that the client port accepts the pair `elsewhere`.
+        // Expect one log line per rejected connection. The certificate `elsewhere` (valid only for other IP addresses)
+        // is rejected by the peer port but not by the client port.
         let found = eventually("all log lines", || {
             let found = rejections(&server);
             (found.len() >= 21).then_some(found)
@@ -319,7 +321,8 @@ fn rejected_connections_are_logged_as_in_etcd() {
     assert_eq!(logs[1], logs[0], "Mainstay and etcd");
 }
 
-/// Each handshake uses the current content of the files, or the last valid content if they are invalid.
+/// Each TLS handshake must use the certificate files as they are at that moment. If the files have become invalid, the
+/// server keeps using the last valid certificate.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn changed_certificates_are_used_without_a_restart() {
@@ -361,7 +364,7 @@ fn changed_certificates_are_used_without_a_restart() {
     server.stop(Stop::Term);
 }
 
-/// The member closes these connections after a timeout. CVE-2026-73500.
+/// The member must close connections that never finish their TLS handshake (CVE-2026-73500).
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn unfinished_handshakes_time_out_without_blocking_clients() {
@@ -372,7 +375,8 @@ fn unfinished_handshakes_time_out_without_blocking_clients() {
     let mut slow: Vec<TcpStream> = (0..100)
         .map(|at| {
             let mut stream = TcpStream::connect(("127.0.0.1", member.client_port())).expect("connected");
-            // No bytes, a part of a record header, or a header without its record.
+            // Each connection stalls at a different point: before sending anything, within the TLS record header, or
+            // before the end of the record.
             let said: [&[u8]; 3] = [b"", &[22, 3], &[22, 3, 1, 2, 0, 1, 0]];
             stream.write_all(said[at % 3]).expect("sent");
             stream
@@ -396,7 +400,7 @@ fn unfinished_handshakes_time_out_without_blocking_clients() {
     server.stop(Stop::Term);
 }
 
-/// Both programs use the files that the other one generated in the same directory.
+/// etcd and Mainstay must each reuse the self-signed certificates that the other generated in the data directory.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn generated_certificates_are_reused() {
@@ -449,7 +453,7 @@ fn generated_certificates_are_reused() {
     }
 }
 
-/// URLs with `unixs://` and with `unix://`.
+/// Tests Unix socket URLs with TLS (`unixs://`) and without it (`unix://`).
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn unix_sockets_support_tls() {

@@ -58,7 +58,7 @@ fn output_of(command: &mut Command, line: &str) -> String {
     )
 }
 
-/// Compares the outputs of both programs with the page of differences.
+/// Checks that etcd's and Mainstay's outputs differ only where docs/reference/differences.md says they do.
 fn check_outputs(kind: &str, lines: &[&str], theirs: &[String], ours: &[String]) {
     let found: BTreeMap<String, (String, String)> = lines
         .iter()
@@ -275,7 +275,7 @@ const CTL: &[&str] = &[
     "user delete nosuch",
 ];
 
-/// Both clients connect to etcd, which supports every command.
+/// We run both our etcdctl and etcd's against real etcd servers, because those support every command.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdctl_prints_the_same_as_etcds() {
@@ -533,7 +533,7 @@ fn etcdutl_bbolt_prints_the_same_as_bbolt() {
     let harness = Harness::find();
     let member = Member::new("bbolt");
     let server = member.start(&harness, ETCD, &[]);
-    // Large values give the file branches and pages with overflow.
+    // Write large values, so that the data file gets branch pages and overflow pages.
     let value = "x".repeat(5000);
     for n in 0..30 {
         member.ctl(&harness, &["put", &format!("key{n}"), &value]);

@@ -115,7 +115,8 @@ fn traffic_adds_up_the_clients_of_all_members() {
             row["count"]["writes"] == writes && row["client"] == first["client"]
         });
     }
-    // The last write went through another member, so this member knows its user but nothing else about the client.
+    // The last write was sent to another member. This member only learns the user name from the raft log, and knows
+    // nothing else about that client.
     row(&root, "space", json!({}), |row| {
         row["last_write"]["by"] == "alice"
     });
@@ -243,7 +244,7 @@ fn a_large_read_and_a_stalled_watcher_are_listed() {
     let cluster = Cluster::start(&harness, "usage-slow", &[OURS], &[]);
     let port = cluster.members[0].client_port();
     let console = Console::new(port);
-    // The prefix `/big/`.
+    // Watch the prefix `/big/`, which the JSON gateway expects in base64.
     let body = json!({"create_request": {"key": "L2JpZy8=", "range_end": "L2JpZzA="}}).to_string();
     let mut stalled = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
     let head = "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nUser-Agent: stalled\r\nContent-Length";

@@ -27,7 +27,7 @@ const SETUP: &[&[&str]] = &[
     &["auth", "enable"],
 ];
 
-/// Ranges that the roles permit, and others that they permit in part or not at all.
+/// The key ranges to test. The roles permit some of them fully, some partly and some not at all.
 const RANGES: &[&str] = &[
     "key: 'own'",
     "key: 'foreign'",
@@ -37,7 +37,7 @@ const RANGES: &[&str] = &[
     "key: 'x' range_end: '\\000'",
 ];
 
-/// Requests for each range. `KEY` stands for its first key.
+/// Request templates that are tried with every key range. `RANGE` is replaced by the range, and `KEY` by its first key.
 const RANGE_REQUESTS: &[&str] = &[
     "KV/Range RANGE",
     "KV/Range RANGE serializable: true",
@@ -132,7 +132,8 @@ impl<'a> SecuredCluster<'a> {
 
         let (user, role) = (format!("user-{round}"), format!("role-{round}"));
         let mut changes = vec![format!("Auth/RoleAdd name: '{role}'")];
-        // Add enough permissions with equal keys to expose Go's sort, which is unstable for thirteen or more elements.
+        // Add many permissions that share a start key. etcd orders them with Go's sort, which is unstable for thirteen
+        // or more elements, and Mainstay must produce the same order.
         changes.extend((0..16).map(|n| {
             let range = format!("key: 'k{}' range_end: 'l{}'", 7 * n % 4, 5 * n % 7);
             format!("Auth/RoleGrantPermission name: '{role}' perm {{ permType: READWRITE {range} }}")
@@ -159,7 +160,8 @@ impl<'a> SecuredCluster<'a> {
         self.rounds += 1;
     }
 
-    /// Lets a lease expire. The leader revokes it without a user, although its key is protected.
+    /// Lets a lease expire. The leader revokes it on behalf of no user, which must work even though writing the
+    /// attached key requires a permission.
     fn expire_lease(&self, at: usize) {
         let text = self.cluster.ctl(at, &["lease", "grant", "2"]);
         let lease = text.split(' ').nth(1).expect("an ID");
@@ -203,7 +205,8 @@ impl<'a> SecuredCluster<'a> {
         let plain = self.cluster.members[at].endpoint();
         let answers = self.cluster.harness.ask(&plain, &requests.map(question));
         for (request, answer) in requests.iter().zip(answers) {
-            // One of these errors of etcd 3.5 begins with "auth:" instead of "etcdserver:".
+            // Compare only the end of the message, because in one case etcd 3.5 uses the prefix "auth:" instead of
+            // "etcdserver:".
             let is_refused = answer.message.ends_with(": user name is empty");
             assert!(is_refused, "{request} through member {at}: {answer:?}");
         }
@@ -224,7 +227,7 @@ impl<'a> SecuredCluster<'a> {
         let token = answer["token"].as_str().expect("a token");
         let flags = [NO_USER.to_owned(), format!("--header=token={token}")];
         for at in self.cluster.all() {
-            // A member refuses the token until it has applied the login.
+            // Retry, because a member rejects the token until it has applied the log entry for the login.
             eventually("the token is accepted", || {
                 let answer = self
                     .cluster
@@ -235,8 +238,8 @@ impl<'a> SecuredCluster<'a> {
         }
     }
 
-    /// All members give a client the same answers. The requests change keys, so only the errors of the KV service are
-    /// compared.
+    /// Checks that all members respond alike to a client with these flags. For KV requests we only compare the errors,
+    /// because the requests themselves change the keys.
     fn compare_answers(&self, client: &[String]) {
         let on_ranges = RANGES.iter().flat_map(|range| {
             let key = range.split(" range_end").next().unwrap_or(range);
@@ -300,8 +303,8 @@ impl<'a> SecuredCluster<'a> {
     }
 }
 
-/// Runs a cluster whose members 0 and 2 have different programs. Each of them leads, restarts, installs a snapshot, and
-/// takes over the data directory of the other program.
+/// Tests a cluster in which one of members 0 and 2 runs etcd and the other runs Mainstay. Each of the two takes a turn
+/// at leading, restarting, installing a snapshot, and starting on the other's data directory.
 fn check(harness: &Harness, programs: [Program; 3], signs_tokens: bool) {
     let mut secured = SecuredCluster::start(harness, programs, signs_tokens);
     for at in 0..3 {
@@ -313,8 +316,9 @@ fn check(harness: &Harness, programs: [Program; 3], signs_tokens: bool) {
         secured.expire_lease(at);
         secured.cluster.restart(at, Stop::Kill);
         secured.change_users(1);
-        // Make the other program the leader, so that it sends the snapshot. Reusing a leader wouldn't work: etcd keeps
-        // its raft log for 30 s after sending a snapshot, and would catch up the next member with entries instead.
+        // Move leadership to the other one of members 0 and 2, so that each sends only one snapshot. etcd keeps its
+        // raft log for 30 s after sending a snapshot, so a second lagging member would get entries instead of a
+        // snapshot.
         secured.cluster.make_leader(2 - at);
         secured.cluster.stop(at, Stop::Kill);
         secured.change_users(1);
@@ -351,7 +355,7 @@ fn check(harness: &Harness, programs: [Program; 3], signs_tokens: bool) {
     secured.compare_files(harness);
 }
 
-/// etcd issue 14571: a member that had installed a snapshot knew no permissions.
+/// Covers etcd issue 14571, in which a member lost all its permission data when it installed a snapshot.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn members_of_etcd_and_mainstay_enforce_the_same_permissions() {

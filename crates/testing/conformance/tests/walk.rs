@@ -117,7 +117,8 @@ fn every_command_works_through_every_member() {
     for at in 0..3 {
         cluster.make_leader(at);
         for through in 0..3 {
-            // Each member serves while another one leads. The short form tests only some of the pairs.
+            // Send requests through each member under each leader. To save time, a normal run skips some of the
+            // combinations.
             if harness.is_long || through == at || through == (at + 1) % 3 {
                 keys(&cluster, through);
                 leases(&cluster, through);
@@ -126,7 +127,8 @@ fn every_command_works_through_every_member() {
         recipes(&cluster, at);
         maintenance(&cluster, at);
     }
-    // A follower and then a leader restart after SIGKILL and SIGTERM, lose their disks, and are replaced.
+    // Test a follower first and then the leader. Each is restarted after SIGKILL and after SIGTERM, then loses its disk
+    // and is replaced.
     for leads in [false, true] {
         for how in [Stop::Kill, Stop::Term] {
             let leader = cluster.leader();

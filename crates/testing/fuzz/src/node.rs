@@ -23,7 +23,7 @@ const CALL_TICKS_MAX: usize = 30;
 
 /// A running member. Dropping it is like SIGKILL.
 pub struct Node {
-    /// The stages.
+    /// The member under test, with all its processing stages.
     pub member: Member,
     pub(crate) frontend: Frontend,
     pub(crate) now: Instant,

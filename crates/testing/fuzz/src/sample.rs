@@ -50,8 +50,9 @@ pub fn written_by_etcd(name: &str) -> Files {
     )
 }
 
-/// The directory of a killed member. It has several WAL segments, a snapshot file, branch and overflow pages, a lease, a
-/// user, a compaction, and acknowledged writes that only the WAL has.
+/// Builds a sample data directory by running a member and then killing it. The directory has several WAL segments, a
+/// snapshot file, branch and overflow pages, a lease, a user and a compaction. Some acknowledged writes are only in the
+/// WAL.
 pub fn written_by_mainstay() -> Files {
     let (disk, config) = (MemDisk::new(), config(ReleaseLine::V3_7));
     disk.create_dir_all(&config.snap_dir()).unwrap();

@@ -21,7 +21,7 @@ pub enum Actor {
     LeaderIsolation,
 }
 
-/// The caller that is waiting for a front thread's response to a call or stream.
+/// Who is waiting for the response to a call or stream on one of a member's front (client-serving) threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A client.
@@ -30,12 +30,12 @@ pub enum Caller {
     Peer,
 }
 
-/// A call or stream on a front thread of one process.
+/// Identifies an open call or stream by its node, process, front (client-serving) thread and token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
     pub node_index: usize,
     pub front: usize,
-    /// Identifies the process. The token means nothing to a later process on the same node.
+    /// Identifies the process that the call was made to. `token` is only valid for that process, not after a restart.
     pub incarnation: u64,
     pub token: Token,
 }

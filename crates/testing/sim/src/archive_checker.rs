@@ -56,15 +56,15 @@ pub(crate) fn check(sim: &mut Simulation) {
     }
 }
 
-/// Returns the number of seconds that were restored.
+/// Restores to each second that the log archive covers and checks the result. Returns the number of seconds checked.
 fn check_seconds(
     archiving: &Archiving,
     archive: &Archive,
     model: &StateChecker,
 ) -> Result<u64, Box<dyn Error>> {
     let inventory = &archive.inventory()?;
-    // A run never forks its history and the target never loses a file, so neither can explain a gap. The exception is a
-    // large clock error, which can make retention delete a file too early.
+    // The simulation never forks a cluster's history or loses a file from the backup target, so a gap with either cause
+    // is a bug. We only tolerate a lost file when the clocks are far off, since retention can then delete it too early.
     let is_wrong = |cause| cause == "fork" || cause == "lost-file" && archiving.skew_seconds_max < 10;
     if let Some(gap) = inventory.gaps().iter().find(|gap| is_wrong(gap.cause)) {
         return Err(format!("there is a gap {gap}").into());
@@ -78,7 +78,8 @@ fn check_seconds(
     };
     let (spans, mut count) = (inventory.spans(), 0);
     for &second in &archiving.seconds {
-        // Clock errors can make spans overlap, in which case the later span wins.
+        // Find the archived time span that contains this second. Clock errors can make spans overlap, and then the
+        // later span is used.
         let span = spans.iter().rfind(|span| span.from.time <= second);
         if span.is_some_and(|span| second <= span.to.time) {
             let checked = restorer
@@ -99,8 +100,8 @@ fn check_seconds(
     Ok(count)
 }
 
-/// Checks that a restore to `second` contains no later change, and that it reports a note if it lacks an earlier
-/// change. Both bounds allow for the run's clock skew.
+/// Checks a point-in-time restore to `second`. It must not contain changes made after that time, and if it lacks a
+/// change made before that time, it must say so in a note. Both checks allow for the run's clock skew.
 fn check_time(archiving: &Archiving, second: i64, restored: &Restored) -> Result<(), String> {
     let progress_at = |second: i64| -> Option<&Progress> {
         let tick = usize::try_from((second - EPOCH_SECONDS) * 1000 / TICK.as_millis() as i64).ok()?;
@@ -147,7 +148,7 @@ fn check_state(snapshot: &Snapshot, model: &StateChecker) -> Result<(), Box<dyn 
 fn open(snapshot: &Snapshot) -> Result<Machine, Box<dyn Error>> {
     let (disk, path, mut bytes) = (MemDisk::new().shared(), Path::new("/db"), Vec::new());
     snapshot.reader()?.read_to_end(&mut bytes)?;
-    // The checksum follows the last page.
+    // Strip the checksum that follows the snapshot's last page, leaving a plain data file.
     bytes.truncate(bytes.len() / 512 * 512);
     disk.open(path, Open::CreateNew)?.write_at(&bytes, 0)?;
     let db = bbolt::Db::open(&disk, path, Default::default())?;

@@ -22,13 +22,13 @@ use crate::coverage::Counter;
 use crate::node::Node;
 use crate::simulation::{Event, Simulation};
 
-/// One in this many runs has backups. Restoring every second takes about as long as the rest of a run.
+/// Only one in this many runs has backups, because checking a restore to every second roughly doubles a run's duration.
 const RUNS_ONE_IN: u8 = 6;
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// The true time of day when a run begins.
 pub(crate) const EPOCH_SECONDS: i64 = 1_800_000_000;
 
-/// The backups of a run.
+/// The backup and log archiving state of one simulation run.
 pub(crate) struct Archiving {
     rng: fastrand::Rng,
     pub(crate) target: Arc<MemTarget>,
@@ -41,11 +41,11 @@ pub(crate) struct Archiving {
     /// Upper bound on the error of any member's wall clock.
     pub(crate) skew_seconds_max: i64,
     has_target_faults: bool,
-    /// Actions hang until this time.
+    /// Simulates a hanging backup target: the archivers' actions make no progress until this time.
     hangs_until: Instant,
     /// The progress of the cluster at each tick.
     pub(crate) progress: Vec<Progress>,
-    /// The Unix seconds that the members' clocks have passed through, which the checker tries to restore.
+    /// Every Unix second that a member's clock has shown during the run. The checker tries a restore to each of them.
     pub(crate) seconds: BTreeSet<i64>,
     /// The highest index that a member has uploaded or found in the target.
     archived: LogIndex,
@@ -54,7 +54,7 @@ pub(crate) struct Archiving {
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
     pub(crate) committed: LogIndex,
-    /// The highest index that all archivers have seen, or 0 if any of them is down.
+    /// The highest log index that every member's archiver has seen, or 0 if any of those members is down.
     pub(crate) seen_by_all: LogIndex,
 }
 
@@ -92,7 +92,8 @@ pub(crate) fn set_up(sim: &mut Simulation) {
         target: String::new(),
         schedule: Schedule::parse(interval).expect("a valid interval"),
         log_schedule: Schedule::parse(log_interval),
-        // The member measures this limit in default-sized segments, although the run uses smaller ones.
+        // Scale the limit by the default WAL segment size. The member converts it to a number of segments using that
+        // size, even though the simulation's segments are smaller.
         log_hold_bytes: wal::SEGMENT_BYTES << rng.u32(..7),
         options: StoreOptions {
             policy: Some(policy),
@@ -130,7 +131,7 @@ pub(crate) fn set_up(sim: &mut Simulation) {
     sim.after(Duration::ZERO, Event::ArchiveTick);
 }
 
-/// Calls a function with the backups of the run, if it has any.
+/// Calls `work` with the run's backup state. Does nothing if this run has no backups.
 fn with(sim: &mut Simulation, work: impl FnOnce(&mut Archiving, &mut Simulation)) {
     if let Some(mut archiving) = sim.archiving.take() {
         work(&mut archiving, sim);
@@ -138,7 +139,7 @@ fn with(sim: &mut Simulation, work: impl FnOnce(&mut Archiving, &mut Simulation)
     }
 }
 
-/// Gives a new process its archiver, before the process can purge its WAL.
+/// Creates the archiver for a newly started process. This must happen before the process can purge WAL segments.
 pub(crate) fn on_start(sim: &mut Simulation, node_index: usize) {
     with(sim, |archiving, sim| {
         let node = &sim.nodes[node_index];
@@ -254,13 +255,14 @@ impl Archiving {
         }
     }
 
-    /// When the next step of an action happens.
+    /// Picks a random time for the next step of an archiver action, which is delayed while the backup target hangs.
     fn draw_time(&mut self, now: Instant) -> Instant {
         let latency = Duration::from_millis(self.rng.u64(..400) * u64::from(self.rng.u8(..4) == 0));
         self.hangs_until.max(now + latency)
     }
 
-    /// Carries out the actions of a member that are due, and delivers the results that are due.
+    /// Executes the archiver actions that are due on one member, and passes any results that are due back to its
+    /// archiver.
     fn advance(&mut self, sim: &mut Simulation, node_index: usize) {
         while let Some(process) = &mut self.machines[node_index].process {
             if let Some(due) = process.results.iter().position(|(at, ..)| *at <= sim.now) {
@@ -276,7 +278,7 @@ impl Archiving {
     }
 
     fn carry_out(&mut self, sim: &mut Simulation, node_index: usize, lane: Lane, action: Action) {
-        // The names of backups and log files have random parts.
+        // Backup and log file names have random parts, so seed the global generator to keep the run reproducible.
         fastrand::seed(self.rng.u64(..));
         let (time, done_at) = (self.time(sim, node_index), self.draw_time(sim.now));
         let node = &sim.nodes[node_index];

@@ -37,15 +37,15 @@ const REFUSALS: [Status; 15] = [
     error::USER_NOT_FOUND,
 ];
 
-/// The identity of a client, and the state of the cluster when it sent a request.
+/// Who sent a request, and how far the cluster had progressed at that moment.
 #[derive(Clone, Debug, Default)]
 pub struct RequestOrigin {
     pub identity: Identity,
     /// The node that received the request.
     pub node_index: usize,
-    /// The applied index of that member.
+    /// The receiving member's applied index when the request was sent.
     pub applied: LogIndex,
-    /// The commit index. A linearizable read must see it.
+    /// The cluster's commit index when the request was sent. A linearizable read must reflect all entries up to it.
     pub committed: LogIndex,
 }
 
@@ -77,7 +77,7 @@ fn check(op: &Op, caller: &Caller, cluster: &ClusterState) -> Result<(), Status>
 }
 
 impl Simulation {
-    /// The origin of a request that a client sends now.
+    /// Records the sender and the cluster's current progress, for a request that is about to be sent to `node_index`.
     pub(crate) fn origin(&self, node_index: usize, identity: Identity) -> RequestOrigin {
         RequestOrigin {
             identity,
@@ -87,7 +87,7 @@ impl Simulation {
         }
     }
 
-    /// The applied index of the view that readers of a member see.
+    /// The last log index whose effects are visible to reads on this node, or 0 if the node is down.
     fn applied(&self, node_index: usize) -> LogIndex {
         let running = self.nodes[node_index].running.as_ref();
         running.map_or(LogIndex::ZERO, |running| {
@@ -105,8 +105,8 @@ impl Simulation {
         applied.min().map_or(0, |(_, _, node_index)| node_index)
     }
 
-    /// Whether the member had not applied the entry that granted the client's token when the request arrived. The
-    /// request then waits for that entry.
+    /// Whether the request arrived before the member had applied the log entry that granted the client's token. In that
+    /// case the member holds the request until it has applied that entry.
     fn waits_for_token(&self, origin: &RequestOrigin) -> bool {
         let then = self.state_checker.model.cluster_state_at(origin.applied);
         let claims = origin.identity.token.as_deref().and_then(crate::secrets::claims);
@@ -116,14 +116,15 @@ impl Simulation {
         })
     }
 
-    /// Each caller that the member could have resolved the request's identity to, with the cluster state that gives
-    /// that caller.
+    /// Lists the ways in which the member could legitimately have identified the request's sender, given that users
+    /// change concurrently. Each item is a cluster state and the caller that the credentials resolve to in that state.
     fn callers<'a>(
         &'a self,
         pending: &'a PendingRequest,
     ) -> impl Iterator<Item = (&'a ClusterState, Caller)> {
         let origin = &pending.origin;
-        // For these requests, the member resolves the user a second time after a read index.
+        // For these requests, the member first catches up with the leader (read index) and then looks up the user
+        // again.
         let is_confirmed = matches!(
             pending.op,
             Op::Compact(_) | Op::Members(..) | Op::Alarm(_) | Op::Users(..)
@@ -136,7 +137,7 @@ impl Simulation {
         cluster_states.filter_map(|cluster| Some((cluster, origin.identity.caller(&cluster.users).ok()?)))
     }
 
-    /// Checks a successful response.
+    /// Checks that the client was permitted to make a request that succeeded.
     pub(crate) fn check_response_auth(&mut self, pending: &PendingRequest, answer: &Bytes) {
         if self.waits_for_token(&pending.origin) {
             self.trace.count(Counter::TokenWaits);
@@ -157,8 +158,9 @@ impl Simulation {
         let applied = self.applied(origin.node_index);
         let mut callers = self.callers(pending);
         let checked = match op {
-            // The member checks the permission before the read. After the read, its auth revision must either be
-            // unchanged or match the revision in the caller's signed token.
+            // For a serializable read, the member checks the permission first and reads afterwards. It may only respond
+            // if its auth revision is then still the one it checked against, or equals the revision in the caller's
+            // signed token.
             Op::Read(read) if read.serializable => {
                 let now = model
                     .cluster_state_at(applied)
@@ -168,7 +170,7 @@ impl Simulation {
                     (caller.revision == 0 || may_be.contains(&now)) && check(op, &caller, then).is_ok()
                 });
             }
-            // The permission is checked with the users of the view that the request reads.
+            // A linearizable read is checked against the users and roles in the same store snapshot that it reads from.
             Op::Read(_) => {
                 let header = pb::RangeResponse::decode(answer.clone())
                     .unwrap_or_default()
@@ -216,8 +218,8 @@ impl Simulation {
         self.callers(pending).any(|(_, caller)| {
             let mut cluster_states = model.cluster_states(origin.applied..=self.state_checker.committed());
             cluster_states.any(|cluster| {
-                // A slow read is rejected after any change of users and roles, even if authentication was disabled in
-                // between.
+                // A read may be rejected with `AUTH_OLD_REVISION` if users or roles changed while it was running, even
+                // if authentication has been disabled in the meantime.
                 let is_old = caller.revision != 0 && caller.revision != cluster.users.revision();
                 let is_old = is_old && *status == error::AUTH_OLD_REVISION;
                 is_old || check(op, &caller, cluster).as_ref() == Err(status)
@@ -225,8 +227,9 @@ impl Simulation {
         })
     }
 
-    /// Whether the member was entitled to reject a token. Simple tokens live only in memory, so a process is only
-    /// required to know those granted after it caught up and after it last installed a snapshot.
+    /// Whether the member was allowed to reject the client's token. Simple tokens are kept only in memory, so a member
+    /// forgets them when it restarts or installs a snapshot. It is only required to know tokens granted after it had
+    /// caught up again.
     fn may_refuse_token(&self, origin: &RequestOrigin) -> bool {
         let (granted, applied) = (origin.identity.granted_at(), self.applied(origin.node_index));
         let running = self.nodes[origin.node_index].running.as_ref();

@@ -18,11 +18,12 @@ use crate::model::ClusterState;
 /// The user that must exist before authentication is enabled, and the role that permits everything.
 pub const ROOT: &str = "root";
 
-/// The user of a request, and the auth revision at which a member resolved it. The default is a request without a user.
+/// The user who sent a request, and the auth revision at which the member looked that user up. The default value
+/// represents an anonymous request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub user: String,
-    /// 0 without a user.
+    /// The auth revision at which the user was looked up, or 0 for an anonymous request.
     pub revision: u64,
 }
 
@@ -59,7 +60,8 @@ impl Users {
         self.tokens.get(token).is_some_and(|of| of == user)
     }
 
-    /// Applies an entry that grants a token. The token contains the index of the entry before it.
+    /// Applies the log entry at `index`, which grants a simple token. The token's text ends with the index of the
+    /// preceding entry.
     pub fn grant_token(&mut self, request: &pb::InternalAuthenticateRequest, index: LogIndex) {
         if self.enabled && self.users.contains_key(&request.name) && !request.simple_token.is_empty() {
             let token = format!("{}.{}", request.simple_token, index - 1);
@@ -84,8 +86,8 @@ impl Users {
         Ok(true)
     }
 
-    /// Returns whether the change raises the auth revision, or `None` if the request changes no users, roles or
-    /// permissions.
+    /// Applies an auth change and returns whether it increments the auth revision. Returns `None` if the request isn't
+    /// a change to users, roles or permissions.
     fn make(&mut self, request: &pb::InternalRaftRequest) -> Result<Option<bool>, Status> {
         let mut counts = true;
         if request.auth_enable.is_some() {
@@ -256,7 +258,7 @@ impl Range {
     fn new(kind: Type, key: &[u8], end: &[u8]) -> Range {
         let to = match end {
             [] => [key, &[0]].concat(),
-            // This is above every key that the simulation uses.
+            // `0xff` sorts after every key that the simulation uses, so it can stand for "no upper bound".
             [0] => vec![0xff],
             _ => end.to_vec(),
         };

@@ -31,7 +31,7 @@ impl MemTarget {
         lock(&self.0).failure_percent = percent;
     }
 
-    /// Lets a write that has timed out take effect. Returns whether there was one.
+    /// Completes a write that its caller has already seen time out. Returns `false` if no such write is pending.
     pub fn land_late_write(&self) -> bool {
         let state = &mut *lock(&self.0);
         let late = state.late.pop();

@@ -1,23 +1,25 @@
-//! Busy runs, in which many extra clients send a burst of requests around each fault, with fast disks and a fast
-//! network. Only these runs put enough load on a leader to make it batch proposals.
+//! Load bursts for "busy" simulation runs. In these runs, many extra clients send requests around the time of each
+//! fault, and the disks and network are faster than usual. Only this much load makes a leader batch its proposals.
 
 use std::time::Duration;
 
 use api::clock::Instant;
 
-/// The first seed of a campaign. From here on every second seed is a busy run, compared with one in thirty below it.
+/// The first seed used by campaigns (long series of runs). From this seed on, every second run is a busy run with load
+/// bursts. Below it, only one in thirty is.
 pub const CAMPAIGN_SEED_MIN: u64 = 1_000_000;
 
 /// A burst begins this long before a fault.
 const BEFORE_FAULT: Duration = Duration::from_millis(15);
 /// A burst ends this long after a fault.
 const AFTER_FAULT: Duration = Duration::from_millis(5);
-/// The longest normal sync or message latency. Anything slower is due to a fault and is not sped up.
+/// The longest sync or message latency that counts as normal. Busy runs speed up normal latencies only, because longer
+/// ones are injected faults.
 const NORMAL_LATENCY_MAX: Duration = Duration::from_millis(2);
-/// Disks and network are this many times as fast as in other runs.
+/// In busy runs, disks and the network are this many times faster than usual.
 const SPEEDUP: u32 = 5;
 
-/// The bursts of a run.
+/// The timing of the request bursts that extra clients send around each fault.
 pub struct Bursts {
     /// The number of clients that send bursts. It is 0 unless the run is busy or overloaded.
     pub clients: usize,

@@ -19,7 +19,7 @@ const SIMULATED: &str = "Simulated milliseconds";
 const CPU: &str = "CPU milliseconds";
 const FAILED: &str = "Failed seed";
 
-/// The record of a campaign. Each line of its text has a number and a name.
+/// The running totals of a campaign (a long series of seeds). In the saved text, each line holds a number and its name.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Campaign {
     sums: BTreeMap<String, u64>,
@@ -28,7 +28,7 @@ pub struct Campaign {
 }
 
 impl Campaign {
-    /// The first seed that the record does not contain.
+    /// The seed with which the campaign continues.
     pub fn next_seed(&self) -> u64 {
         CAMPAIGN_SEED_MIN + self.sum(SEEDS)
     }

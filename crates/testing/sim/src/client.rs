@@ -55,13 +55,17 @@ pub struct PendingRequest {
     /// When the client sent the request.
     pub since: Instant,
     pub origin: RequestOrigin,
-    /// The newest revision that any client had seen when the request was sent. The response must be at least as new.
+    /// The newest revision that any client had seen when the request was sent. The response's revision must not be
+    /// lower.
     pub floor: Revision,
-    /// The newest revision that the process had returned for a serializable read when this request was sent.
+    /// The lowest revision allowed if this is a serializable read. It is the highest revision that the same process had
+    /// returned for such a read when the request was sent.
     pub serializable_floor: Revision,
-    /// The call in the key's history, if its linearizability is checked.
+    /// This request's entry in the key's linearizability history, or `None` if the key isn't checked for
+    /// linearizability.
     pub open: Option<OpenCall>,
-    /// Whether a streamed response has started, in which case its permission has already been checked.
+    /// Whether the first chunk of a streamed response has arrived. If so, we have already checked the client's
+    /// permission.
     pub has_begun: bool,
 }
 
@@ -70,7 +74,8 @@ pub struct PendingRequest {
 pub enum Op {
     Put(pb::PutRequest),
     Delete(pb::DeleteRangeRequest),
-    /// Writes two keys if the first has an expected revision, and otherwise reads the first.
+    /// A compare-and-swap transaction. It writes two keys if the first key has the expected revision, and otherwise
+    /// reads that key.
     Txn(pb::TxnRequest),
     Read(pb::RangeRequest),
     Compact(pb::CompactionRequest),
@@ -116,7 +121,7 @@ impl Op {
         }
     }
 
-    /// The key, if its history is checked for linearizability.
+    /// The key that this request accesses, if it is one of the keys that are checked for linearizability.
     pub fn register(&self) -> Option<&Bytes> {
         let key = match self {
             Op::Put(put) => &put.key,
@@ -330,7 +335,8 @@ impl Client {
                 physical: rng.bool(),
             }),
             93..97 => Op::Grant(pb::LeaseGrantRequest {
-                // The TTL identifies the client.
+                // Give each client its own TTL values, so that the checker can tell from a lease's TTL which client
+                // requested it.
                 ttl: 2 + self.name as i64 + CLIENTS_MAX * rng.i64(0..3),
                 id: 0,
             }),
@@ -457,7 +463,7 @@ impl Client {
                             pending.serializable_floor
                         )));
                     }
-                    // Two concurrent reads may be answered in either order.
+                    // Keep the maximum, because two concurrent reads may be answered in either order.
                     *serializable_revisions = revision.max(*serializable_revisions);
                 } else {
                     newer(revision, false)?;
@@ -541,7 +547,7 @@ fn revision_of(header: Option<pb::ResponseHeader>) -> Revision {
     Revision(header.map_or(0, |header| header.revision))
 }
 
-/// Fails unless the model has the value of a put at the revision of its response.
+/// Checks that the model also has this put's value at `revision`, the revision reported in the put's response.
 fn made(state_checker: &StateChecker, put: &pb::PutRequest, revision: Revision) -> Result<(), String> {
     let found = state_checker.model.version_at(&put.key, revision);
     match found.and_then(|version| version.value.as_deref()) == Some(put.value.as_ref()) {

@@ -16,11 +16,13 @@ use crate::identity::Identity;
 use crate::node::{FRONTS, FromFront};
 use crate::simulation::{Event, Simulation};
 
-/// One in this many acknowledged writes is checked on the disks.
+/// For one in this many acknowledged writes, we inspect the members' disks to check that the write is durable.
 const DURABILITY_CHECK_ONE_IN: u8 = 16;
-/// Writes from bursts are checked this many times less often, because each check reads every member's WAL.
+/// Writes sent during load bursts get the durability check this many times less often than other writes. There are many
+/// of them, and each check reads every member's WAL.
 const BURST_SAMPLE_ONE_IN: u8 = 64;
-/// How many entries to look back for a membership change that may have been committed together with a write.
+/// How many entries before a write the durability check searches for a membership change, which may have been committed
+/// in the same step as the write.
 const COMMITTED_TOGETHER_MAX: usize = 16;
 
 impl Simulation {
@@ -37,11 +39,11 @@ impl Simulation {
                     self.read_renewals(client, node_index, front, token);
                 }
                 Caller::Actor(Actor::Watcher(watcher)) => self.read_watch(watcher, node_index, front, token),
-                // Stream clients poll on their own schedule.
+                // Stream clients need no wake-up, because they poll for messages on their own schedule.
                 _ => {}
             },
-            // Check the permission now, because the member checks it before the first chunk and users may change while
-            // the rest is sent.
+            // A streamed response has begun, so check the client's permission now, as the member just did. If we waited
+            // for the last chunk, the users and roles might have changed.
             FromFront::Begun(outline) => {
                 if let Caller::Actor(Actor::Client(client)) = caller
                     && let Some(pending) = &mut self.clients[client].pending
@@ -118,8 +120,8 @@ impl Simulation {
         }
     }
 
-    /// Records a refused write, which must never be applied. Writes made while settling are skipped, because the
-    /// liveness check reuses its values.
+    /// Records a refused write, so that we can later check that it was never applied. Writes from the run's final,
+    /// fault-free phase are skipped, because that phase retries with the same values.
     fn record_refused(&mut self, op: &Op) {
         if let Some(put) = op.first_put().filter(|_| !self.settling) {
             self.trace.count(Counter::WritesRefused);
@@ -161,7 +163,8 @@ impl Simulation {
             running.drain_front(front);
             self.process_output(node_index);
         }
-        // Half of the clients stay with the member that did not respond, even if it is cut off.
+        // After a timeout, the client switches to a random member half of the time. Otherwise it stays with the
+        // unresponsive member, even if that member is partitioned.
         if self.rng.bool() {
             self.clients[client].node_index = self.rng.usize(0..self.nodes.len());
         }
@@ -172,7 +175,7 @@ impl Simulation {
         let Client {
             node_index, front, ..
         } = self.clients[client];
-        // Operators have a certificate for root.
+        // Membership and alarm requests come from an operator, who authenticates with root's certificate.
         let identity = match &op {
             Op::Members(..) | Op::Alarm(_) => Identity::certificate(ROOT),
             Op::Authenticate(_) => Identity::default(),
@@ -265,7 +268,8 @@ impl Simulation {
     ) {
         match result {
             Ok(response) => {
-                // The checkers keep slices of the answer. A copy releases the member's reservation, as a socket would.
+                // Copy the response, because the checkers keep slices of it. Dropping the original releases the memory
+                // that the member reserved for it, just as writing it to a socket would.
                 let answer = Bytes::copy_from_slice(&response);
                 drop(response);
                 self.trace.count(Counter::Responses);
@@ -294,7 +298,8 @@ impl Simulation {
                             Op::Members(method, _) => {
                                 crate::faults::members_changed(self, method, &answer);
                             }
-                            // A token is valid on all members. The member that has applied least may not know it yet.
+                            // Tokens must work on every member. Send the next request to the member that is furthest
+                            // behind, since it is the most likely not to know the new token yet.
                             Op::Authenticate(_) => self.clients[client].node_index = self.least_advanced(),
                             _ => {}
                         }
@@ -349,16 +354,17 @@ impl Simulation {
         let holders = |id: &MemberId| match self.node_of_member.get(id) {
             Some(&node_index) => {
                 let node = &self.nodes[node_index];
-                // Count a damaged disk as holding the entry, because a quorum is allowed to lose a minority.
+                // Count a damaged disk as holding the entry. The write was durable if it reached a quorum, even if we
+                // later damaged some of those disks.
                 !node.health.is_healthy()
                     || crate::durability_checker::is_durable(&node.disk, &node.config, index, term)
             }
-            // The disk of a removed member is gone. It may have had the entry.
+            // A removed member's disk no longer exists, so give it the benefit of the doubt.
             None => true,
         };
-        // Accept a quorum of any of three memberships: the previous one, the one at this entry, or the current one. The
-        // membership can change before an entry commits, and the old members can commit a membership change together
-        // with the entries that follow it.
+        // The write counts as durable if it is on a quorum of the membership before this entry, at this entry, or now.
+        // We accept all three because the membership can change before an entry commits, and because the old members
+        // can commit a membership change together with the entries that follow it.
         let model = &self.state_checker.model;
         let then = model.cluster_state_at(index).map(|cluster| &cluster.membership);
         let before = LogIndex(1)
@@ -408,8 +414,8 @@ impl Simulation {
         let Some(running) = &mut node.running else { return };
         let front = running.front(front);
         let token = running.token(front, Caller::Actor(Actor::Watcher(watcher)));
-        // The smallest budgets cannot fit all watchers on one connection. Every watcher must catch up at the end of the
-        // run, so each then gets its own connection.
+        // Watchers normally share one connection, but a small memory budget can't fit them all there. At the end of the
+        // run every watcher must be able to catch up, so each then gets its own connection.
         let connection = if self.settling { 1000 + watcher as u64 } else { 1 };
         let context = Context {
             connection,

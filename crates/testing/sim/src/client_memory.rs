@@ -11,13 +11,13 @@ use crate::coverage::Counter;
 use crate::node::{FromFront, Running};
 use crate::simulation::Simulation;
 
-/// The most bytes that a watcher is charged, given the simulation's short keys.
+/// An upper bound on the bytes that one watcher takes from the memory budget, given the simulation's short keys.
 const WATCHER_BYTES_MAX: u64 = 576;
 
-/// The connections of one process.
+/// The memory budgets of one process's client connections.
 pub struct ClientMemory {
     root: Budget,
-    /// By front thread and connection number.
+    /// Each connection's memory budget, keyed by front thread and connection number.
     connections: BTreeMap<(usize, u64), Budget>,
     /// The front thread and connection budget of each call or stream. Finished calls are removed lazily.
     calls: BTreeMap<Token, (usize, Budget)>,
@@ -26,7 +26,7 @@ pub struct ClientMemory {
     evictions: u64,
 }
 
-/// A response whose pieces are being sent.
+/// A large response that is being streamed to the client in chunks.
 pub struct LargeResponse {
     pub front: usize,
     token: Token,
@@ -56,7 +56,8 @@ impl ClientMemory {
         }
     }
 
-    /// The budget for a new call. A client whose connection was evicted connects again.
+    /// Returns the memory budget of the connection that a new call uses. If that connection was evicted, the client
+    /// reconnects and gets a fresh budget.
     pub fn connection(&mut self, front: usize, token: Token, number: u64) -> Budget {
         let budget = self.connections.entry((front, number)).or_default();
         if budget.id() == 0 || budget.is_evicted() {
@@ -69,7 +70,8 @@ impl ClientMemory {
 }
 
 impl Running {
-    /// Sends the next piece of each large response of a front thread, from the newest view.
+    /// Sends the next chunk of each large response that this front thread is streaming. The chunks are read from the
+    /// newest view of the store.
     pub fn send_pieces(&mut self, front: usize) {
         for mut response in std::mem::take(&mut self.memory.responses) {
             if response.front != front {
@@ -145,8 +147,8 @@ impl Simulation {
                 .calls
                 .retain(|token, (front, _)| running.callers[*front].contains_key(token));
         }
-        // Writes and watchers can be refused, so they must stay within the limit. Watch events and write responses
-        // cannot be refused, so the total may overshoot until evictions bring it down.
+        // The member can refuse new writes and watchers, so their memory must stay within the limit. It can't refuse to
+        // send watch events and write responses, so the total may exceed the limit until connections are evicted.
         let refusable = [Purpose::Writes, Purpose::Watchers].map(|purpose| memory.root.total_for(purpose));
         let (used, limit) = (memory.root.used(), memory.root.limit());
         if refusable.iter().sum::<usize>() > limit || used > 2 * limit {

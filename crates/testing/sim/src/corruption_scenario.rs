@@ -31,10 +31,10 @@ use crate::wal_checker::WalContent;
 pub enum DiskHealth {
     #[default]
     Healthy,
-    /// Syncs of the WAL do nothing.
+    /// The disk reports WAL syncs as successful without performing them.
     Lying,
-    /// A write of the member with this ID may fail and leave half a record. The member then repairs the WAL. If the
-    /// machine crashes before the repair, the WAL stays damaged.
+    /// One of this member's upcoming writes may fail and leave a partial WAL record. The member normally repairs the
+    /// WAL, but if the machine crashes first, the damage remains.
     Failing(MemberId),
     /// A file is damaged. The member may not have noticed it.
     Damaged(Box<Damage>),
@@ -58,7 +58,8 @@ impl DiskHealth {
 #[derive(Debug)]
 pub struct Damage {
     id: MemberId,
-    /// The WAL before the damage, for comparison. `None` if a crash may also have lost unsynced records.
+    /// The WAL's content before the damage, used to check what the member has lost. `None` if we can't compare, because
+    /// a crash may also have lost unsynced records.
     before: Option<WalContent>,
     undetectable: bool,
 }
@@ -72,7 +73,8 @@ pub(crate) fn may_corrupt(sim: &Simulation, node_index: usize) -> bool {
     let membership = &sim.state_checker.model.cluster.membership;
     let voters = membership.voters().count();
     let unhealthy = sim.nodes.iter().filter(|node| !node.health.is_healthy()).count();
-    // Up to two of five members may be damaged, unless others are removed at the same time.
+    // A five-voter cluster can tolerate two damaged members, but we only allow that in runs that don't also remove
+    // members.
     let removes_members = sim.faults.removes_members() || sim.actors.contains(&Actor::Operator);
     let allowed = if voters >= 5 && !removes_members { 2 } else { 1 };
     // Wait until all members agree on the membership. A member that still counts a removed voter needs a larger quorum
@@ -143,7 +145,8 @@ pub(crate) fn corrupt_running_disk(sim: &mut Simulation, node_index: usize) {
     let mut before = None;
     let corruption = match rng.u8(0..5) {
         4 => {
-            // If its last WAL segment is deleted, the member must stop before it votes or acknowledges more entries.
+            // Remember the WAL's content first. If we delete its last segment, the member must stop before it votes or
+            // acknowledges more entries.
             before = Some(WalContent::read(&node.disk, &node.config.wal_dir()));
             disk_corruption::lose_file(&node.disk, &node.config, rng)
         }
@@ -182,7 +185,7 @@ pub(crate) fn record_damage(
     }));
 }
 
-/// For some time, the disk reports success for syncs of the WAL and does nothing.
+/// Makes the disk temporarily report WAL syncs as successful without performing them.
 pub(crate) fn start_lying_syncs(sim: &mut Simulation, node_index: usize) {
     if !may_corrupt(sim, node_index) {
         return;
@@ -209,7 +212,8 @@ pub(crate) fn end_lying_syncs(sim: &mut Simulation, node_index: usize) {
     }
 }
 
-/// Lets one of the next writes or syncs fail. Returns `false` if the disk must not be damaged.
+/// Makes one of the disk's next writes or syncs fail. Does nothing and returns `false` if the cluster can't tolerate
+/// damage to this disk right now.
 pub(crate) fn fail_a_write(sim: &mut Simulation, node_index: usize) -> bool {
     let Some(id) = sim
         .member_id_at(node_index)
@@ -219,14 +223,14 @@ pub(crate) fn fail_a_write(sim: &mut Simulation, node_index: usize) -> bool {
     };
     let node = &mut sim.nodes[node_index];
     node.disk.heal();
-    // EIO.
+    // Error number 5 is EIO.
     node.disk.fail_at(node.disk.steps() + sim.rng.u64(1..60), 5);
     node.health = DiskHealth::Failing(id);
     true
 }
 
-/// Ends injected read and write failures. A member that is still running has repaired its WAL and counts as healthy.
-/// For a stopped member, the next start decides.
+/// Stops injecting read and write failures. If the member is still running, it has repaired its WAL and counts as
+/// healthy again. If it has stopped, its next start will show whether the WAL is damaged.
 pub(crate) fn end_failures(sim: &mut Simulation, node_index: usize) {
     let node = &mut sim.nodes[node_index];
     node.disk.heal();
@@ -235,7 +239,8 @@ pub(crate) fn end_failures(sim: &mut Simulation, node_index: usize) {
     }
 }
 
-/// Runs before a process is killed. The machine crashes too if there is a `mode`.
+/// Updates the disk's health just before the node's process is killed. If `mode` is `Some`, the whole machine crashes
+/// too.
 pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option<CrashMode>) {
     let id = sim.member_id_at(node_index);
     let node = &mut sim.nodes[node_index];
@@ -254,7 +259,8 @@ pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option
                 None => DiskHealth::Healthy,
             };
         }
-        // A machine crash may legitimately lose unsynced records, so the earlier WAL content can't be compared.
+        // Forget the WAL content that we saved for comparison, because a machine crash may legitimately lose unsynced
+        // records from it.
         DiskHealth::Damaged(damage) if machine_dies && !damage.undetectable => damage.before = None,
         _ => {}
     }
@@ -265,7 +271,8 @@ pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option
 pub(crate) fn may_run(sim: &mut Simulation, node_index: usize) -> bool {
     let node = &mut sim.nodes[node_index];
     if matches!(node.health, DiskHealth::Failing(_)) {
-        // The previous process may have ended before it reached the injected write failure.
+        // Cancel the injected write failure, which may still be pending if the previous process ended before reaching
+        // it.
         node.disk.heal();
         node.health = DiskHealth::Healthy;
     }
@@ -298,7 +305,8 @@ pub(crate) fn may_run(sim: &mut Simulation, node_index: usize) -> bool {
     }
 }
 
-/// Whether damage to the disk explains why a member stopped or refused to start. Such a member is lost.
+/// Returns whether injected disk damage explains why a member exited or refused to start. If so, the member is marked
+/// as lost.
 pub(crate) fn explains_failure(sim: &mut Simulation, node_index: usize, reason: &str) -> bool {
     let node = &sim.nodes[node_index];
     if !matches!(node.health, DiskHealth::Damaged(_) | DiskHealth::Failing(_)) {
@@ -390,7 +398,8 @@ fn replace(sim: &mut Simulation, node_index: usize) {
     let url = sim.nodes[node_index].config.advertise_peer_urls.clone();
     let member = members.into_iter().find(|member| member.peer_urls == url);
     match member {
-        // The earlier report that the member was gone came from a member that had not yet applied its addition.
+        // The lost member is still listed, so go back to removing it. We had believed that it was gone because we asked
+        // a member that hadn't yet applied the entry that added it.
         Some(member) if sim.lost_members.contains(&member.id) => {
             sim.nodes[node_index].health = DiskHealth::Lost(member.id)
         }
@@ -401,7 +410,7 @@ fn replace(sim: &mut Simulation, node_index: usize) {
             };
             ask(sim, Method::MemberAdd, request.encode_to_vec());
         }
-        // The member was added, but the response was lost.
+        // An earlier `MemberAdd` request succeeded although we got no response, so the new member can start now.
         Some(member) if sim.nodes[node_index].vacant => faults::join(sim, node_index, member.id),
         Some(member) if member.is_learner => {
             if let Some(leader) = faults::leader(sim) {

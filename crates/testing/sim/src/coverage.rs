@@ -28,7 +28,8 @@ macro_rules! counters {
     };
 }
 
-// Each goal is reached by at least one run in thirty. Rarer events are counted too, but are not goals.
+// An event belongs under `goals` only if at least one run in thirty reaches it. Rarer events are still counted, but the
+// tests don't require them.
 counters! {
 goals {
     TermsWithLeader => "terms with a leader",

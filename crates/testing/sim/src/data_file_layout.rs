@@ -12,7 +12,7 @@ const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const BUCKET: u32 = 1;
 
-/// The parts that the newest meta page refers to, as byte ranges of the file.
+/// The byte ranges of a data file's structures. Only those reachable from the newest meta page are included.
 #[derive(Debug, Default)]
 pub struct Layout {
     /// The meta pages, newest first.

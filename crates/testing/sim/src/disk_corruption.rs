@@ -24,8 +24,8 @@ pub struct Corruption {
     pub path: PathBuf,
     /// What was damaged, for the timeline.
     pub description: String,
-    /// Whether the damage looks like an interrupted write or a valid record. If so, the member may start without
-    /// noticing that it has lost a vote or an acknowledged entry.
+    /// Whether the file format can't detect the damage, because it looks like an interrupted write or a valid record.
+    /// The member may then start without noticing that it has lost a vote or an acknowledged entry.
     pub undetectable: bool,
 }
 
@@ -162,7 +162,7 @@ pub fn flip_value(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<
     let layout = layout(&content(disk, db)?);
     let value = rng.choice(layout.values)?;
     let at = rng.usize(value);
-    // The lowest bit, so that text stays text.
+    // Flip the lowest bit, so that a text value remains valid text.
     disk.flip(db, at as u64, 1).ok()?;
     Some(Corruption {
         path: db.to_path_buf(),
@@ -199,7 +199,8 @@ pub fn cut_file(disk: &MemDisk, config: &Config, rng: &mut fastrand::Rng) -> Opt
     })
 }
 
-/// Chooses a file, and says whether the WAL may look complete without it.
+/// Picks a random file to damage. The returned flag is `true` for the last WAL segment, whose loss is undetectable
+/// because the WAL still looks complete without it.
 fn any_file(disk: &MemDisk, config: &Config, rng: &mut fastrand::Rng) -> Option<(PathBuf, bool)> {
     let segments = segments(disk, &config.wal_dir());
     match rng.u8(0..4) {
@@ -269,7 +270,8 @@ mod tests {
             .collect()
     }
 
-    /// Checks that only the reported file is damaged. `check_damage` checks the damage itself.
+    /// Runs `corrupt` on sample disks, and checks that it changes only the file that it reports. The callback
+    /// `check_damage` then inspects the change.
     fn check(
         corrupt: impl Fn(&MemDisk, &Config, &mut fastrand::Rng) -> Option<Corruption>,
         check_damage: impl Fn(&MemDisk, &Config, &Corruption, &[u8], Option<&Vec<u8>>),

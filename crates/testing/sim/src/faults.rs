@@ -33,8 +33,8 @@ pub enum Fault {
     PacketLoss,
     /// Nodes cannot reach each other.
     Partition,
-    /// Messages to a node are delayed by up to this duration. When the fault ends, the node is partitioned for the same
-    /// duration and receives only the delayed messages.
+    /// Messages to this node are delayed by up to this duration. When the fault ends, the node is partitioned for the
+    /// same duration again, so that only the old, delayed messages reach it.
     Backlog(usize, Duration),
     Full(usize),
     Slow(usize),
@@ -142,12 +142,13 @@ impl Faults {
     pub fn draw(rng: &mut fastrand::Rng, members: usize) -> Faults {
         let settling = rng.u8(0..12) == 0;
         let has_slow_member = !settling && rng.u8(0..4) == 0;
-        // A short raft log makes the leader send snapshots to the slow member. Fewer other faults let the rest of the
-        // cluster make progress.
+        // In runs with a slow member, keep the raft log short so that the leader has to send it snapshots. Also inject
+        // fewer other faults, so that the rest of the cluster makes progress.
         let (most, one_in, pauses) = if has_slow_member { (12, 4, 3) } else { (400, 2, 1) };
         let comes = |_: &Kind| !settling && rng.u8(0..one_in) == 0;
         let mut kinds: Vec<Kind> = KINDS.into_iter().filter(comes).collect();
-        // `--force-new-cluster` ends the cluster that the other faults have worked on, so it is rare.
+        // Enable the `--force-new-cluster` fault only rarely, because it replaces the cluster that the other faults are
+        // meant to test.
         if members > 1 && rng.u8(0..8) > 0 {
             kinds.retain(|kind| *kind != Kind::ForceNewCluster);
         }
@@ -273,7 +274,7 @@ pub(crate) fn next(sim: &mut Simulation) {
             sim.faults.take_failed_sync(node_index);
             sim.faults.failed_syncs.push(node_index);
             let disk = &sim.nodes[node_index].disk;
-            // EIO.
+            // Error number 5 is EIO.
             disk.fail_sync(disk.syncs() + 1, 5);
         }
         Kind::ClockJump => {
@@ -505,8 +506,8 @@ fn writes_fail(sim: &mut Simulation, node_index: usize) {
     );
 }
 
-/// Lets the member exit or refuse to start during the fault, and for two more seconds, in which it may notice the
-/// error.
+/// Tells the checkers that the member may exit or refuse to start during the next `span`. We add two seconds, because
+/// the member may only notice the error after the fault has ended.
 fn allow_failure(sim: &mut Simulation, node_index: usize, span: Duration) {
     let node = &mut sim.nodes[node_index];
     node.may_fail_until = node.may_fail_until.max(sim.now + span + Duration::from_secs(2));
@@ -572,9 +573,9 @@ pub(crate) fn add_learner(sim: &mut Simulation) {
     let Some((_, members)) = members(sim) else {
         return;
     };
-    // An earlier request may have added the member even though its response was lost. Only start that member if it has
-    // never run, because a member must not come back with an empty disk (etcd: "has already been bootstrapped"). Ask
-    // the model about removals, since the running members may not know of them yet.
+    // Look for a member that an earlier request added, although its response was lost. We may only start it if it has
+    // never run, because a member must not come back with an empty disk (etcd: "has already been bootstrapped"). We
+    // also check in the model that it hasn't been removed, since the running members may not know that yet.
     let removed = &sim.state_checker.model.cluster.membership.removed;
     let added = |member: &&member::MemberInfo| {
         let is_new = member.client_urls.is_empty() && !removed.contains(&member.id);

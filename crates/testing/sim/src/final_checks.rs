@@ -12,8 +12,8 @@ use crate::linearizability::Outcome;
 use crate::node::FRONTS;
 use crate::simulation::Simulation;
 
-/// How long a lease may outlive its TTL after the faults have ended and the last leader was elected. Each new leader
-/// restarts the TTL.
+/// How long after its TTL a lease may still exist. The TTL is counted from the end of the faults or from the last
+/// election, whichever is later, because each new leader restarts it.
 const LEASE_GRACE: Duration = Duration::from_secs(9);
 
 /// Without faults, a committed revision reaches all members and watchers within this time.
@@ -70,7 +70,8 @@ impl Simulation {
         }
     }
 
-    /// Runs until the newest revision is older than [`QUIET`]. The clients have stopped, but leases still expire.
+    /// Runs until no new revision has appeared for [`QUIET`]. The clients have already stopped, but expiring leases can
+    /// still create revisions.
     fn run_until_quiet(&mut self) {
         for _ in 0..QUIET_ATTEMPTS_MAX {
             let revision = self.state_checker.model.revision;
@@ -116,7 +117,8 @@ impl Simulation {
         }
     }
 
-    /// Checks that no refused write was applied, and that idle members have released their write window and memory.
+    /// Checks that no refused write was applied. Also checks that the idle members no longer count any writes as in
+    /// flight, and have released the memory reserved for clients.
     fn check_write_queues(&self) -> Result<(), String> {
         let was_applied = |(key, value): &&(Bytes, Bytes)| self.state_checker.model.ever_had(key, value);
         if let Some((_, value)) = self.refused_writes.iter().find(was_applied) {

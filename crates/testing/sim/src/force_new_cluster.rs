@@ -42,7 +42,8 @@ pub(crate) fn begin(sim: &mut Simulation) {
         sim.lost_members.extend(sim.member_id_at(node_index));
         sim.vacate(node_index);
     }
-    // Drop the messages in flight and forget uncommitted entries, which the survivor is now free to replace.
+    // Drop the messages in flight, and make the checkers forget uncommitted entries, because the surviving member may
+    // now replace them.
     sim.event_queue
         .retain(|_, event| !matches!(event, Event::Deliver { .. } | Event::SnapshotArrival(_)));
     sim.state_checker.leaders.clear();

@@ -13,11 +13,11 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request for a hash, or the response.
 pub(crate) struct HashRequest {
-    /// The node that sent the request, and its process.
+    /// The sender's node index and process incarnation.
     pub(crate) from: (usize, u64),
     /// The node that receives the request. `None` if the simulator does not know the member.
     pub(crate) to: Option<usize>,
-    /// The response, whose hash is `None` until the receiver fills it in.
+    /// The response. Its hash is `None` until the receiving member fills it in.
     pub(crate) response: PeerHashResponse,
     pub(crate) is_response: bool,
 }

@@ -39,7 +39,7 @@ const TOKENS_MAX: usize = 3;
 pub struct Identity {
     /// Empty for a client without a user.
     pub user: String,
-    /// `None` if the certificate names the user.
+    /// The client's auth token, or `None` if it authenticates with a certificate instead.
     pub token: Option<String>,
 }
 
@@ -70,7 +70,8 @@ impl Identity {
         LogIndex(before.map_or(0, |before: u64| before + 1))
     }
 
-    /// The caller that a member should resolve this identity to, given these users.
+    /// Returns the user that a member should identify from these credentials, given the current `users`, or the error
+    /// it should report.
     pub fn caller(&self, users: &Users) -> Result<Caller, Status> {
         if !users.enabled || self.user.is_empty() {
             return Ok(Caller::default());
@@ -95,7 +96,7 @@ pub struct Account {
     uses_tokens: bool,
     /// The last token is the newest.
     tokens: Vec<String>,
-    /// Whether a member rejected the last token.
+    /// Whether a member has rejected the newest token.
     is_refused: bool,
     /// Whether the client is the administrator.
     pub is_administrator: bool,

@@ -62,15 +62,15 @@ impl Simulation {
         Ok(())
     }
 
-    /// Checks that raft's voters and learners match the model's membership at one of the entries that raft may have
-    /// taken them from.
+    /// Checks that raft's voters and learners match the model. Raft reports a range of log indexes that its
+    /// configuration may come from, and the model's membership at any index in that range is accepted.
     pub(crate) fn check_members(&self, node_index: usize) -> Result<(), String> {
         let Some(running) = &self.nodes[node_index].running else {
             return Ok(());
         };
         let (raft_members, entries) = running.member.raft.members();
-        // The initial members know each other before the raft log has any entries, whereas a joining member starts with
-        // no voters.
+        // Allow for two special cases at startup. The initial members already know each other before the log entries
+        // that add them are applied, and a joining member starts with no voters at all.
         let first = LogIndex(self.nodes.len() as u64 - 1);
         let (from, to) = (*entries.start(), first.max(*entries.end()));
         if raft_members.voters.is_empty() || self.state_checker.entries() < self.nodes.len() {

@@ -16,7 +16,7 @@ use crate::actor::Caller;
 use crate::coverage::Counter;
 use crate::simulation::{Event, Simulation};
 
-/// The front thread that serves other members.
+/// The index of the front thread that handles calls forwarded by other members.
 const FRONT: usize = 0;
 
 /// The time until an unanswered call fails.
@@ -24,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the leader, or the response.
 pub(crate) struct LeaderCall {
-    /// The node that sent the request, and its process.
+    /// The sender's node index and process incarnation.
     pub(crate) from: (usize, u64),
     /// The node that receives the request. `None` if the simulator does not know the member.
     pub(crate) to: Option<usize>,
@@ -83,7 +83,7 @@ impl Simulation {
         self.process_output(to);
     }
 
-    /// Returns the response of a front thread to the other member.
+    /// Sends the leader's response back to the member that forwarded the call.
     pub(crate) fn peer_call_done(&mut self, node_index: usize, token: Token, result: Result<Bytes, Status>) {
         let incarnation = self.nodes[node_index].incarnation;
         if let Some(call) = self.peer_calls.remove(&(node_index, incarnation, token)) {

@@ -26,11 +26,11 @@ const USER: &str = "lessee";
 pub struct HeldLease {
     id: LeaseId,
     ttl: Duration,
-    /// When the client sent its last acknowledged renewal. The TTL cannot have restarted before this time.
+    /// When the client sent its last acknowledged renewal. The lease must last for at least its TTL from this time.
     pub since: Instant,
-    /// The number of clock jumps in the run at that time.
+    /// How many clock jumps the run had injected when that renewal was sent.
     jumps: u64,
-    /// The newest term with a leader at that time.
+    /// The newest term that had a leader when the lease was last renewed.
     term: Term,
     client_died: bool,
 }
@@ -68,7 +68,8 @@ impl LeaseClient {
         }
     }
 
-    /// The lease of a crashed client, and the time at which it must have expired.
+    /// If this client has crashed while holding a lease, returns the lease ID and the time by which it must have
+    /// expired.
     pub fn overdue(&self, since: Instant, timeout: Duration) -> Option<(LeaseId, Instant)> {
         let held = self.held.filter(|held| held.client_died)?;
         Some((held.id, since.max(held.since) + held.ttl + timeout))
@@ -218,7 +219,7 @@ impl Simulation {
             }
             return;
         }
-        // The client gives up a stream that does not respond and tries another member.
+        // If a renewal has gone unanswered for half the TTL, the client abandons its stream and tries another member.
         let oldest = self.lease_clients[lease_client].renewals.front().copied();
         if oldest.is_some_and(|(sent, _)| self.now - sent > held.ttl / 2) {
             self.end_renewals(lease_client);
@@ -351,7 +352,7 @@ impl Simulation {
             return;
         };
         let had = now - held.since;
-        // A lease may end early if a member's clock runs fast or has jumped.
+        // An early expiry is only a bug if it can't be explained by a fast clock or by a clock jump.
         if had < held.ttl.div_f64(fastest) && held.jumps == jumps {
             return self.fail(format!(
                 "lease {id:?} with a TTL of {:?} expired {had:?} after a successful renewal",

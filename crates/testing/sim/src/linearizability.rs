@@ -6,18 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-/// The longest history that is searched. A configuration has one bit per call.
+/// The most calls that a history may have for us to search it. The search tracks calls in a `u128`, with one bit each.
 const CALLS_MAX: usize = 128;
 
-/// The number of configurations after which a search gives up.
+/// The search gives up after visiting this many states.
 const STEPS_MAX: usize = 200_000;
 
-/// A call to a key.
+/// A read or write of a single key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     /// Writes a value. `None` deletes the key.
     Write(Option<Bytes>),
-    /// Reads this value.
+    /// A read that returned this value. `None` means that the key didn't exist.
     Read(Option<Bytes>),
 }
 
@@ -88,7 +88,7 @@ impl Histories {
     }
 }
 
-/// A step of the search: the calls that have taken effect, and the value of the key.
+/// A state in the search: a bit set of the calls that have taken effect so far, and the key's resulting value.
 type Configuration = (u128, Option<Bytes>);
 
 fn search(calls: &[TimedCall]) -> Outcome {
@@ -113,7 +113,8 @@ fn search(calls: &[TimedCall]) -> Outcome {
             return Outcome::TooLong;
         }
         let is_open = |position: &usize| done & 1 << position == 0;
-        // The next call must have begun before any remaining call ended.
+        // A call can only take effect next if it began before all the other remaining calls ended, so find the earliest
+        // end.
         let first_end = (0..calls.len())
             .filter(is_open)
             .filter_map(|position| calls[position].ended)
@@ -131,7 +132,8 @@ fn search(calls: &[TimedCall]) -> Outcome {
     Outcome::NotLinearizable
 }
 
-/// The value of the key after a call, or `None` if the call contradicts its response.
+/// Returns the key's value after the call takes effect, or `None` if the call is a read that returned a different
+/// value.
 fn apply(timed: &TimedCall, value: &Option<Bytes>) -> Option<Option<Bytes>> {
     match &timed.call {
         Call::Write(new) => Some(new.clone()),
@@ -166,7 +168,7 @@ mod tests {
     #[test]
     fn linearizable_histories_are_accepted() {
         check(&[(1, 2, 'w', "a"), (3, 4, 'r', "a")], Outcome::Linearizable);
-        // One of two concurrent reads sees the write, and so does a later read.
+        // While a write is in progress, one read may miss it and a later read may see it.
         check(
             &[(1, 9, 'w', "a"), (2, 3, 'r', ""), (4, 5, 'r', "a")],
             Outcome::Linearizable,

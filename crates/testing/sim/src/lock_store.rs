@@ -123,7 +123,8 @@ impl Store {
         applied.reply.expect("a client waits").result
     }
 
-    /// Records and returns the key that the last request changed. Each lease has one key, so there is at most one.
+    /// Records and returns the key that the last request changed, if any. A request can't change several keys, because
+    /// each lease has only one.
     fn note_change(&mut self) -> Option<KeyValue> {
         let revision = self.machine.store().revision().0;
         if std::mem::replace(&mut self.revision, revision) == revision {

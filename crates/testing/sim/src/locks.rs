@@ -37,7 +37,7 @@ const MEMBERS: u8 = 3;
 /// How long faults are injected. Time is counted in ticks, and a request normally takes a few ticks.
 const FAULTY_TICKS: u64 = 4_000;
 const CALM_TICKS: u64 = 2_000;
-/// The time for the last campaign of an election, and for its observer to learn of it.
+/// How many ticks we allow for the final campaign to win the election, and again for the observer to see the result.
 const LAST_TICKS: u64 = 100;
 
 /// Runs the scenario for a seed, and returns the first violation.
@@ -81,9 +81,10 @@ struct World<'a> {
     store: Store,
     clients: [Client; CLIENTS],
     calls: BTreeMap<u64, Running>,
-    /// Keys that are allowed to remain until their lease ends, because no member can know that they are abandoned.
+    /// Abandoned lock keys that may remain until their lease ends, because no member can know that the client has given
+    /// up. The liveness check doesn't count them as stuck.
     excused: BTreeSet<Bytes>,
-    /// The sequence number at which the oldest key became the oldest.
+    /// The value of `sequence` when the key at the head of the lock queue moved into that position.
     oldest_since: u64,
     /// Maps each `Proclaim` call to the create revision of its leader's key.
     proclamations: BTreeMap<u64, i64>,
@@ -91,7 +92,7 @@ struct World<'a> {
     observer: Option<u64>,
     /// The messages for the observer that have not been checked yet.
     reports: Vec<Bytes>,
-    /// The successive states of the leader's key, starting with the state that the observer saw last.
+    /// The states that the leader's key has gone through, starting with the last one that the observer has seen.
     unobserved: VecDeque<KeyValue>,
 }
 
@@ -99,8 +100,8 @@ struct World<'a> {
 struct Client {
     lease: i64,
     state: State,
-    /// Whether a failed release may still delete the client's key. etcd doesn't protect a later call from such a
-    /// delayed deletion either.
+    /// Whether an earlier unlock failed and might still be applied, deleting the key of this client's next lock call.
+    /// etcd doesn't protect against such a delayed deletion either.
     has_failed_release: bool,
 }
 
@@ -113,12 +114,13 @@ enum State {
     Releasing(u64, Bytes),
 }
 
-/// A call at a member.
+/// A lock or election call that a member is processing.
 struct Running {
     call: Call,
     member: u8,
     key: Bytes,
-    /// Identifies the request, watch or pause in progress, so that results of earlier waits can be dropped.
+    /// Identifies the request, watch or pause that the call is currently waiting for. Results that carry an older
+    /// number are stale, and are dropped.
     wait: u64,
     has_started: bool,
     has_ended: bool,
@@ -159,7 +161,7 @@ impl World<'_> {
     }
 
     fn check_last_leader(&mut self) -> Result<(), String> {
-        // From here on, no client acts and no lease ends.
+        // Stop the clients' random actions, so that the final campaign has no rivals and no lease ends.
         self.events.retain(|_, event| !matches!(event, Event::Act(_)));
         self.acquire(0);
         self.run_until(self.now + LAST_TICKS)?;
@@ -272,8 +274,8 @@ impl World<'_> {
             }
             State::Holding(held) if self.is_election && self.fault(4) => self.proclaim(held),
             State::Holding(held) if !self.fault(2) => self.release(client, held),
-            // Deliver this cancellation at once. If it were delayed, the member could not tell this call from a release
-            // of the client's next acquisition.
+            // Deliver this cancellation immediately. If it were delayed, the client could acquire the lock again first,
+            // and the member couldn't tell that this unlock was meant for the earlier acquisition.
             State::Releasing(call, _) if self.fault(3) => {
                 self.deliver(call, None, Input::Cancelled);
                 self.finish(call, Err(error::CANCELED));
@@ -298,8 +300,9 @@ impl World<'_> {
                 self.finish(call, Err(error::STOPPED));
             }
         }
-        // Eventually revoke the lease of an excused key. Other leases stay alive, so that a key which is stuck without
-        // an excuse is detected.
+        // If the lock is held by an abandoned key that is allowed to remain (see `excused`), revoke its lease sooner or
+        // later so that the queue moves on. We never do this for other keys, so that the liveness check notices if one
+        // is stuck.
         let is_excused = |key| self.cluster == Cluster::Mixed || self.excused.contains(key);
         let stuck = self
             .store
@@ -339,7 +342,8 @@ impl World<'_> {
         let is_at_etcd =
             self.cluster == Cluster::Mixed && !self.clients[client].has_failed_release && self.rng.bool();
         if let Some(kv) = self.store.oldest().filter(|kv| is_at_etcd && kv.key == key) {
-            // When a client repeats its call, etcd grants the lock without another write.
+            // Imitate an etcd member. If the client's key is already first in the queue, etcd grants a repeated lock
+            // call without writing anything.
             self.clients[client].state = State::Holding(LeaderKey {
                 key,
                 rev: kv.create_revision,
@@ -369,14 +373,16 @@ impl World<'_> {
         self.send(call, None, Input::Start);
     }
 
-    /// The client doesn't wait for the result, so it may resign and campaign again in the meantime.
+    /// Starts a `Proclaim` call for the leader `held`. The client doesn't wait for the result, so it may resign and
+    /// campaign again while the call is in flight.
     fn proclaim(&mut self, held: LeaderKey) {
         let (created, value) = (held.rev, self.number().to_string().into());
         let call = Call::proclaim(ProclaimRequest {
             leader: Some(held),
             value,
         });
-        // Pass an empty key, because a failed proclamation must not excuse the leader's key from being deleted.
+        // Register the call without a key. If a call fails, its key is exempted from the check for stuck keys, and a
+        // failed proclamation shouldn't exempt the leader's key.
         let call = self.add_call(call.expect("the request names a leader"), Bytes::new());
         self.proclamations.insert(call, created);
         self.send(call, None, Input::Start);
@@ -417,7 +423,7 @@ impl World<'_> {
         }
         match input {
             Input::Cancelled if running.has_ended => return,
-            // The cancellation follows the request on its connection.
+            // A cancellation can't overtake its request, since both use the same connection. Send it again later.
             Input::Cancelled if !running.has_started => return self.send(call, None, input),
             Input::Cancelled => running.has_ended = true,
             _ => running.has_started = true,
@@ -542,8 +548,8 @@ impl World<'_> {
             running.has_unknown_write |= !is_answered;
         }
         let before = before.filter(|before| before.key == kv.key);
-        // Excuse the key if the call cannot clean it up: either the write landed after the call gave up, or the key
-        // already existed and may be held.
+        // Allow the key to remain in the queue if the call can't clean it up. That happens when the write was applied
+        // after the call gave up, or when the key already existed and so may belong to the lock's holder.
         if is_late || before.is_some() {
             self.excused.insert(kv.key.clone());
         }
@@ -605,7 +611,8 @@ mod tests {
         }
     }
 
-    /// Scripted by hand, because random runs produce this order of events too rarely.
+    /// A delayed write from an abandoned campaign must not overwrite the value of the client's successful retry. We
+    /// script this by hand, because random runs produce this order of events too rarely.
     #[test]
     fn a_late_campaign_keeps_the_value_of_the_leader() {
         fn drive(store: &mut Store, call: &mut Call, mut input: Input) -> Next {
@@ -631,7 +638,8 @@ mod tests {
             panic!("the second candidate does not wait");
         };
 
-        // The client's retry has already created the key. Delay the late call's next write until the retry has won.
+        // `late` is the client's abandoned first call, and `winner` is its retry, which has already created the key.
+        // Hold back the second write of `late` until `winner` has won the election.
         let Next::Request(join) = late.step(Input::Start, Cluster::Uniform).next else {
             panic!("the late call sends nothing");
         };

@@ -83,7 +83,7 @@ fn options() -> Result<Options, String> {
     Ok(options)
 }
 
-/// Returns whether no seed showed a violation.
+/// Runs the seeds selected by `options`, and returns whether all of them passed.
 fn run(options: &Options) -> Result<bool, String> {
     if let Some(path) = &options.record {
         return run_campaign(path, options).map_err(|error| format!("{}: {error}", path.display()));

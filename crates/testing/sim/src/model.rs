@@ -43,7 +43,7 @@ pub struct Version {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// In seconds.
+    /// The lease's TTL in seconds.
     pub ttl: i64,
     pub keys: BTreeSet<Vec<u8>>,
 }
@@ -103,7 +103,7 @@ impl Default for Model {
     }
 }
 
-/// The changes of one request.
+/// Collects the key changes that one request makes to the model.
 struct Change<'a> {
     model: &'a mut Model,
     revision: Revision,
@@ -140,7 +140,8 @@ impl Model {
         self.history.get(usize::try_from(index.0).ok()?)
     }
 
-    /// The state after each entry of a range. Entries that change neither users nor leases are left out.
+    /// Iterates over the cluster state after each log entry in `entries`, skipping entries that changed neither users
+    /// nor leases.
     pub fn cluster_states(&self, entries: RangeInclusive<LogIndex>) -> impl Iterator<Item = &ClusterState> {
         let mut last: Option<&ClusterState> = None;
         (entries.start().through(*entries.end()))
@@ -353,7 +354,8 @@ impl Model {
         versions.any(|version| version.value.as_deref() == Some(value))
     }
 
-    /// The version of a key that was written at exactly this revision. If a txn wrote the key twice, the last one.
+    /// The version of `key` that was written at exactly `revision`. If a transaction wrote the key twice, returns the
+    /// second version.
     pub fn version_at(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         let versions = self.keys.get(key)?;
         versions.iter().rev().find(|version| version.revision == revision)

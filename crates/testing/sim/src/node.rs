@@ -30,7 +30,8 @@ use crate::old_data_file::OldDataFile;
 use crate::wall_clock::WallClock;
 use crate::write_checker::WriteChecker;
 
-/// How many of a member's front threads get clients. The others stay idle and get no turns.
+/// How many of a member's front (client-serving) threads the simulation sends clients to. Any others stay idle and are
+/// never run.
 pub const FRONTS: usize = 2;
 
 /// A part of a process that runs on its own thread.
@@ -42,9 +43,9 @@ pub enum Stage {
     Backend,
     /// The thread pool.
     Job,
-    /// A front thread with clients.
+    /// A front thread, which serves client requests.
     Front(usize),
-    /// A job of that front thread.
+    /// Background work that the front thread with this index has handed to the thread pool.
     FrontJob(usize),
 }
 
@@ -159,7 +160,7 @@ pub struct Running {
     /// The front threads that have clients.
     pub fronts: Vec<Frontend>,
     front_jobs: Vec<VecDeque<member::frontend::FrontendJob>>,
-    /// The caller of each token, by front thread.
+    /// For each front thread, maps the token of every open call to the caller that is waiting for it.
     pub callers: Vec<BTreeMap<Token, Caller>>,
     /// One checker per front thread.
     pub write_checkers: [WriteChecker; FRONTS],
@@ -167,11 +168,11 @@ pub struct Running {
     next_token: u64,
     /// Responses and notifications of the front threads.
     pub replies: Vec<(usize, Token, FromFront)>,
-    /// The global time of each stage's next turn.
+    /// When each stage is next scheduled to run, in simulation time.
     pub turns: BTreeMap<Stage, Instant>,
     /// How often old entries were read from the WAL for a follower.
     pub catch_up_reads: u64,
-    /// The process knows the simple tokens of entries after this index.
+    /// The process is only required to know simple tokens that were granted after this log index.
     pub tokens_since: LogIndex,
 }
 
@@ -179,7 +180,8 @@ pub struct Running {
 pub enum FromFront {
     /// The response of a call.
     Reply(Result<bytes::Bytes, api::error::Status>),
-    /// The start of a streamed response, containing only its outline. The chunks follow.
+    /// The start of a streamed response. It holds the response with its key-value pairs left empty, because those
+    /// follow in chunks.
     Begun(bytes::Bytes),
     /// A stream has new messages.
     Wake,
@@ -273,11 +275,12 @@ impl Running {
             Stage::Wal => (!queues.wal.borrow().is_empty(), self.member.wal.next_wake()),
             Stage::Apply => (!queues.apply.borrow().is_empty(), self.member.apply.next_wake()),
             Stage::Backend => (!queues.backend.borrow().is_empty(), None),
-            // The pool schedules its own steps.
+            // The thread pool reports no input here, because its jobs are scheduled separately.
             Stage::Job => (false, None),
             Stage::Front(front) | Stage::FrontJob(front) if front >= self.fronts.len() => (false, None),
             Stage::Front(front) => (
-                // Reading one watch stream can wake another, so pending replies also count as input.
+                // Reading one watch stream can wake another. That wake-up is queued in `replies`, so the stage also
+                // needs a turn while it has entries there.
                 !queues.fronts[front].borrow().is_empty() || self.replies.iter().any(|(of, ..)| *of == front),
                 self.fronts[front].next_tick(),
             ),
@@ -285,7 +288,8 @@ impl Running {
         }
     }
 
-    /// Runs a stage once. `global_now` is the time of the simulation, `now` that of the process.
+    /// Lets a stage handle its queued input once. `global_now` is the simulation's time, and `now` is the time on this
+    /// process's own clock.
     pub fn turn(&mut self, stage: Stage, global_now: Instant, now: Instant) {
         let queues = &self.queues;
         match stage {
@@ -404,7 +408,7 @@ pub struct Node {
     pub started: Instant,
     /// The rate of the process' clock.
     pub rate: f64,
-    /// The clock rate before the faults ended.
+    /// The process's clock rate before drift was turned off at the end of the faults.
     pub rate_before: f64,
     /// The clock rate of the next process.
     pub next_rate: f64,
@@ -472,13 +476,14 @@ impl Node {
         }
     }
 
-    /// The local time of the process at a global time.
+    /// Converts the simulation time `now` to the time on this process's clock, including drift and jumps.
     pub fn local(&self, now: Instant) -> Instant {
         Instant::from_start(now.saturating_since(self.started).mul_f64(self.rate) + self.jumped)
     }
 
-    /// Ends clock drift. Without pre-vote, members that tick at different rates and have raft logs of different lengths
-    /// can disrupt each other's elections for minutes, which would fail the liveness check.
+    /// Turns off clock drift for the final phase of a run. Without pre-vote, members whose clocks run at different
+    /// rates can disrupt each other's elections for minutes if their raft logs differ in length. That would fail the
+    /// liveness check.
     pub fn keep_time(&mut self, now: Instant) {
         self.jumped = self.local(now).since_start();
         self.started = now;
@@ -486,13 +491,13 @@ impl Node {
         (self.rate, self.next_rate) = (1.0, 1.0);
     }
 
-    /// The global time at which the local time of the process is `local`.
+    /// Converts a time on this process's clock to simulation time.
     pub fn global(&self, local: Instant) -> Instant {
         let ahead = local.since_start().saturating_sub(self.jumped);
         self.started + ahead.div_f64(self.rate)
     }
 
-    /// The earliest global time of a stage's next turn.
+    /// The simulation time until which a stage can't run, because it is stalled or its process is paused.
     pub fn held_until(&self, stage: Stage) -> Instant {
         let stalled = self.stalls.get(&stage).copied().unwrap_or_default();
         stalled.max(self.paused_until)

@@ -30,7 +30,8 @@ pub struct OldDataFile {
     applied: LogIndex,
 }
 
-/// Copies the data file of a member. The copy replaces the file after some time.
+/// Begins the fault by saving a copy of a member's data file. When the fault ends, this outdated copy replaces the real
+/// file.
 pub(crate) fn begin(sim: &mut Simulation, node_index: usize) {
     let node = &mut sim.nodes[node_index];
     let Some(id) = node.id().filter(|_| node.health.is_healthy()) else {
@@ -59,7 +60,8 @@ pub(crate) fn end(sim: &mut Simulation, node_index: usize) {
     let Some(old) = node.old_data_file.take() else {
         return;
     };
-    // Another release line may change the format of the file, and a replaced member has a different file.
+    // Skip the fault if the member has since been replaced or has changed release, because the saved copy would then
+    // belong to another member or might have another format.
     let is_same = node.id() == Some(old.id) && node.config.line == old.line;
     if sim.settling || !is_same || !node.health.is_healthy() {
         return;
@@ -171,8 +173,8 @@ impl Gap {
         }
     }
 
-    /// Whether the WAL holds the committed version of every entry in the gap. It may not, because a follower that
-    /// received a snapshot can still have uncommitted entries in that range.
+    /// Whether the WAL holds the committed version of every entry that the old data file lacks. A follower that caught
+    /// up from a snapshot may instead still have old, uncommitted entries at those indexes.
     fn is_filled(&self, state_checker: &StateChecker) -> bool {
         let is_right = |index: LogIndex| {
             let committed = state_checker.entry_terms(index).map(|(term, _)| term);

@@ -1,22 +1,23 @@
-//! Overloaded runs, which exercise backpressure by making the write window and client memory tiny.
+//! Simulation runs that exercise backpressure, by setting tiny limits on writes in flight and on memory for clients.
 //!
-//! Writes then queue up, overtake writes from other connections, and are cancelled or refused. Large reads are streamed
-//! in chunks, connections are evicted, and watchers have to wait for others on the same connection.
+//! Under these limits, writes queue up, overtake writes from other connections, and are cancelled or refused. Large
+//! reads are streamed in chunks, connections are evicted, and watchers have to wait for others on the same connection.
 
 use std::time::Duration;
 
 use crate::plan::Plan;
 
-/// Whether the run of a seed is overloaded. This is independent of busy runs and of mixed release lines.
+/// Whether this seed's run uses the tiny limits that exercise backpressure. The choice is independent of whether the
+/// run has load bursts or mixes release lines.
 pub fn is_overloaded(seed: u64) -> bool {
     matches!(seed % 11, 5 | 6)
 }
 
-/// The write queues and the connections of a run.
+/// A run's limits on writes in flight, client memory and connections.
 pub struct Overload {
     /// The limit on the total cost of writes in flight. `None` unless the run is overloaded.
     pub write_window: Option<u64>,
-    /// The client memory of each member.
+    /// Each member's memory budget for clients, in bytes.
     pub memory_bytes: usize,
     /// The limit on unsent watch bytes per connection. `None` unless the run is overloaded.
     pub watch_bytes_max: Option<usize>,
@@ -43,12 +44,13 @@ impl Overload {
         }
     }
 
-    /// The connection of a client. Lease clients use the number 0.
+    /// The number of the connection that this client uses. Lease clients always use connection 0.
     pub fn connection(&self, client: usize) -> u64 {
         client as u64 % self.connections
     }
 
-    /// The deadline for a burst request. In overloaded runs, some are short enough to expire in the write queue.
+    /// Picks the deadline for a request that is part of a load burst. In overloaded runs, some deadlines are short
+    /// enough to expire while the request waits in the write queue.
     pub fn deadline(&mut self, usual: Duration) -> Duration {
         match self.write_window.is_some() && self.rng.u8(0..4) == 0 {
             true => Duration::from_micros(self.rng.u64(50..3000)),

@@ -1,4 +1,4 @@
-//! The plan of a run: a seed, and the faults and actors that the shrinker has left out.
+//! Describes a simulation run by its seed, and by any faults and actors that were removed to minimise a failure.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The complete run of a seed.
+    /// The plan for a seed's full run, with no faults or actors left out.
     pub fn new(seed: u64, span: Duration) -> Plan {
         Plan {
             seed,
@@ -38,7 +38,7 @@ impl Plan {
     /// Returns a separate random number generator for one actor or fault, so that leaving out other parts of the run
     /// doesn't change its choices. The name is hashed into the seed, so renaming an actor does change them.
     pub fn rng(&self, actor: &str) -> fastrand::Rng {
-        // FNV-1a.
+        // Hash the name into the seed with FNV-1a.
         let mut sum = 0xcbf2_9ce4_8422_2325 ^ self.seed;
         for byte in actor.bytes() {
             sum = (sum ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);

@@ -56,7 +56,7 @@ impl RaftChecker {
         }
     }
 
-    /// The number of entries that were replaced by one of another term.
+    /// Counts the log entries that were overwritten by an entry with the same index and a different term.
     pub fn replaced_entries(&self) -> u64 {
         let indices = self.entries.keys().map(|(index, _)| index);
         let next = self.entries.keys().skip(1).map(|(index, _)| index);
@@ -194,7 +194,7 @@ mod tests {
         const C: EntryKind = EntryKind::ConfChange;
         check(0, &[vote(1, 2, 3), vote(1, 2, 3), vote(1, 3, 4)], None);
         check(0, &[vote(1, 2, 3), vote(1, 3, 3)], Some("already voted for 2"));
-        // A candidate votes for itself.
+        // Requesting votes counts as voting for oneself, so member 1 can't also vote for member 3 in the same term.
         let asks = Message::new(MessageKind::Vote, MemberId(2), MemberId(1), Term(3));
         check(0, &[asks, vote(1, 3, 3)], Some("already voted for 1"));
         let good = append(1, 2, &[(1, 1, N, ""), (2, 2, N, "a")]);
@@ -206,7 +206,8 @@ mod tests {
             &[append(3, 2, &[(1, 2, N, "")])],
             Some("was committed in term 1"),
         );
-        // A leader of an earlier term may not know the committed entry.
+        // A leader is only required to have entries that were committed before its own term, so this message is
+        // allowed.
         check(0, &[append(3, 1, &[(1, 0, N, "")])], None);
         let membership_changes = append(1, 2, &[(1, 1, N, ""), (2, 2, C, "a"), (3, 2, C, "b")]);
         check(

@@ -34,20 +34,21 @@ pub fn draw(config: &mut Config, rng: &mut fastrand::Rng) {
     config.watch_progress_interval = Duration::from_millis(rng.u64(100..2000));
     config.snapshots_max = rng.usize(0..4);
     config.wals_max = rng.usize(0..4);
-    // All members must have the same minimum TTL for leases: one and a half election timeouts, rounded up to seconds
-    // (etcd: server/etcdserver/server.go, minTTL). Here it is 2 s.
+    // Keep the election timeout in a range that gives every member the same minimum lease TTL of 2 s. That minimum is
+    // one and a half election timeouts, rounded up to whole seconds (etcd: server/etcdserver/server.go, minTTL).
     let timeout_ms = rng.u32(900..1300);
     let tick_ms = rng.u32(60..130);
     config.tick = Duration::from_millis(tick_ms.into());
     config.election_ticks = timeout_ms / tick_ms;
     config.initial_election_tick_advance = rng.bool();
     config.page_cache_bytes_max = 1 << rng.u32(14..21);
-    // A member has one front thread per processor.
+    // A real member has one front thread per processor, so imitate machines with up to 256 processors.
     let fronts_max = 1 << rng.u32(0..9);
     config.fronts = rng.usize(1..=fronts_max);
 }
 
-/// Lets every third run of a campaign begin with members of two neighbouring release lines.
+/// Starts the cluster with a mix of two adjacent release lines. This applies to every third seed in a campaign (a long
+/// series of runs).
 pub fn mix_releases(nodes: &mut [Node], plan: &Plan) {
     if plan.seed < CAMPAIGN_SEED_MIN || !plan.seed.is_multiple_of(3) {
         return;
@@ -81,8 +82,8 @@ pub(crate) fn change_release(sim: &mut Simulation, node_index: usize) {
         step == if up { 1 } else { -1 }
     });
     let Some(target) = target else { return };
-    // The target must be the cluster version or one minor version above it. A downgrade also needs another running
-    // member at the cluster version, which stops that version from rising in the meantime.
+    // The member may only switch to the cluster version or to one minor version above it. To downgrade it, another
+    // running member must still be at the cluster version, or the cluster version could rise during the restart.
     let minor = target.version().minor;
     let held_down = sim.nodes.iter().enumerate().any(|(other, node)| {
         other != node_index && node.is_up() && node.config.line.version().minor == cluster.minor
@@ -153,7 +154,7 @@ pub(crate) fn cluster_version(sim: &Simulation) -> Option<Version> {
     (version >= ReleaseLine::V3_5.version()).then_some(version)
 }
 
-/// The release line of a joining member: that of the cluster version.
+/// The release line that a joining member should emulate, which is the one matching the cluster version.
 pub(crate) fn line_to_join(sim: &Simulation) -> Option<ReleaseLine> {
     let cluster = cluster_version(sim)?;
     LINES

@@ -45,8 +45,8 @@ const TURN_MIN: Duration = Duration::from_micros(5);
 /// A stage that takes more turns than this in one simulated second is considered to be in an endless loop.
 const TURNS_MAX: u32 = 60_000;
 
-/// If crashes within WAL writes are enabled, one in this many turns of the WAL stage ends between the write and its
-/// sync.
+/// In runs that enable crashes during WAL writes, the machine crashes between the write and its sync in one of this
+/// many turns of the WAL stage.
 const WAL_CRASH_ONE_IN: u16 = 60;
 
 pub(crate) enum Event {
@@ -94,12 +94,12 @@ pub(crate) enum Event {
     Repair(usize),
     /// The members learn each other's versions.
     ExchangeVersions,
-    /// The archivers take their samples.
+    /// The backup archivers' periodic timer fires.
     ArchiveTick,
 }
 
 pub struct Simulation {
-    /// The global time.
+    /// The simulation's virtual time. Each process also has its own clock, which may drift from it.
     pub now: Instant,
     /// The time of day at the start of the run.
     pub(crate) start_unix_ms: u64,
@@ -116,7 +116,7 @@ pub struct Simulation {
     pub(crate) network: Network,
     pub(crate) state_checker: StateChecker,
     pub(crate) raft_checker: RaftChecker,
-    /// The last checked state of each node: process, applied index and revision.
+    /// For each node, the process incarnation, applied index and revision at the last state check.
     pub(crate) last_checked: BTreeMap<usize, (u64, LogIndex, Revision)>,
     /// The leases that clients asked to revoke.
     pub(crate) requested_revocations: BTreeSet<LeaseId>,
@@ -128,7 +128,8 @@ pub struct Simulation {
     pub(crate) bursts: Bursts,
     pub(crate) overload: Overload,
     pub(crate) watchers: Vec<Watcher>,
-    /// Calls of other members without a response so far, by node, process and token.
+    /// Forwarded calls that the leader hasn't answered yet, keyed by the leader's node, process incarnation and call
+    /// token.
     pub(crate) peer_calls: BTreeMap<(usize, u64, Token), LeaderCall>,
     pub(crate) lease_clients: Vec<LeaseClient>,
     pub(crate) stream_clients: Vec<StreamClient>,
@@ -149,7 +150,8 @@ pub struct Simulation {
     pub(crate) leader_since: Instant,
     pub(crate) faults: Faults,
     pub(crate) trace: Trace,
-    /// The newest revision that serializable reads have shown, by node and process.
+    /// The highest revision that each process has returned for a serializable read, keyed by node and process
+    /// incarnation.
     pub(crate) serializable_revisions: BTreeMap<(usize, u64), Revision>,
     /// For each node and stage, the current second and the number of turns taken in it.
     pub(crate) turns: BTreeMap<(usize, Stage), (u64, u32)>,
@@ -228,18 +230,18 @@ pub fn run_plan(plan: &Plan) -> Report {
     }
 }
 
-/// The crashes at critical moments that are enabled in this run.
+/// Which of the targeted crashes are enabled in this run. Each hits a moment that random crashes would rarely find.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CrashPoints {
-    /// Right after a vote was sent.
+    /// Kill a member right after it has sent a vote.
     after_vote: bool,
-    /// Between a WAL write and its sync.
+    /// Crash a machine between a WAL write and its sync.
     in_wal_write: bool,
-    /// While a received snapshot is installed.
+    /// Crash a machine while it installs a received snapshot.
     pub(crate) in_snapshot_install: bool,
-    /// Instead of a crash, a write fails with ENOSPC while a snapshot is installed.
+    /// Make a write fail with ENOSPC during a snapshot installation, instead of crashing the machine.
     pub(crate) no_space_in_install: bool,
-    /// During the transfer of a snapshot, which is cut off.
+    /// Cut off a snapshot transfer partway through.
     pub(crate) in_snapshot_transfer: bool,
 }
 
@@ -397,7 +399,8 @@ impl Simulation {
         self.after(delay, Event::NextFault);
     }
 
-    /// Whether the plan contains the next fault. If so, the fault is recorded.
+    /// Returns whether the fault that was just drawn should be injected, and records it if so. The plan may exclude it
+    /// when a failing run is being minimised.
     pub(crate) fn allows_fault(&mut self, kind: &dyn std::fmt::Debug) -> bool {
         let kind = format!("{kind:?}");
         let comes = self.plan.allows_fault(self.faults_drawn, &kind);
@@ -615,7 +618,7 @@ impl Simulation {
         self.fail(format!("m{node_index} refuses to start: {reason}"));
     }
 
-    /// Whether a disk fault entitles a member to exit or to refuse to start.
+    /// Whether an injected disk fault currently excuses this node's member for exiting or refusing to start.
     fn may_fail(&mut self, node_index: usize) -> bool {
         self.faults.take_failed_sync(node_index) || self.nodes[node_index].may_fail_until >= self.now
     }
@@ -669,7 +672,7 @@ impl Simulation {
         }
     }
 
-    /// Adds the counters of a process before it ends.
+    /// Adds a process's counters to the run's totals. Call it before the process ends, or they are lost.
     pub(crate) fn collect_counters(&mut self, node_index: usize) {
         let Some(running) = &self.nodes[node_index].running else {
             return;
@@ -684,7 +687,7 @@ impl Simulation {
             .count_many(Counter::CatchUpReads, running.catch_up_reads);
     }
 
-    /// A machine crashes within an I/O step.
+    /// Crashes a machine in the middle of a disk operation.
     pub(crate) fn crash_within_write(&mut self, node_index: usize) {
         let mode = match self.crash_points.in_wal_write && self.rng.bool() {
             true => Some(CrashMode::Torn),
@@ -780,7 +783,8 @@ impl Simulation {
         for stage in Stage::ALL {
             let Some(running) = &node.running else { return };
             let (ready, wake) = running.wants(stage);
-            // Every turn advances the clock, so that a stage which is always due cannot freeze virtual time.
+            // Find when the stage's timer is next due. Each turn is scheduled at least slightly in the future, because
+            // a stage that is always due would otherwise freeze virtual time.
             let wake = match stage {
                 Stage::Job => running.pool.next(),
                 _ => wake.map(|wake| node.global(wake)),
@@ -895,7 +899,7 @@ impl Simulation {
                 self.snapshot_installed(node_index, view.applied_index);
             }
             self.trace.log_member_line(self.now, node_index, &line);
-            // No simulated fault forks the cluster's history, so this warning is always a false alarm.
+            // No simulated fault forks the cluster's history, so a warning about "another history" must be a bug.
             if line.msg.contains("another history") {
                 self.fail(format!("m{node_index} raises a false alarm: {line:?}"));
             }
@@ -986,8 +990,9 @@ impl Simulation {
         }
     }
 
-    /// Handles a failed store check. A read error is treated as the member exiting, since that is what a real read
-    /// would cause. The store's errors don't name the file, so we add the name as `Frontend::fail` does.
+    /// Handles a failed check of a member's store. If the check failed because the disk couldn't be read, we treat the
+    /// member as having exited, as it would after such an error in its own reads. The store's errors don't name the
+    /// file, so we add the name, like `Frontend::fail`.
     fn check_failed(&mut self, node_index: usize, violation: String) {
         let file = self.nodes[node_index].config.db_path();
         match violation.contains("cannot read") {

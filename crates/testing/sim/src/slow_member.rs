@@ -83,8 +83,8 @@ impl Simulation {
         *stalled = until.max(*stalled);
     }
 
-    /// Makes a follower fall behind: cuts it off one to three times, and blocks stages that have to handle the
-    /// snapshots sent in between.
+    /// Makes a follower fall behind by partitioning it one to three times. In between, the leader sends it snapshots,
+    /// and we stall the stages that would install them.
     pub(crate) fn slow_member_acts(&mut self) {
         let ms = |rng: &mut fastrand::Rng, from, to| Duration::from_millis(rng.u64(from..to));
         let mut span = ms(&mut self.rng, 200, 1200);
@@ -127,7 +127,8 @@ impl Simulation {
         self.after(span, Event::EndFault(Fault::Partition));
     }
 
-    /// Whether an injected ENOSPC explains a failed start. It never excuses a running member, which must survive it.
+    /// Whether the member failed to start because of an injected ENOSPC. This is never an excuse for a running member
+    /// to exit, because running members must survive a full disk.
     pub(crate) fn lacked_space(&mut self, node_index: usize, reason: &str) -> bool {
         let is_start = !self.nodes[node_index].is_up();
         if is_start && self.count_writes_without_space(node_index) > 0 && reason.contains(NO_SPACE) {

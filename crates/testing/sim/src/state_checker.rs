@@ -14,7 +14,8 @@ use crate::model::{ClusterState, Effect, Model};
 #[derive(Default)]
 pub struct StateChecker {
     entries: Vec<(Term, raft::EntryKind, Bytes)>,
-    /// For each entry, a term by which it is known to have been committed.
+    /// For each committed entry, the term in which a member reported it as committed. The actual commit may have been
+    /// in an earlier term.
     committed_in: Vec<Term>,
     /// The request IDs of all entries.
     requests: BTreeSet<u64>,
@@ -55,8 +56,9 @@ impl StateChecker {
         }
     }
 
-    /// Records entries that a member reports as committed in a term. No index may have two entries (state machine
-    /// safety). Returns the effects of the new entries, with their terms.
+    /// Records the entries that a member reports as committed in `term`. Fails if a different entry was already
+    /// committed at the same index (raft's state machine safety). Returns the effect and term of each newly committed
+    /// entry.
     pub fn record_committed(
         &mut self,
         member_id: MemberId,
@@ -92,7 +94,8 @@ impl StateChecker {
         Ok(effects)
     }
 
-    /// The term of a committed entry, and a term in which it was committed.
+    /// For the committed entry at `index`, returns the entry's own term and the term in which it was reported as
+    /// committed.
     pub fn entry_terms(&self, index: LogIndex) -> Option<(Term, Term)> {
         let position = usize::try_from(index.0).ok()?.checked_sub(1)?;
         Some((self.entries.get(position)?.0, self.committed_in[position]))
@@ -164,7 +167,7 @@ impl StateChecker {
         LogIndex(self.entries.len() as u64)
     }
 
-    /// Checks that the revision of a view belongs to its applied index.
+    /// Checks that a member's store view has the same revision as the model had at the same applied index.
     pub fn check_revision(&self, member_id: MemberId, view: &mvcc::View) -> Result<(), String> {
         let position = usize::try_from(view.applied_index.0).unwrap_or(usize::MAX);
         match self.model.revision_at.get(position) {
@@ -211,7 +214,7 @@ impl StateChecker {
                 ..mvcc::RangeOptions::default()
             };
             let Ok(found) = view.range(&options, Wait::Block) else {
-                // Other checks handle disk errors.
+                // Ignore a read error here, because other checks deal with disk errors.
                 return Ok(());
             };
             let kvs = found.kvs.iter().map(|kv| prost::Message::decode(kv.clone()));
@@ -313,8 +316,9 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Normalises an entry's data for comparison between members. Each initial member writes its own term 1 entries, and
-/// release lines differ in whether they encode a zero ID field, so that field is stripped.
+/// Normalises an entry's data so that it can be compared between members. The bootstrap entries in term 1 are written
+/// by each initial member separately. Some release lines encode a zero ID field in them and others omit it, so we strip
+/// that field.
 pub fn comparable_data(entry: &raft::Entry) -> Bytes {
     match entry.data[..] {
         [0x08, 0, ..] if entry.term == Term(1) && entry.kind != raft::EntryKind::Normal => {

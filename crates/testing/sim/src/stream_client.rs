@@ -40,9 +40,10 @@ struct OpenStream {
 
 /// A streaming request, and the response data received so far.
 enum StreamCall {
-    /// The applied index when the client sent the request, and the received bytes.
+    /// A snapshot download. Holds the member's applied index when the request was sent, and the bytes received so far.
     Snapshot(LogIndex, Vec<u8>),
-    /// The request, the newest revision that any client had seen when it was sent, and the received response.
+    /// A streamed range read. Holds the request, the newest revision that any client had seen when it was sent, and the
+    /// response received so far.
     Range(Box<pb::RangeRequest>, Revision, pb::RangeResponse),
 }
 
@@ -54,7 +55,7 @@ impl StreamCall {
         }
     }
 
-    /// Adds a message.
+    /// Adds one received stream message to the response collected so far.
     fn take(&mut self, message: &[u8]) {
         match self {
             StreamCall::Snapshot(_, bytes) => {
@@ -63,7 +64,8 @@ impl StreamCall {
                 }
             }
             StreamCall::Range(_, _, whole) => {
-                // Clients merge the messages as protobuf does. The last message has header, count and `more`.
+                // Merge the partial responses by protobuf's rules, as real clients do. Only the last one carries the
+                // header, the count and the `more` flag.
                 if let Ok(pb::RangeStreamResponse {
                     range_response: Some(mut part),
                 }) = pb::RangeStreamResponse::decode(message)

@@ -58,8 +58,8 @@ impl Simulation {
                     self.trace.count(Counter::ProposalsUnsent);
                     return self.send_to_raft(from, incarnation, ToRaft::Unsent(message));
                 }
-                // A connection delivers each message once, and members send a proposal on one connection only. So
-                // proposals are never duplicated.
+                // Never duplicate a proposal. In a real cluster, a member sends it on only one connection, and a
+                // connection delivers each message at most once.
                 let copies = match message.kind {
                     raft::MessageKind::Propose => 1,
                     _ => arrivals.len(),
@@ -198,8 +198,8 @@ impl Simulation {
         if paused > self.now {
             return self.at(paused, Event::Deliver { to, message });
         }
-        // Members that know of the removal reject messages of a removed member, which then stops (etcd: rafthttp
-        // answers 410).
+        // A member that knows the sender was removed rejects its messages, and the rejection makes the sender stop
+        // (etcd: rafthttp answers 410).
         let knows = node
             .running
             .as_ref()
@@ -225,7 +225,8 @@ impl Simulation {
         let mut in_context = arrived;
         let mut after = Duration::ZERO;
         if self.faults.has_slow_member && !self.settling && self.rng.u8(0..3) == 0 {
-            // The result of the transfer is delayed or lost.
+            // Tell the sender late how the snapshot transfer ended, and sometimes report a failure although the
+            // snapshot arrived.
             after = Duration::from_millis(self.rng.u64(1..2500));
             in_context = arrived && self.rng.u8(0..3) > 0;
             self.trace.count(Counter::SnapshotReportsDelayed);

@@ -1,5 +1,5 @@
-//! Flips a bit in a stored value. No file format detects it, so the comparison of hashes between members must. It is
-//! the last fault of a run, because any answer of that member may be wrong afterwards.
+//! Flips a bit in a value stored on one member. The file formats can't detect this damage, so the members have to find
+//! it by comparing hashes. We inject this fault last, because the damaged member may give wrong answers afterwards.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::simulation::Simulation;
 /// One in this many runs has a flipped value.
 const ONE_IN: u8 = 3;
 
-/// The time for several comparisons, with elections in between.
+/// How long we wait for the corruption alarm. This allows for several hash comparisons, with elections in between.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Simulation {
@@ -53,7 +53,8 @@ impl Simulation {
             }
         }
         match self.differs(node_index, &voters) {
-            // The flip may be harmless: a compaction can have removed the value, and hashes cover only the key bucket.
+            // No alarm was raised, which is correct if the hashes still match. A compaction may have removed the
+            // damaged value, and hashes only cover the `key` bucket.
             false => self.trace.count(Counter::BitflipsRemoved),
             true => {
                 self.flipped_node = None;

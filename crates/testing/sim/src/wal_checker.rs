@@ -1,5 +1,5 @@
-//! Reads the WAL of a member without the process that wrote it, to check that the next process keeps its promises:
-//! votes, entries and snapshots.
+//! Reads a member's WAL straight from its disk, so that we can check that a restart doesn't lose any votes, entries or
+//! snapshots.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,14 +13,16 @@ use wal::{HardState, Record, Records};
 pub struct WalContent {
     /// The term and the data of each entry, by index.
     entries: BTreeMap<LogIndex, (Term, bytes::Bytes)>,
-    /// The newest snapshot record up to the commit index. Entries before it may be missing. A member ignores later
-    /// snapshot records when it starts (etcd: server/storage/wal/wal.go, ValidSnapshotEntries).
+    /// The index of the newest committed snapshot record. The WAL may lack entries before it. Snapshot records beyond
+    /// the commit index don't count, because a starting member ignores them (etcd: server/storage/wal/wal.go,
+    /// ValidSnapshotEntries).
     snapshot: LogIndex,
     hard_state: HardState,
 }
 
 impl WalContent {
-    /// Reads a WAL up to its end or to a damaged record, even if reads of the disk fail at the moment.
+    /// Reads a WAL up to its end or its first damaged record. It works on a copy of the disk, so injected read failures
+    /// don't affect it.
     pub fn read(disk: &MemDisk, wal_dir: &Path) -> WalContent {
         let disk = disk.crash(0, CrashMode::KeepAll);
         let mut content = WalContent::default();

@@ -10,7 +10,7 @@ use crate::simulation::Simulation;
 /// accounts for 256 values.
 const WRAP_MS: u64 = 1 << 40;
 
-/// How long before the wrap-around some runs begin.
+/// Some runs start up to this many milliseconds before the time of day at which request IDs wrap around.
 const LATE_MS: u64 = 30_000;
 
 const HOUR_MS: i64 = 3_600_000;
@@ -48,9 +48,9 @@ impl WallClock {
     }
 }
 
-/// Makes request IDs wrap around within a running process, in half of the runs that start near the wrap-around. Faults
-/// are disabled so that the processes survive. A process uses few IDs, so its clock is set to just a few milliseconds
-/// before the wrap-around.
+/// Arranges for request IDs to wrap around while the members are running. This applies to half of the runs that start
+/// shortly before the wrap-around time. A process uses few IDs, so we set its clock to within a few milliseconds of
+/// that time, and disable faults so that it isn't restarted first.
 pub(crate) fn set_up(sim: &mut Simulation) {
     let next = sim.start_unix_ms.next_multiple_of(WRAP_MS);
     if next == 0 || next - sim.start_unix_ms > LATE_MS || sim.rng.bool() {

@@ -23,7 +23,7 @@ pub struct Watcher {
     pub stream: Option<Connection>,
     /// Whether the member has installed a snapshot since the last events.
     pub has_new_snapshot: bool,
-    /// How often events arrived after such an installation.
+    /// How many times the watcher received events after its member had installed a snapshot.
     pub continued_after_install: u64,
     no_put: bool,
     no_delete: bool,
@@ -77,8 +77,8 @@ impl Watcher {
         })
     }
 
-    /// Starts again at the oldest revision that can be watched. All changes of that revision must arrive, deletions too
-    /// (etcd issue 17780).
+    /// Rewinds the watcher to the compact revision, which is the oldest that can be watched. It must then receive all
+    /// changes made at that revision, including deletions (etcd issue 17780).
     pub fn restart_at_compaction(&mut self, compacted: Revision) {
         if compacted > Revision::ZERO {
             self.next = self.next.min(compacted);

@@ -25,8 +25,9 @@ pub struct WriteChecker {
 
 struct Write {
     value: Bytes,
-    /// `None` exempts the call from the order check, because it may wait outside the write queue: for the entry that
-    /// granted its token, for up-to-date users if it is anonymous, or for a NOSPACE alarm.
+    /// The write's connection, used to check that each connection's writes are proposed in order. It is `None` for
+    /// writes that are exempt because they may wait outside the write queue. A write can wait there for the entry that
+    /// granted its token, for up-to-date users if it has no token, or for a NOSPACE alarm to be raised.
     connection: Option<u64>,
     is_queued: bool,
 }
@@ -44,10 +45,11 @@ impl WriteChecker {
         }
     }
 
-    /// Checks the whole output after an input: the proposed entries, and the calls with a response.
+    /// Checks what the front thread produced for one input. `entries` are its proposals, and `ended` lists the calls
+    /// that it responded to.
     pub fn check_output(&mut self, entries: Vec<Bytes>, ended: &[Token]) {
-        // Handle failed writes first. Although proposals come first in the output, a write that timed out left the
-        // queue before they did.
+        // Remove the failed writes before checking the proposals. A write that timed out left the queue before the
+        // writes behind it were proposed, even though the output lists the proposals first.
         for token in ended {
             if self.waiting.get(token).is_some_and(|write| write.is_queued) {
                 self.end(*token, Counter::QueuedWritesFailed);
@@ -60,7 +62,7 @@ impl WriteChecker {
         });
     }
 
-    /// A call has ended. `counter` rises if its write was queued.
+    /// Stops tracking a call that has ended, and increments `counter` if its write was still in the write queue.
     pub fn end(&mut self, token: Token, counter: Counter) {
         if self.waiting.remove(&token).is_some_and(|write| write.is_queued) {
             self.counted.push(counter);

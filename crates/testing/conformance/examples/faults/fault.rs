@@ -78,7 +78,7 @@ impl Fault {
                 );
                 let flags = vec![
                     format!("--log-outputs=stderr,{}", pipe.display()),
-                    // Make every request log a line.
+                    // With a threshold of 1 ns, every request counts as slow and writes a warning to the log.
                     "--warning-apply-duration=1ns".to_owned(),
                 ];
                 let read = "cat <> pipe > /dev/null & echo $! > reader";
@@ -88,7 +88,7 @@ impl Fault {
         }
     }
 
-    /// Begins the fault. It lasts until the result is dropped.
+    /// Injects the fault into the process `pid`. The fault lasts until the returned `Shell` is dropped.
     pub fn inject(self, harness: &Harness, member: &Member, pid: u32) -> Shell {
         let (begin, undo) = match self {
             Fault::Disk(files, calls, effect) => {
@@ -98,7 +98,8 @@ impl Fault {
                     .map(|path| format!("-P '{}'", path.display()))
                     .collect();
                 let paths = paths.join(" ");
-                // The fault has begun when strace reports the first call.
+                // Wait until strace has logged its first intercepted system call, which shows that the fault is in
+                // effect.
                 let begin = format!(
                     "strace -f -qq -o calls -p {pid} {paths} -e signal=none -e trace={calls} -e inject={calls}:{effect} &
                      until [ -s calls ]; do kill -0 $! || [ -s calls ]; sleep 0.02; done"
@@ -129,8 +130,8 @@ impl Fault {
     }
 }
 
-/// A shell that undoes its commands when its stdin closes. The kernel closes the pipe even if this program is killed,
-/// so a fault is never left behind.
+/// A shell process that has run some commands to inject a fault, and runs undo commands when its stdin closes. The
+/// kernel closes stdin even if this program is killed, so a fault is never left behind.
 pub struct Shell(Child);
 
 impl Shell {

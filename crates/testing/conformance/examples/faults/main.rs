@@ -19,7 +19,7 @@ use conformance::{Harness, Member, Program, http};
 use fault::{FAULTS, Fault};
 use report::Outcome;
 
-/// Longer than the timeouts of members and clients, so that their errors appear.
+/// How long each fault lasts. This exceeds the timeouts of members and clients, so that we see their timeout errors.
 const FAULT_DURATION: Duration = Duration::from_secs(15);
 const OURS: Program = Program::Mainstay("3.7");
 const PROGRAMS: [(&str, Program); 2] = [("Mainstay", OURS), ("etcd", Program::Etcd("3.7"))];
@@ -128,7 +128,7 @@ fn assert_names_file(fault: Fault, log: &str, member: &Member) {
     assert!(is_named, "the error names no file: {log}");
 }
 
-/// How far the clock of a member is ahead, according to the header `Date`.
+/// How many hours a member's clock is ahead of ours, judging by the `Date` header of its HTTP response.
 fn clock_offset_hours(member: &Member) -> i64 {
     let request = "GET /version HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
     let response = http(member.client_port(), request).expect("a response");
@@ -140,7 +140,8 @@ fn clock_offset_hours(member: &Member) -> i64 {
     ahead.map_or_else(|behind| -hours(behind.duration()), hours)
 }
 
-/// User and system time: fields 14 and 15 of proc_pid_stat(5), in hundredths of a second.
+/// The CPU time that a process has used, in seconds. `/proc/PID/stat` has the user and system time in fields 14 and 15,
+/// in hundredths of a second.
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.split(' ')

@@ -13,7 +13,7 @@ pub const MESSAGES_HEAD: &str = "\
 
 const KINDS: [&str; 3] = ["write", "read", "renewal"];
 
-/// The observations during a fault of member 0.
+/// What we measured while the fault was injected into member 0.
 pub struct Outcome {
     /// The results of the probes, by member and kind of request.
     pub probes: Value,

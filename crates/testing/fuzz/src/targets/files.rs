@@ -17,8 +17,8 @@ use wal::{HardState, SnapshotRecord, Wal, snapfile};
 use crate::input::Input;
 use crate::sample::disk_with;
 
-/// The input is a sequence of records, raw bytes and segment boundaries. If the WAL opens, it must preserve its content
-/// and a further write.
+/// Fuzzes the WAL. The input describes a sequence of records, raw bytes and segment boundaries. If the resulting WAL
+/// opens, we append to it, and both the old content and the new write must be preserved.
 pub fn wal(data: &[u8]) {
     let mut input = Input(data);
     let from = SnapshotRecord {
@@ -88,7 +88,8 @@ pub fn snap(data: &[u8]) {
     let _ = snapfile::read(&disk_with([("/snap", file)]), Path::new("/snap"));
 }
 
-/// The input is a list of changes to a file that bbolt has written. A commit must keep a valid file valid.
+/// Fuzzes the data file format. The input is a list of byte changes to a file that bbolt has written. If the changed
+/// file is still valid, it must remain valid after a commit.
 pub fn bbolt(data: &[u8]) {
     let mut input = Input(data);
     let mut bytes = input

@@ -80,7 +80,8 @@ fn make_calls(node: &mut Node, mut input: Input<'_>) {
     node.tick();
 }
 
-/// The input changes one row of a data file, and then makes calls. The member may refuse the file.
+/// Uses the input to change one row in a data file, and then to send requests to a member started on that file. The
+/// member is allowed to refuse the file.
 pub fn rows(data: &[u8]) {
     let (disk, config) = (disk_with(&*ONE_MEMBER), sample::config(ReleaseLine::V3_7));
     let mut input = Input(data);
@@ -148,7 +149,8 @@ pub fn raft(data: &[u8]) {
     }
 }
 
-/// The input is a list of committed entries that no frontend has validated. The state machine may refuse one.
+/// Fuzzes the state machine with committed entries that have bypassed the usual request validation. It may refuse an
+/// entry, but must not panic.
 pub fn entries(data: &[u8]) {
     let mut input = Input(data);
     let db = Db::open(

@@ -59,7 +59,8 @@ impl Log for NoLog {
     fn log(&self, _: LogLine) {}
 }
 
-/// The input is either a forged token, which must be refused, or a header and claims that the target signs correctly.
+/// Fuzzes token verification. The input is either a forged token, which must be refused, or a header and claims that we
+/// sign with the right key so that they reach the parser.
 pub fn token(data: &[u8]) {
     const KEY_FILE: &str = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -96,7 +97,8 @@ pub fn token(data: &[u8]) {
     }
 }
 
-/// The input is a value that the console shows, and compares with a version that differs in one bit.
+/// Fuzzes the console's value viewer. The input is displayed as a stored value, and is also diffed against a copy with
+/// one bit flipped.
 pub fn values(data: &[u8]) {
     let mut input = Input(data);
     let key = input

@@ -34,8 +34,8 @@ enum Outcome {
     RightData,
     /// The member refuses to start, with an error that names the file or WAL directory and explains the repair.
     Refused,
-    /// The damage turned a stored version into another valid version. The error names the file and asks for that
-    /// release.
+    /// The damage changed a stored version number into another valid one, so the member refuses to start. Its error
+    /// names the file and asks for the matching release.
     RefusedAsOtherRelease,
     /// The last segment is cut or missing, as if the last writes had never happened.
     ShorterWal,
@@ -46,13 +46,14 @@ enum Outcome {
     ValidFileSameHash,
 }
 
-/// The responses of a member without their headers. `None` stands for an error or no response.
+/// What a member returned after starting on a data directory, without response headers. A response is `None` if the
+/// request failed or got no reply.
 #[derive(Debug, PartialEq)]
 struct Observation {
     history: Vec<Option<Bytes>>,
     hash: Option<Bytes>,
     others: Vec<Option<Bytes>>,
-    /// The term, the vote and the last entry in the WAL.
+    /// The term, vote and last entry in the WAL, which raft requires a member never to forget.
     promises: (Term, MemberId, Option<wal::Entry>),
 }
 

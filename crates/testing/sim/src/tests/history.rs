@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use crate::Counter;
 
-/// The number of seeds after which a test gives up. Each failure occurs in one of ten to twenty seeds.
+/// The most seeds that a test tries. This leaves a wide margin, because each disk failure occurs once in ten to twenty
+/// seeds.
 const SEEDS_MAX: u64 = 150;
 
-/// Runs seeds until `wanted` of them have contained the failure. No seed may show a violation.
+/// Runs seeds until the disk failure counted by `failure` has occurred in `wanted` of them. Every seed must pass the
+/// simulator's checks.
 #[track_caller]
 fn check(failure: Counter, wanted: u64) {
     let mut found = 0;

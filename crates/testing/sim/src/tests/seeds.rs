@@ -10,9 +10,11 @@ use crate::{Counter, Report};
 
 const SPAN: Duration = Duration::from_secs(30);
 
-/// Some coverage goals are reached by one seed in thirty.
+/// The minimum number of seeds to run. It is this high because some coverage goals are only reached by one seed in
+/// thirty.
 const SEEDS: u64 = 90;
-/// Any code change alters what each seed does, so more seeds are run, up to this limit, while a goal is missing.
+/// The most seeds to run while a coverage goal is still unmet. We need this reserve because any code change alters what
+/// each seed does, so the first `SEEDS` may miss a goal by chance.
 const SEEDS_MAX: u64 = 400;
 
 /// Runs the seeds on all cores. The reports come in the order of the seeds, so a test fails at the same seed on every

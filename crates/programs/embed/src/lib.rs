@@ -26,7 +26,8 @@ use tempfile::TempDir;
 /// How long a member may take to become ready.
 const READY_MAX: Duration = Duration::from_secs(60);
 
-/// Flags that would make [`Member::endpoint`] or [`Member::data_dir`] wrong.
+/// Flags that callers may not pass, because overriding them would make [`Member::endpoint`] or [`Member::data_dir`]
+/// return the wrong value.
 const RESERVED_FLAGS: [&str; 4] = [
     "config-file",
     "data-dir",
@@ -89,8 +90,9 @@ impl Member {
             .map_or(Ok(()), |mut running| running.stop().map_err(Error::Member))
     }
 
-    /// Stops the member, if it runs, and starts it with the same data and ports. This does not wait for a quorum, so
-    /// a stopped cluster can be restarted one member after the other. See [`wait_until_ready`](Self::wait_until_ready).
+    /// Stops the member, if it is running, and starts it again with the same data and ports. This does not wait for a
+    /// quorum, so a stopped cluster can be restarted one member after the other. See
+    /// [`wait_until_ready`](Self::wait_until_ready).
     ///
     /// # Errors
     /// [`Error::Member`] if the member has failed, or cannot open its files.
@@ -100,8 +102,8 @@ impl Member {
         Ok(())
     }
 
-    /// Waits until the member serves clients, which it does once it has reached a quorum for the first time since it
-    /// started.
+    /// Waits until the member serves clients. After each start, a member has to reach a quorum once before it serves
+    /// them.
     ///
     /// # Errors
     /// [`Error::Member`] if the member has stopped, or is not ready within a minute.
@@ -203,7 +205,7 @@ impl Builder {
         Ok(())
     }
 
-    /// Returns a stopped member with its ports and its directory.
+    /// Allocates the ports and the data directory for member `number`, without starting it.
     fn prepare(&self, number: usize) -> Result<Member, Error> {
         let (data_dir, temporary) = match &self.data_dir {
             Some(path) => (std::path::absolute(path)?, None),
@@ -252,8 +254,9 @@ pub enum Error {
     Member(String),
 }
 
-/// Keeps a port reserved even while its member is stopped, using a socket that is bound but never listens. Linux won't
-/// assign the port to another socket, but still lets the member listen on it, because both set `SO_REUSEADDR`.
+/// Keeps a port reserved, even while its member is stopped, by holding a socket that is bound but never listens. Linux
+/// won't hand the port out to anyone who asks for a free one. The member can still listen on it, because both sockets
+/// set `SO_REUSEADDR`.
 #[derive(Debug)]
 struct Port {
     url: String,
@@ -276,7 +279,7 @@ impl Port {
     }
 }
 
-/// Runs the example of the guide as a doctest.
+/// Runs the example in the embedding guide as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/guides/embedding.md")]
 struct Guide;

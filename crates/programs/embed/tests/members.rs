@@ -12,7 +12,7 @@ use api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchReque
 use client::{Client, Config, Keepalive};
 use mainstay_server::Member;
 
-/// The longest wait. It is reached only if the library is broken.
+/// The timeout for every wait in this test. It only expires if the library is broken.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]

@@ -18,7 +18,8 @@ mod glibc {
 
     /// The minimum time between two releases of free memory.
     const TICK: Duration = Duration::from_secs(2);
-    /// A release locks each arena in turn, so we normally pause for this many times as long as the last release took.
+    /// Limits the time spent on releasing memory, which locks each malloc arena in turn. The pause before the next
+    /// release is normally the duration of the last release multiplied by this factor.
     const PAUSE_PER_RELEASE: u32 = 500;
     /// The maximum time between two releases.
     const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -33,8 +34,9 @@ mod glibc {
         unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
     }
 
-    /// Returns free pages to the kernel. By itself, glibc returns only the end of an arena, so one small allocation
-    /// keeps all the memory of a past compaction or watch storm.
+    /// Starts a thread that periodically returns free pages to the kernel. By itself, glibc only returns free memory at
+    /// the end of an arena. A single small allocation there could therefore pin all the memory that was once used for a
+    /// compaction or a burst of watch events.
     pub fn release_free_pages_periodically() {
         // Ignore a failure to spawn the thread, since the only consequence is higher memory use.
         let _ = thread::Builder::new().name("allocator".into()).spawn(|| {
@@ -69,8 +71,9 @@ mod glibc {
     }
 
     impl Schedule {
-        /// Whether a release is due. Releases are slow during an overload, which leads to a long pause. We cut that
-        /// pause short when the load drops, because that is when there is the most memory to give back.
+        /// Returns whether it is time to release free memory. During an overload a release is slow, so the pause that
+        /// follows it is long. We end that pause early when the load drops, because that is when there is the most
+        /// memory to give back.
         fn tick(&mut self, load: Duration) -> bool {
             self.pause = self.pause.saturating_sub(TICK);
             self.pause.is_zero() || load < self.load_at_release / 4

@@ -46,7 +46,7 @@ pub fn command() -> clap::Command {
         )
 }
 
-/// Runs the cluster until a signal arrives. Members that end are started again.
+/// Runs the cluster until a signal arrives, restarting any member that exits.
 pub fn run(members: u16) -> ExitCode {
     match serve(members) {
         Ok(()) => ExitCode::SUCCESS,
@@ -171,7 +171,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts all members that do not run. Fails if their ports are in use.
+    /// Starts every member that isn't running. Fails if one of their ports is in use.
     fn restart_ended(&mut self) -> io::Result<()> {
         let urls: Vec<String> = (1..=self.members)
             .map(|member| format!("m{member}={}", peer(member)))
@@ -223,7 +223,7 @@ impl Cluster {
         Ok(status.success())
     }
 
-    /// Fails if a member has ended, with the last line of its log.
+    /// Returns an error if a member's process has exited. The error contains the last line of that member's log.
     fn check(&mut self) -> io::Result<()> {
         for (member, child) in &mut self.running {
             if child.try_wait()?.is_some() {
@@ -235,7 +235,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes the members that have ended, and returns their numbers.
+    /// Removes the members whose processes have exited from `running`, and returns their numbers.
     fn remove_ended(&mut self) -> io::Result<Vec<u16>> {
         let mut ended = Vec::new();
         for (member, child) in &mut self.running {

@@ -32,7 +32,7 @@ const EXAMPLES: &str =
 'mainstay server --help' lists the server's flags, which also work without the word 'server'.
 When you run it through a link named etcd, etcdctl or etcdutl, the binary acts as that program.";
 
-/// The commands of `ctl` that also work without that word, with their descriptions.
+/// The `mainstay ctl` subcommands that also work at the top level, such as `mainstay doctor`, with their descriptions.
 const SHORTCUTS: [(&str, &str); 4] = [
     (
         "doctor",
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
         (_, Some("gateway" | "grpc-proxy")) => serve(program, rest),
         (_, Some("version" | "-v" | "-V")) => serve(program, &["--version".to_string()]),
         (_, Some("completion")) if rest.len() == 2 && !rest[1].starts_with('-') => {
-            // The flags of the server also work without the word `server`.
+            // Complete the server's flags at the top level too, because the `server` subcommand is optional.
             let server = config::command();
             let flags = server.get_arguments().filter(|flag| flag.get_id() != "help");
             cli::complete(parts().args(flags), &rest[1..])
@@ -97,7 +97,7 @@ fn serve(program: &str, args: &[String]) -> ExitCode {
     server::run(program, args, &env)
 }
 
-/// All parts of the program, for help and completion.
+/// Builds the command tree of the whole binary, for help and shell completion.
 fn parts() -> Command {
     let [ctl, utl] = cli::commands();
     let shortcuts = SHORTCUTS.map(|(name, about)| {
@@ -130,7 +130,8 @@ fn parts() -> Command {
         .max_term_width(100)
 }
 
-/// Handles the remaining command lines: runs `dev` and `man`, prints help, or suggests the right command for a mistake.
+/// Handles any command line that `main` hasn't dispatched. This runs `dev` or `man`, prints help, or suggests the right
+/// command after a mistake.
 fn explain(args: &[String]) -> ExitCode {
     let parts = parts();
     let mut tips: Vec<StyledStr> = parts

@@ -1,8 +1,10 @@
 //! Configures host name resolution in the statically linked binary. docs/decisions/static-binary.md explains why.
 
-/// Restricts a static glibc to `/etc/hosts` and DNS, which are built in since glibc 2.34. For any other source in
-/// `/etc/nsswitch.conf`, it would load one of the machine's NSS libraries, which may be built for a different glibc and
-/// crash. Must be called before other threads start.
+/// Makes a statically linked glibc resolve host names only through `/etc/hosts` and DNS, both of which are built in
+/// since glibc 2.34. Otherwise, any other source in `/etc/nsswitch.conf` would make it load one of the machine's NSS
+/// libraries, which may crash if it was built for a different glibc.
+///
+/// Must be called before other threads start.
 #[allow(unsafe_code)]
 pub fn configure() {
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]

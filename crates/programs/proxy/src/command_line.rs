@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// Parses `args`, which begin with the proxy's name. After an error or `--help`, this prints the text and returns the
-/// exit code.
+/// Parses `args`, which begin with the proxy's subcommand name. For `--help` or invalid arguments, this prints the help
+/// or the error message, and returns the exit code as `Err`.
 pub fn parse<Settings: clap::Parser>(program: &str, args: &[String]) -> Result<Settings, ExitCode> {
     let name = program.rsplit('/').next().unwrap_or_default();
     let command = Settings::command();

@@ -24,10 +24,9 @@ pub struct Discovery<'a> {
     pub trusted_ca_file: &'a str,
 }
 
-/// The members that the SRV records name; empty without a domain.
+/// Looks up the members in the domain's SRV records. The result is empty if no domain is configured.
 ///
-/// # Errors
-/// If there are no records. The text is for standard error.
+/// # Errors If there are no records. The message is meant to be printed on standard error.
 pub fn discover(discovery: &Discovery<'_>, log: &Log) -> Result<Found, String> {
     let domain = discovery.domain;
     if domain.is_empty() {

@@ -18,11 +18,11 @@ use crate::driver::Event;
 use crate::run::write_notices;
 use crate::server::Server;
 
-/// How long in-flight requests get to finish at shutdown. It is short because the caller may be blocking the very
-/// thread that its clients run on, in which case they can't close their connections.
+/// How long in-flight requests get to finish at shutdown. We keep it short because waiting may be futile: the thread
+/// that is stopping the server may also be the one that runs its clients, which then can't close their connections.
 const DRAIN_MAX: Duration = Duration::from_millis(100);
-/// How long a start waits for a locked data file. If the host program spawns a child process, the child briefly shares
-/// its file locks until it calls `exec`.
+/// How long startup waits for a locked data file. The lock can outlive a stopped member for a moment, because a child
+/// process of the host program shares the host's file locks until it calls `exec`.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
 /// How long jobs such as a backup may keep the files open after the stop.
 const RELEASE_MAX: Duration = Duration::from_secs(60);
@@ -130,7 +130,8 @@ impl Drop for Embedded {
     }
 }
 
-/// Whether the server is ready, or why it has ended. The outcome is `None` while it starts.
+/// Tracks whether the server has started. `outcome` is `None` during startup, `Ok` once the server is ready, and `Err`
+/// with the reason once it has ended.
 #[derive(Debug, Default)]
 struct Progress {
     outcome: Mutex<Option<Result<(), String>>>,
@@ -186,7 +187,7 @@ fn is_unlocked(data_dir: &Path) -> bool {
     )
 }
 
-/// Returns false if the condition does not hold within `timeout`.
+/// Polls `holds` until it returns true. Returns false if `timeout` passes first.
 fn wait_until(timeout: Duration, holds: impl Fn() -> bool) -> bool {
     let start = Instant::now();
     while !holds() {

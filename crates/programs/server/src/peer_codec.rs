@@ -39,8 +39,8 @@ pub fn leader_request_body(request: LeaderRequest) -> Bytes {
     }
 }
 
-/// Decodes the leader's response (etcd: lease/leasehttp/http.go, etcdserver/cluster_util.go promoteMemberHTTP).
-/// Responses after which the request may be repeated become [`LeaderResponse::Silent`].
+/// Decodes the leader's response (etcd: lease/leasehttp/http.go, etcdserver/cluster_util.go promoteMemberHTTP). If the
+/// response means that the request can be retried, this returns [`LeaderResponse::Silent`].
 pub fn read_leader_response(request: LeaderRequest, http: &HttpResponse) -> LeaderResponse {
     match (request, http.status) {
         (LeaderRequest::Renew { lease }, 200) => {

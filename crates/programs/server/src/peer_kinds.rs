@@ -1,8 +1,8 @@
 //! Finds out whether all members follow Mainstay's rules for locks and elections.
 //!
-//! A cancelled lock or campaign call deletes its key, but if any member may be etcd, there are more cases in which that
-//! isn't safe (see [`recipes::Cluster`]). Members announce that they follow the rules with a header in their `/version`
-//! response.
+//! When a lock or campaign call is cancelled, we delete its key if that is safe. If some members may be running etcd,
+//! it is safe in fewer cases (see [`recipes::Cluster`]), so we need to know. Members announce that they follow the
+//! rules with a header in their `/version` response.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,26 +15,28 @@ use rafthttp::{Call, Transport};
 use recipes::Cluster;
 use types::MemberId;
 
-/// The header in `/version` responses on peer URLs that announces our rules. Neither etcd nor Mainstay 1.0.0 sends it.
+/// The header with which a member announces that it follows Mainstay's rules for locks and elections. It is sent in
+/// `/version` responses on peer URLs. Neither etcd nor Mainstay 1.0.0 sends it.
 pub const LOCK_RULES_HEADER: &str = "x-mainstay-lock-rules";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What each member has said when we last asked it.
+/// Remembers for each peer whether it follows Mainstay's rules for locks and elections, according to its last answer.
 #[derive(Default)]
 pub struct PeerKinds(Arc<Mutex<BTreeMap<MemberId, Peer>>>);
 
 #[derive(Default)]
 struct Peer {
-    /// The start time of the connection during which we last asked the member. We ask again after each reconnection,
-    /// because its binary may have been swapped.
+    /// Identifies the peer connection on which we last asked this member, by the time it was established. We ask again
+    /// after each reconnection, because the member's binary may have been swapped.
     asked_for: Option<Instant>,
     follows_rules: bool,
     attempts: usize,
 }
 
 impl PeerKinds {
-    /// Whether all members are known to follow our rules. A member that has never answered is assumed to be etcd.
+    /// Whether all members are known to follow Mainstay's rules for locks and elections. A member that has never
+    /// answered is assumed to be etcd.
     pub fn cluster(&self, shared: &Shared) -> Cluster {
         let (info, peers) = (shared.cluster_info(), lock(&self.0));
         let follows_rules =
@@ -45,7 +47,7 @@ impl PeerKinds {
         }
     }
 
-    /// Asks the members that have connected since the last call.
+    /// Asks each member that has connected since the last call whether it follows Mainstay's lock rules.
     pub fn refresh(&self, shared: &Shared, transport: &Transport) {
         let info = shared.cluster_info();
         lock(&self.0).retain(|id, _| info.members.iter().any(|member| member.id == *id));

@@ -72,7 +72,7 @@ pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode
         .list("args", without_passwords(program, args))
         .emit();
     for name in &config.doctor_ignore {
-        // Not an error: the name may be that of a check in a newer version.
+        // An unknown name is only a warning, because it may refer to a check in a newer version.
         if doctor::CHECKS.iter().all(|check| check.name != name) {
             log.warn("--doctor-ignore names an unknown check; 'mainstay doctor --explain=all' lists them")
                 .text("check", name)
@@ -149,7 +149,7 @@ fn is_etcd(program: &str) -> bool {
     program.ends_with("etcd")
 }
 
-/// Reports why the server does not start, in etcd's form.
+/// Reports invalid settings in the same format as etcd, and returns the exit code.
 fn refuse(error: &ConfigError, program: &str, args: &[String], notices: &[Notice]) -> ExitCode {
     if let ConfigError::Usage(text) = error {
         let usage = match is_etcd(program) {
@@ -280,7 +280,8 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
                 log.warn("not ready yet, but serving status requests and health checks; serializable reads and snapshots need --serve-before-ready")
                     .text("reason", server.why_not_ready())
                     .emit();
-                // systemd is not notified, so that a rolling restart does not go on to the next member.
+                // We don't tell systemd that we are ready yet, so that a rolling restart doesn't move on to the next
+                // member.
                 server.accept_clients();
             }
             Event::Signal(signal) => break signal,
@@ -315,7 +316,8 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
     closing("closed etcd server");
     log.flush();
     if std::process::id() == 1 {
-        // As PID 1, for example in a container, we can't die by re-raising the signal, because the kernel ignores it.
+        // We normally exit by re-raising the signal. The kernel ignores that for PID 1, for example in a container, so
+        // we return an exit code instead.
         return ExitCode::SUCCESS;
     }
     let _ = emulate_default_handler(signal);

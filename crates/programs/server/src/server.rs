@@ -103,8 +103,8 @@ impl Server {
             let in_wal = || member::release_line_in_wal(&*disk, &wal_dir(&config));
             let line = line.or_else(in_wal);
             lacks_line = line.is_none();
-            // If the member has joined but not yet received the cluster version, use the release line that it learned
-            // from its peers.
+            // A member that has joined a cluster may not have received the cluster version yet. In that case, use the
+            // etcd release line that its peers reported when it joined.
             let learned =
                 || member::last_release_line(&*disk, &config.data_dir).filter(|_| has_log(&config, &*disk));
             config.emulated = line.or_else(learned).unwrap_or_default();
@@ -183,7 +183,8 @@ impl Server {
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
-        // Start backups before the driver, so that the log archive can hold its WAL segments before the first purge.
+        // Start backups before the driver, which purges old WAL segments. This lets the log archive first protect the
+        // segments that it hasn't uploaded yet.
         let backups = backups.map(|settings| {
             backups::start(
                 settings,
@@ -285,7 +286,7 @@ impl Server {
         }
         let front = server.fronts.first().expect("there is at least one front thread");
         peers::start(&server.driver, peer_options, dialer, front, peer_listeners)?;
-        // Monitoring must reach a member that still waits for a quorum.
+        // Serve metrics right away, so that monitoring can reach a member that is still waiting for a quorum.
         server.open(metrics_listeners);
         Ok(server)
     }
@@ -342,7 +343,7 @@ impl Server {
         self.driver.shared().line
     }
 
-    /// The next event, or `None` after this time.
+    /// Waits for the next event. Returns `None` if none arrives within `time`.
     pub fn next_event_within(&self, time: Duration) -> Option<Event> {
         event_until(&self.events, Instant::now() + time)
     }
@@ -351,7 +352,7 @@ impl Server {
         self.events.recv().expect("the server itself holds a sender")
     }
 
-    /// Why a member that is not ready yet cannot become ready.
+    /// Explains what is keeping the member from becoming ready.
     pub fn why_not_ready(&self) -> &'static str {
         let shared = self.driver.shared();
         wal_failure(shared).unwrap_or(match shared.raft_status.leader() {
@@ -382,9 +383,8 @@ impl Server {
         Ok(())
     }
 
-    /// Tells all threads to exit, even after a failure, for an embedded server whose process keeps running. The driver
-    /// is freed once the stage and front threads have ended, which the caller can observe through the returned
-    /// reference.
+    /// Tells all threads to exit, even after a failure. This is for an embedded server, whose process keeps running.
+    /// The returned reference lets the caller wait: the driver is freed once the stage and front threads have ended.
     pub fn close(self) -> Weak<Driver> {
         for front in self.fronts.iter() {
             let _ = front.send(FrontCommand::Stop);
@@ -400,7 +400,8 @@ impl Server {
 enum Drained {
     /// The front threads have answered their clients, or ran out of time.
     Fronts,
-    /// The member stopped by itself, because it was removed from its cluster. It sends `Event::Stopped` only once.
+    /// The member stopped by itself because it was removed from its cluster. Its only `Event::Stopped` has been
+    /// consumed, so the caller must not wait for another.
     Member,
 }
 
@@ -439,7 +440,8 @@ fn event_until(events: &Receiver<Event>, deadline: Instant) -> Option<Event> {
     events.recv_timeout(left).ok()
 }
 
-/// Whether the member has a WAL. Damage is reported later, when the member is opened.
+/// Whether the member has a WAL. An unreadable WAL counts as existing, and the error will be reported when the member
+/// is opened.
 fn has_log(config: &Config, disk: &dyn Disk) -> bool {
     wal::exists(disk, &wal_dir(config)).unwrap_or(true)
 }
@@ -457,14 +459,15 @@ fn open_member(
     clock: Clock,
     log: &Log,
 ) -> Result<member::Member, StartError> {
-    // Each attempt repeats its log lines; show them only once.
+    // Every retry would log the same lines again, so filter out the duplicates.
     let once = Once::new(log);
     // The seed keeps request IDs unique even if the clock is wrong, so it must not be derived from the clock.
     let seed = RandomState::new().hash_one(());
     loop {
         let open = || member::open(disk, member, clock.now(), unix_ms(), seed, &once);
         match wait_for_directory(log, open) {
-            // The cluster was upgraded after the data file was written for the last time.
+            // The cluster was upgraded after the data file was last written, so retry with the cluster's newer release
+            // line.
             Err(member::Error::BelowCluster { cluster, .. })
                 if !config.emulated_is_given && ReleaseLine::of(cluster) > member.line =>
             {
@@ -633,7 +636,8 @@ fn announce_start(config: &Config, log: &Log, cores: usize, is_initialized: bool
     let retention = match config.auto_compaction {
         AutoCompaction::Off => Duration::ZERO,
         AutoCompaction::Periodic(span) => span,
-        // etcd stores a number of revisions as a duration in nanoseconds, and prints it as one.
+        // In revision mode, etcd stores the number of revisions to keep as if it were a duration in nanoseconds, and
+        // logs it that way.
         AutoCompaction::Revision(kept) => Duration::from_nanos(u64::try_from(kept).unwrap_or(0)),
     };
     log.info("starting an etcd server")
@@ -738,7 +742,8 @@ mod tests {
     use super::*;
     use crate::tests::config_of;
 
-    /// A member that is removed while the server stops sends `Event::Stopped` early, and never again.
+    /// If a member is removed from its cluster during shutdown, it sends `Event::Stopped` earlier than usual. `stop`
+    /// must not wait for a second one.
     #[test]
     fn stop_does_not_wait_for_a_member_that_has_stopped_by_itself() {
         let (sender, events) = std::sync::mpsc::channel();
@@ -768,7 +773,7 @@ mod tests {
         }
     }
 
-    /// `--auth-token`, `--bcrypt-cost` and `--auth-token-ttl`.
+    /// Covers `--auth-token`, `--bcrypt-cost` and `--auth-token-ttl`.
     #[test]
     fn auth_flags_reach_the_member() {
         let member = |args: &[&str]| {

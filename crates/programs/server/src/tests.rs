@@ -29,7 +29,7 @@ use types::Revision;
 use crate::driver::Event;
 use crate::server::Server;
 
-/// The longest wait in these tests. It is reached only if the server is broken.
+/// The timeout for every wait in these tests. It only expires if the server is broken.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Running {
@@ -469,7 +469,7 @@ fn an_http2_connection_serves_json_and_grpc() {
     let (status, put) = client.plain(post("/v3/kv/put"), r#"{"key":"Zm9v","value":"YmFy"}"#, 9);
     assert!(status == 200 && put.contains("\"revision\":\"2\""), "{put}");
     assert_eq!(client.get("foo").as_deref(), Some("bar"));
-    // The deadline has passed before the body is read.
+    // A negative timeout means that the deadline has already passed when the server reads the body.
     let hurried = Request::post("http://x/v3/kv/put").header("grpc-timeout", "-1S");
     let (status, late) = client.plain(hurried.body(()).unwrap(), r#"{"key":"Zm9v"}"#, 9);
     assert!(
@@ -547,8 +547,8 @@ fn a_lock_goes_to_the_next_waiting_client_and_skips_cancelled_ones() {
     };
     let held: LockResponse = client.unary(LOCK, &request).unwrap();
     assert!(held.key.starts_with(b"l/"));
-    // One client waits through the gateway. Two more queue up and then cancel, the first over gRPC and the second
-    // through the gateway.
+    // Queue up three clients for the lock. The first uses the JSON gateway and keeps waiting. The other two, one over
+    // gRPC and one through the gateway, then cancel their calls.
     let waiter = {
         let address = running.client.clone();
         std::thread::spawn(move || post(&address, "/v3/lock/lock", r#"{"name":"bA=="}"#))
@@ -565,7 +565,7 @@ fn a_lock_goes_to_the_next_waiting_client_and_skips_cancelled_ones() {
     eventually(3, || client.count("l"));
     drop(socket);
     eventually(2, || client.count("l"));
-    // Clients may cancel at any moment, for example before they know that their key exists.
+    // Cancel at varying moments, including before the call knows that its lock key was created.
     for round in 0..40 {
         let given_up = client.begin(LOCK, &request);
         for _ in 0..round % 8 {
@@ -711,7 +711,7 @@ fn the_gateway_obeys_the_limit_of_concurrent_streams() {
         let count = watcher.read(&mut buffer).unwrap();
         seen.extend_from_slice(&buffer[..count]);
     }
-    // The next call waits until the first one has ended.
+    // The open watch has used up the gateway's limit on concurrent calls, so this put has to wait until the watch ends.
     let next = {
         let address = running.client.clone();
         std::thread::spawn(move || post(&address, "/v3/kv/put", r#"{"key":"Zm9v"}"#))

@@ -19,13 +19,13 @@ struct Host {
     clock: Clock,
     views: mvcc::ViewSource,
     fronts: Vec<Arc<Mailbox>>,
-    /// The channel on which front threads return their statistics. It is reused, so a late batch joins the next
-    /// collection.
+    /// The channel on which front threads return their statistics. It is reused for every collection, so a batch that
+    /// arrives too late is included in the next one.
     batches: (Sender<Batch>, Mutex<Receiver<Batch>>),
 }
 
-/// Starts the background thread, which ends when the result is dropped. With `with_traffic`, it also prepares the
-/// traffic per prefix and per user for the metrics page.
+/// Starts the usage statistics thread, which ends when the returned value is dropped. If `with_traffic` is set, the
+/// thread also computes the traffic per key prefix and per user for the metrics page.
 pub fn start(
     timeline: Arc<Timeline>,
     clock: Clock,

@@ -47,7 +47,7 @@ pub struct Settings {
     pub trusted_ca_file: String,
 }
 
-/// Parses a delay. Like in etcd, zero selects a default: tcpproxy/userspace.go.
+/// Parses `--retry-delay`. As in etcd, zero means five minutes (etcd: tcpproxy/userspace.go).
 fn delay(text: &str) -> Result<Duration, &'static str> {
     match parse_duration(text) {
         Some(0) => Ok(Duration::from_secs(5 * 60)),

@@ -77,7 +77,8 @@ fn start(settings: &Settings, log: &Log) -> Result<(), String> {
         .map_err(|error| format!("{error}\n"))
 }
 
-/// Parses endpoints. Their schemes are ignored, because the gateway forwards any bytes.
+/// Parses the endpoint addresses. A scheme such as `https://` is ignored, because the gateway forwards raw bytes
+/// whatever the protocol.
 fn remotes(endpoints: &[String]) -> Result<Vec<Remote>, String> {
     let mut remotes = Vec::new();
     for endpoint in endpoints {

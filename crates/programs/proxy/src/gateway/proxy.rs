@@ -138,7 +138,7 @@ impl Proxy {
             .emit();
     }
 
-    /// Tries the failed members again after each delay.
+    /// Periodically tries to connect to the members that have failed, and reactivates those that accept.
     async fn reactivate(self: Rc<Proxy>) {
         loop {
             tokio::time::sleep(self.retry_delay).await;

@@ -17,12 +17,13 @@ use types::Revision;
 const ENTRIES_MAX: usize = 2048;
 /// The maximum total size of the cached responses.
 const BYTES_MAX: usize = 64 << 20;
-/// How many recent writes the cache remembers. If more writes than this happen during a read, its response isn't
-/// cached, because we can no longer tell whether it is stale.
+/// How many recent writes the cache remembers. If more writes than this happen while a read is in flight, we can no
+/// longer tell whether the read's response is stale, so we don't cache it.
 const WRITES_MAX: usize = 1024;
 
-/// Size limit for the keys and token of a request. A larger read isn't cached, and a larger write is remembered as a
-/// write to all keys, so that huge keys can't fill the memory.
+/// The size limit for a request's keys and auth token, which stops huge keys from filling the memory. A read over the
+/// limit isn't cached. A write over the limit is recorded as if it had touched all keys, so that we needn't store its
+/// key.
 const KEY_BYTES_MAX: usize = 4 << 10;
 
 /// How long an entry stays valid. This bounds how long the cache can hide a write that bypassed the proxy, or keep
@@ -41,11 +42,12 @@ pub enum Found {
     Nothing,
 }
 
-/// Responses to reads.
+/// An LRU cache of responses to range requests.
 #[derive(Default)]
 pub struct Cache {
     entries: HashMap<Key, Entry>,
-    /// The cache keys in LRU order, indexed by the value of `last_use` at their latest use.
+    /// The cache keys, least recently used first. Each is indexed by the value that the `last_use` counter had when the
+    /// key was last used.
     uses: BTreeMap<u64, Key>,
     last_use: u64,
     bytes: usize,
@@ -60,10 +62,10 @@ struct Entry {
     response: Bytes,
     key: Bytes,
     range_end: Bytes,
-    /// The response shows a past revision, so writes do not change it.
+    /// Whether the read asked for a specific revision. Later writes can't change such a response.
     is_past: bool,
     used: u64,
-    /// When the read began. The response is at least this fresh, so its age is measured from here.
+    /// When the read was sent. The data in the response can't be older than this, so the entry's age counts from here.
     received_after: Instant,
 }
 
@@ -96,7 +98,8 @@ impl Cache {
         Found::Response(entry.response.clone())
     }
 
-    /// Must be called before a read is sent. The result is an argument of [`Cache::add`].
+    /// Records the cache's state before a read is sent to a member. Pass the result to [`Cache::add`] with the
+    /// response, so that it can detect writes that raced with the read.
     pub fn begin_read(&self, now: Instant) -> Read {
         Read {
             began: now,
@@ -344,7 +347,8 @@ mod tests {
             let found = cache.get(now, token.as_ref(), &request);
             assert_eq!(found != Found::Nothing, is_stored, "{token:?}");
         }
-        // An oversized key isn't remembered, so a write to it makes every read in flight uncacheable.
+        // The cache doesn't store an oversized key, so it assumes that this write may have touched any key. The read
+        // that is in flight therefore isn't cached.
         let began = cache.begin_read(now);
         cache.invalidate(&(long + "k").into(), &Bytes::new());
         cache.add(began, None, &request("a"), "x".into());

@@ -9,11 +9,11 @@ use http::HeaderMap;
 use listener::status::{DEADLINE_EXCEEDED, parse_timeout};
 use tokio::time::Instant;
 
-/// A longer token could exceed a member's limit for headers. The member would then close the connection, which all
-/// clients share.
+/// The size limit for an auth token. A longer token could exceed a member's header size limit, and the member would
+/// then close the connection that all our clients share.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// The client of a call.
+/// What the proxy knows about the client that made a call.
 #[derive(Clone, Default)]
 pub struct Caller {
     /// The client's auth token. The proxy forwards it without checking it.
@@ -21,7 +21,8 @@ pub struct Caller {
     /// Whether the call must fail while the cluster has no leader.
     pub requires_leader: bool,
     pub deadline: Option<Instant>,
-    /// The memory budget of the client's connection. A response is charged to it while it arrives from the member.
+    /// The memory budget of the client's connection. While the proxy is receiving a response from a member, the
+    /// response counts against this budget.
     pub memory: Budget,
 }
 
@@ -50,7 +51,7 @@ impl Caller {
         }
     }
 
-    /// The headers for a member.
+    /// The gRPC headers with which to forward this call to a member.
     pub fn metadata(&self) -> Vec<(&'static str, String)> {
         let mut metadata = Vec::new();
         if let Some(token) = &self.token {
@@ -66,7 +67,7 @@ impl Caller {
         metadata
     }
 
-    /// Runs `work` until the deadline.
+    /// Runs `work`, and fails if the call's deadline passes first.
     pub async fn within<T>(&self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         match self.deadline {
             None => work.await,
@@ -77,7 +78,7 @@ impl Caller {
     }
 }
 
-/// The value of `grpc-timeout`: up to eight digits and a unit.
+/// Formats the remaining time as a `grpc-timeout` header value, which is up to eight digits and a unit.
 fn timeout(left: Duration) -> String {
     const MAX: u128 = 99_999_999;
     let units = [

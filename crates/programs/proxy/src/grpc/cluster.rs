@@ -31,7 +31,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long one request may take.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 
-/// The flags about the member list.
+/// The flags that control what `MemberList` returns.
 #[derive(Clone, Debug, Default)]
 pub struct Advertised {
     /// `--advertise-client-url`
@@ -93,7 +93,7 @@ impl Cluster {
         Ok(response.encode_to_vec().into())
     }
 
-    /// Registers this proxy under the prefix, as long as the process runs.
+    /// Registers this proxy under `--resolver-prefix`, and keeps it registered for as long as the process runs.
     pub async fn register(self: Rc<Self>) {
         let Advertised {
             address, ttl_seconds, ..

@@ -24,7 +24,7 @@ use crate::grpc::store::Store;
 /// A write that touches more ranges than this clears the whole cache, because each range costs a full scan.
 const INVALIDATED_RANGES_MAX: usize = 128;
 
-/// The reads and writes of clients.
+/// The proxy's KV service, which handles clients' reads and writes.
 pub struct Kv {
     store: Rc<Store>,
     leasing: Option<Rc<Leasing>>,
@@ -93,7 +93,7 @@ impl Kv {
             Some(leasing) if !has_empty_key(&ranges) => leasing.write(request, caller).await.map(encode),
             _ => self.store.call(method, message, caller).await,
         };
-        // A read may have stored an old value while the write was in flight.
+        // Invalidate again, because a read may have cached an old value while the write was in flight.
         self.invalidate(&ranges);
         result
     }

@@ -29,10 +29,10 @@ use crate::grpc::store::Store;
 /// How many renewals a client may have in flight before the proxy stops reading its stream.
 const IN_FLIGHT_MAX: usize = 1000;
 
-/// A shared stream without renewals ends after this time.
+/// A shared keep-alive stream is closed after this long without a renewal.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// The shared streams.
+/// The lease keep-alive streams to the members, each of which is shared by several clients.
 pub struct Renewals {
     store: Rc<Store>,
     memory: Budget,
@@ -45,7 +45,8 @@ type Key = (Option<String>, bool);
 /// A stream to a member that several clients use.
 struct Shared {
     requests: UnboundedSender<LeaseId>,
-    /// The client of each in-flight renewal. A member responds in the order of the requests.
+    /// The clients that are waiting for a renewal, in request order. A member responds in the same order, so the next
+    /// response belongs to the first client.
     waiting: RefCell<VecDeque<Rc<Renewer>>>,
     _memory: Reservation,
 }
@@ -74,7 +75,7 @@ impl Renewals {
         })
     }
 
-    /// Serves the call `LeaseKeepAlive` of a client.
+    /// Serves a client's `LeaseKeepAlive` call.
     pub async fn serve(
         self: Rc<Self>,
         mut requests: Requests,
@@ -102,12 +103,13 @@ impl Renewals {
         let shared = self.shared(caller).ok_or(REQUEST_TOO_MANY_REQUESTS)?;
         renewer.in_flight.set(renewer.in_flight.get() + 1);
         shared.waiting.borrow_mut().push_back(renewer.clone());
-        // The receiver exists as long as the stream is in the map.
+        // This can't fail, because a shared stream keeps its receiver until it is removed from the `shared` map.
         let _ = shared.requests.send(lease);
         Ok(())
     }
 
-    /// The stream for a client, or `None` if there is no memory for a new one.
+    /// Returns the shared stream that `caller` should use, opening it if necessary. Returns `None` if there is no
+    /// memory for a new stream.
     fn shared(self: &Rc<Self>, caller: &Caller) -> Option<Rc<Shared>> {
         let key = (caller.token.clone(), caller.requires_leader);
         let mut all = self.shared.borrow_mut();
@@ -135,10 +137,10 @@ impl Renewals {
             ..Caller::default()
         };
         let result = forward(&self.store.members, &caller, &shared, &mut queue).await;
-        // From here on, new renewals use another stream.
+        // Unregister this stream, so that later renewals open a new one.
         self.shared.borrow_mut().remove(&key);
         let status = result.err().unwrap_or(ENDED);
-        // The clients do not know whether their leases were renewed, and will try again.
+        // End the calls of the waiting clients. They can't know whether their leases were renewed, so they will retry.
         for renewer in shared.waiting.take() {
             renewer.outbox.end(Err(status.clone()));
         }

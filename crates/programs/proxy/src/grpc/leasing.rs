@@ -36,17 +36,19 @@ use crate::grpc::namespace::Namespace;
 use crate::grpc::session::Session;
 use crate::grpc::store::{Store, Watching};
 
-/// The TTL of the proxy's lease: concurrency/session.go.
+/// The TTL of the proxy's own lease (etcd: concurrency/session.go).
 const TTL_SECONDS: i64 = 60;
-/// The value that another client writes to a leasing key to ask the owner to give the key up.
+/// The value that another client writes to a leasing key (our ownership marker) to ask us to give up the key that it
+/// marks.
 const REVOKE: &[u8] = b"REVOKE";
 /// After giving up a key on request, the proxy waits this long before acquiring it again (leasing/cache.go).
 const REVOKED_PAUSE: Duration = Duration::from_secs(2);
-/// A write that waits for an owner tries again after this time, even if it has not seen the deletion.
+/// While a write waits for another client to give up a key, it retries at this interval, even if our watch hasn't
+/// reported that the key is free.
 const OWNER_PAUSE: Duration = Duration::from_millis(500);
-/// Pause before a new session after a failure.
+/// How long to wait before requesting a new lease, after the last one failed or was lost.
 const SESSION_PAUSE: Duration = Duration::from_secs(1);
-/// The time limit of requests that no client waits for.
+/// The timeout for background requests, which have no client deadline.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 /// The maximum number of keys that this proxy owns at a time.
 const OWNED_MAX: usize = 10_000;
@@ -54,11 +56,12 @@ const OWNED_MAX: usize = 10_000;
 /// The keys that this proxy owns, and their values.
 pub struct Leasing {
     store: Rc<Store>,
-    /// Puts the leasing prefix before a key.
+    /// Turns a key into its leasing key (the key that records its owner) by adding the leasing prefix.
     prefix: Namespace,
     first: Bytes,
     state: RefCell<State>,
-    /// Notified whenever a leasing key is deleted, to wake writes that are waiting for an owner.
+    /// Notified whenever an owner gives up a key by deleting its leasing key. This wakes the writes that are waiting
+    /// for a key to become free.
     deleted: Notify,
     log: Log,
 }
@@ -67,21 +70,22 @@ pub struct Leasing {
 struct State {
     session: Option<Rc<Session>>,
     owned: HashMap<Bytes, Owned>,
-    /// Keys that other clients have asked for, and when.
+    /// The keys that we gave up at another client's request, and when we did so.
     revoked: HashMap<Bytes, Instant>,
-    /// Counts the keys given up so far. An acquisition that sees this change while it is in flight may already have
-    /// lost its key, so it must not assume ownership.
+    /// How many keys we have given up so far. If this changes while a read is acquiring a key, the key that was given
+    /// up may be that very key, so the read must not assume that we own it.
     released: u64,
 }
 
 struct Owned {
     /// The create revision of the leasing key.
     created: Revision,
-    /// The response to a read of the key.
+    /// The cached response to a read of the key, or `None` if it has to be fetched.
     value: Option<pb::RangeResponse>,
-    /// Writes in flight.
+    /// The number of writes to the key that are in flight.
     writes: usize,
-    /// The number of writes that have ended. A read that overlaps the end of one may have the old value.
+    /// The number of writes to the key that have finished. If this changes during a read, the read may have returned
+    /// the old value.
     written: u64,
 }
 
@@ -100,10 +104,12 @@ impl State {
 /// A guard that marks owned keys as being written, so that no concurrent read caches an old value.
 struct Writing<'a> {
     state: &'a RefCell<State>,
-    /// The keys, each with its [`Owned::created`]. That revision tells us if a key has since been released and acquired
-    /// again, in which case its new counters don't include this write.
+    /// The keys being written, each with the revision at which we acquired it ([`Owned::created`]). If that revision
+    /// has changed when the write ends, the key was released and acquired again, and its new counters don't include
+    /// this write.
     keys: Vec<(Bytes, Revision)>,
-    /// The member has responded. Without a response, the write may still be applied later, so the keys are given up.
+    /// Whether the member has responded to the write. If it hasn't, the write may still be applied at any time, so we
+    /// give up ownership of the keys.
     is_answered: bool,
 }
 
@@ -184,7 +190,8 @@ impl Leasing {
         Ok(Some(selected))
     }
 
-    /// Reads a key, and creates the leasing key if there is none.
+    /// Reads a key, and in the same transaction takes ownership of it by creating its leasing key, unless it already
+    /// has an owner.
     async fn acquire(
         &self,
         request: &pb::RangeRequest,
@@ -224,13 +231,14 @@ impl Leasing {
         let created = Revision(header.map_or(0, |header| header.revision));
         let is_released = self.state.borrow().released != released;
         if response.succeeded && is_released {
-            // A key was given up in the meantime, and it may be this one, so delete our leasing key. If the deletion
-            // fails, the next writer will ask us to revoke it.
+            // We gave up a key while this request was in flight, and it may have been this one. To be safe, we delete
+            // the leasing key that we just created. If that fails, the next writer will ask us to delete it.
             let _ = self.delete(key, created, caller).await;
             return Ok(selected);
         }
         let mut state = self.state.borrow_mut();
-        // Take ownership only if the session is still the same. Otherwise the leasing key expires with the old lease.
+        // Take ownership only if we still hold the lease that we attached the leasing key to. If not, the leasing key
+        // will disappear when that lease expires.
         if response.succeeded && state.lease() == Some(lease) {
             let owned = Owned {
                 created,
@@ -253,8 +261,9 @@ impl Leasing {
             for (key, range_end) in ranges.iter().filter(|(_, range_end)| !range_end.is_empty()) {
                 self.release_range(key, range_end, caller).await?;
             }
-            // Mark the keys afresh on each attempt, since a read may have acquired some of them. There is no `await`
-            // between here and building the comparisons, so both see the same ownership.
+            // Mark our keys as being written on every attempt, because a read may have acquired more of them since the
+            // last one. The comparisons below are built without an `await` in between, so they cover exactly the keys
+            // that we marked.
             let mut writing = self.begin_write(&ranges);
             let (mut compare, mut failure) = (Vec::new(), Vec::new());
             for (key, range_end) in &ranges {
@@ -318,8 +327,8 @@ impl Leasing {
         }
     }
 
-    /// Gives up all keys that we own in a range, because a range comparison can't tell our leasing keys from those of
-    /// other clients.
+    /// Gives up all keys that we own in a range. A write to a range checks for owners with a single comparison, which
+    /// can't tell our own leasing keys from those of other clients.
     async fn release_range(&self, key: &Bytes, range_end: &Bytes, caller: &Caller) -> Result<(), Status> {
         let mut released = Vec::new();
         self.state.borrow_mut().owned.retain(|owned_key, owned| {
@@ -335,7 +344,7 @@ impl Leasing {
         Ok(())
     }
 
-    /// Deletes a key's leasing key, unless it has been created anew since revision `created`.
+    /// Deletes the leasing key (ownership marker) of `key`, unless it was recreated after revision `created`.
     async fn delete(&self, key: &Bytes, created: Revision, caller: &Caller) -> Result<(), Status> {
         let key = self.leasing_range(key, &Bytes::new()).0;
         let txn = pb::TxnRequest {
@@ -388,7 +397,8 @@ impl Leasing {
         (key, range_end)
     }
 
-    /// Keeps a session until the process ends, and gives up keys that other clients ask for.
+    /// Holds a lease for the proxy, replacing it whenever it is lost, and gives up keys when other clients ask for
+    /// them. Never returns.
     pub async fn run(self: Rc<Self>) {
         loop {
             match Session::grant(&self.store.members, TTL_SECONDS).await {
@@ -414,7 +424,8 @@ impl Leasing {
             self.state.borrow_mut().owned.clear();
             let session = self.state.borrow_mut().session.take();
             if let Some(session) = session {
-                // Revoke the lease now, or writers would have to wait for our leasing keys until it expires.
+                // Revoke the lease, which deletes our leasing keys. Otherwise other writers would be blocked until it
+                // expires.
                 session.revoke(&self.store.members).await;
             }
             tokio::time::sleep(SESSION_PAUSE).await;
@@ -446,7 +457,7 @@ impl Leasing {
         }
     }
 
-    /// Handles events until the connection ends.
+    /// Handles changes to leasing keys until the watch's connection ends.
     async fn follow(&self, watching: &mut Watching, next: &mut Revision) -> Result<(), Status> {
         while let Ok(response) = watching.next().await {
             if response.canceled {
@@ -482,7 +493,7 @@ impl Leasing {
                 state.released += 1;
                 state.revoked.insert(kv.key.clone(), Instant::now());
             }
-            // If this fails, the other client asks again.
+            // We can ignore a failed deletion, because the client that wants the key will ask for it again.
             let caller = Caller::proxy(ATTEMPT_MAX);
             let _ = self.delete(&kv.key, Revision(kv.create_revision), &caller).await;
         }
@@ -518,7 +529,7 @@ fn created_before(key: &Bytes, range_end: &Bytes, revision: Revision) -> pb::Com
     }
 }
 
-/// The ranges that a request may write.
+/// Appends the key ranges that `request` may write to `ranges`.
 pub fn written_ranges(request: &Request, ranges: &mut Vec<(Bytes, Bytes)>) {
     match request {
         Request::RequestRange(_) => {}
@@ -537,7 +548,7 @@ fn expires(value: &pb::RangeResponse) -> bool {
     value.kvs.iter().any(|kv| kv.lease != 0)
 }
 
-/// Applies the filters of a request to the stored response.
+/// Applies the options of `request`, such as its revision filters, to the cached response `value`.
 fn select(value: &pb::RangeResponse, request: &pb::RangeRequest) -> pb::RangeResponse {
     let mut selected = value.clone();
     let within = |revision, min, max| revision >= min && (max == 0 || revision <= max);

@@ -1,4 +1,4 @@
-//! The listeners of the proxy. gRPC and HTTP pages share a port, and HTTP/1 and HTTP/2 as well.
+//! The proxy's listeners. A single port serves both gRPC and the HTTP pages, over HTTP/1 or HTTP/2.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -107,7 +107,7 @@ impl Server {
                 .max_buf_size(HTTP1_BUFFER_BYTES)
                 .header_read_timeout(HEAD_MAX)
                 .serve_connection(TokioIo::new(socket), service);
-            // An error concerns only this client, which has gone or does not speak HTTP.
+            // Ignore errors. They only mean that this client has disconnected or doesn't speak HTTP.
             let _ = connection.await;
             return;
         }
@@ -135,7 +135,7 @@ impl Server {
     }
 }
 
-/// The client of an HTTP/2 connection. Each of its requests runs in a task of its own.
+/// The client at the other end of an HTTP/2 connection. Each of its requests runs in a separate task.
 #[derive(Clone)]
 struct Client {
     server: Rc<Server>,

@@ -51,7 +51,8 @@ impl Members {
         let work = async {
             let mut stream = self.open(path, message, caller).await?;
             let bytes = caller.memory.cap(stream.next_length().await?.unwrap_or(0));
-            // A read has no side effects, so it can still be refused if there is no memory for its response.
+            // If there is no memory for the response, we can safely refuse a read, because it has no side effects.
+            // Other calls may already have taken effect, so their responses are always accepted.
             let _memory = match path == Method::Range.path() {
                 true => caller.memory.try_reserve(Purpose::Responses, bytes),
                 false => Ok(caller.memory.reserve(Purpose::Responses, bytes)),
@@ -92,7 +93,7 @@ impl Members {
         Ok(stream)
     }
 
-    /// Opens a call with messages in both directions.
+    /// Opens a bidirectional streaming call.
     pub async fn duplex(&self, path: &str, caller: &Caller) -> Result<Stream, Status> {
         start(self.pool(path), path, caller).await
     }
@@ -113,7 +114,7 @@ async fn start(pool: &Pool, path: &str, caller: &Caller) -> Result<Stream, Statu
     pool.stream(path, &metadata).await
 }
 
-/// Decodes a message of a member.
+/// Decodes a response from a member.
 pub fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|error| {
         Status::with(

@@ -40,7 +40,8 @@ pub fn add(number: &Cell<u64>, count: u64) {
     number.set(number.get() + count);
 }
 
-/// Counts one call. If it is dropped before the end, the client has canceled the call.
+/// Records the metrics of one call. If the record is dropped before [`CallRecord::end`], the call counts as canceled by
+/// the client.
 pub struct CallRecord {
     metrics: Rc<Metrics>,
     path: Option<&'static str>,
@@ -48,7 +49,7 @@ pub struct CallRecord {
 }
 
 impl CallRecord {
-    /// Counts the start of a call. Calls without a route are not counted.
+    /// Counts the start of a call. Calls to unknown methods (`route` is `None`) are not counted.
     pub fn new(metrics: &Rc<Metrics>, route: Option<Route>) -> CallRecord {
         let record = CallRecord {
             metrics: metrics.clone(),
@@ -101,7 +102,7 @@ impl Drop for CallRecord {
 #[rustfmt::skip]
 pub fn page(metrics: &Metrics) -> String {
     let mut text = Text::default();
-    // etcd names these as counters, but their type is gauge.
+    // These names end in `_total` like counters, but etcd exports them as gauges, so we do too.
     text.gauge("etcd_grpc_proxy_cache_hits_total", "Reads that were served from the cache.", metrics.cache_hits.get());
     text.gauge("etcd_grpc_proxy_cache_misses_total", "Serializable reads that were not in the cache.", metrics.cache_misses.get());
     text.gauge("etcd_grpc_proxy_cache_keys_total", "Responses in the cache.", metrics.cached.get());

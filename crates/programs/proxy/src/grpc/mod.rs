@@ -101,7 +101,7 @@ fn refuse(text: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Returns only on an error.
+/// Starts the proxy and serves clients. Returns only if it fails.
 fn start(settings: Settings, log: &Log) -> Result<(), String> {
     let tls = tls_settings::for_clients(&settings, log)?;
     let listeners = open_listeners(&settings, tls.as_ref(), log)?;
@@ -167,7 +167,7 @@ fn start(settings: Settings, log: &Log) -> Result<(), String> {
     Err("a listener has failed".to_owned())
 }
 
-/// As in etcd, a limit of 0 or less stands for the default.
+/// Returns the limit `given`, or `default` if it is 0 or negative, as in etcd.
 fn positive(given: i64, default: usize) -> usize {
     usize::try_from(given)
         .ok()

@@ -94,8 +94,8 @@ impl Namespace {
         Ok(decoded.encode_to_vec().into())
     }
 
-    /// Adds the prefix to a key that must not be empty. We reject an empty key here, because the member could no longer
-    /// recognize it once it has the prefix.
+    /// Adds the prefix to a key that must not be empty. We have to reject an empty key here, because with the prefix
+    /// added it would look valid to the member.
     fn add_to_existing(&self, key: &mut Bytes, range_end: &mut Bytes) -> Result<(), Status> {
         if key.is_empty() {
             return Err(EMPTY_KEY);
@@ -157,7 +157,7 @@ impl Namespace {
                 self.remove_from_txn(&mut response);
                 response.encode_to_vec().into()
             }
-            // A lease may have keys of other namespaces.
+            // A lease may also have keys from other namespaces attached, which this client must not see.
             Method::LeaseTimeToLive => {
                 let mut response: pb::LeaseTimeToLiveResponse = decode(message)?;
                 response.keys.retain(|key| key.starts_with(&self.prefix));

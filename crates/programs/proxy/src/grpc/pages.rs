@@ -22,7 +22,7 @@ use crate::grpc::store::Store;
 
 /// How long a read may take in a health check.
 const READ_MAX: Duration = Duration::from_secs(1);
-/// How long the response to a new watch may take.
+/// How long a health check waits for its watch to be created.
 const WATCH_MAX: Duration = Duration::from_secs(3);
 /// How long a member may take to send its metrics.
 const METRICS_MAX: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ impl Pages {
         }
     }
 
-    /// The page of the first member that responds.
+    /// Fetches the metrics page from the first member that responds.
     async fn member_metrics(&self) -> Option<String> {
         for endpoint in self.store.members.endpoints() {
             let config = Config {
@@ -99,7 +99,7 @@ impl Pages {
         read_succeeds(read.map(drop))
     }
 
-    /// Reads and watches through the address that clients use.
+    /// Checks the proxy's own health by making a read and opening a watch through its client address.
     async fn check_proxy(&self) -> Result<(), String> {
         let Some(config) = &self.to_proxy else {
             return Err("no connection to proxy".to_owned());

@@ -28,21 +28,21 @@ use crate::grpc::metrics::CallRecord;
 /// An outbox counts as full once it holds this many bytes.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
-/// The memory of a queued message besides its bytes.
+/// The memory overhead of a queued message, in addition to its encoded bytes.
 const MESSAGE_BYTES: usize = 200;
 
 /// The body of a response.
 pub enum Reply {
     /// Bytes without gRPC framing.
     Page(Option<Bytes>),
-    /// One message, then the status.
+    /// A unary gRPC response: one message, followed by the status trailers.
     Message(Option<Piece>, Option<HeaderMap>),
-    /// Messages until the service ends the call.
+    /// A streaming gRPC response, which sends messages until the service ends the call.
     Stream(Rc<Outbox>),
 }
 
 impl Reply {
-    /// The response to a call with one message.
+    /// Builds the response to a unary call.
     pub fn to_call(result: Result<Bytes, Status>) -> Response<Reply> {
         match result {
             Ok(message) => {
@@ -136,7 +136,7 @@ impl State {
     }
 }
 
-/// The queue of a stream to a client.
+/// The queue of outgoing messages on one stream to a client.
 pub struct Outbox {
     state: RefCell<State>,
     /// Wakes tasks that wait for room. Several queues may share it.
@@ -153,7 +153,8 @@ struct State {
     /// The size of the message most recently taken from the queue. It counts as unsent until the connection asks for
     /// the next message.
     taken_bytes: usize,
-    /// How many of the unsent bytes are shared with other clients, and therefore charged to the root budget.
+    /// How many of the unsent bytes are shared with other clients. These are charged to the proxy-wide memory budget
+    /// instead of this client's.
     shared_bytes: usize,
     memory: Reservation,
     turns: u64,
@@ -189,8 +190,9 @@ impl Outbox {
         self.push_shared(piece, 0);
     }
 
-    /// Queues a message of which `shared_bytes` are already charged to the root budget. Charging them to each client
-    /// would get healthy clients evicted whenever many of them receive the same large event.
+    /// Queues a message that other clients receive too. Its `shared_bytes` are already charged to the proxy-wide memory
+    /// budget, so this client isn't charged for them. Otherwise, sending one large event to many healthy clients would
+    /// get them disconnected for using too much memory.
     pub fn push_shared(&self, piece: Piece, shared_bytes: usize) {
         let mut state = self.state.borrow_mut();
         if state.is_closed || state.end.is_some() {
@@ -204,7 +206,8 @@ impl Outbox {
         wake(&mut state);
     }
 
-    /// Charges the client for all its unsent messages, because it may soon be the only one that keeps them in memory.
+    /// Charges this client in full for its unsent messages, including those shared with other clients. Once the others
+    /// have received their copies, this client alone keeps the messages in memory.
     pub fn stop_sharing(&self) {
         let mut state = self.state.borrow_mut();
         state.shared_bytes = 0;
@@ -232,12 +235,12 @@ impl Outbox {
         self.state.borrow().bytes
     }
 
-    /// How often the queue has regained room.
+    /// Counts how many times the queue has gone from full to having room again.
     pub fn turns(&self) -> u64 {
         self.state.borrow().turns
     }
 
-    /// Whether the client keeps up: less than half of the queue is used.
+    /// Whether the client is keeping up, which we assume while its queue is less than half full.
     pub fn is_current(&self) -> bool {
         self.state.borrow().bytes < QUEUE_BYTES_MAX / 2
     }

@@ -13,16 +13,17 @@ use prost::Message;
 
 use crate::grpc::reply::Outbox;
 
-/// The longest message: grpc-go's default, which etcd's proxy does not change.
+/// The size limit for a request message. This is grpc-go's default, which etcd's proxy also uses.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// The messages of a client.
+/// The stream of request messages in one client call.
 pub struct Requests {
     stream: Rc<Stream>,
     joiner: Joiner,
     encoding: Option<String>,
     has_ended: bool,
-    /// Covers the longest message so far, since the buffer does not shrink.
+    /// The memory reserved for the receive buffer. It stays at the size of the longest message so far, because the
+    /// buffer never shrinks.
     memory: Reservation,
 }
 
@@ -42,7 +43,7 @@ impl Requests {
     /// Returns the next message, or `None` at the end of the stream. It first waits for room in `responses`, which
     /// applies backpressure to a client that sends requests without reading the responses.
     pub async fn next<M: Message + Default>(&mut self, responses: &Outbox) -> Result<Option<M>, Status> {
-        // The text is grpc-go's.
+        // This error message matches grpc-go's.
         const INVALID: Status = Status::new(
             Code::Internal,
             "grpc: failed to unmarshal the received message: proto: cannot parse invalid wire-format data",
@@ -55,8 +56,9 @@ impl Requests {
     async fn next_encoded(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             let message = self.joiner.next(MESSAGE_BYTES_MAX, self.encoding.as_deref())?;
-            // Requests that have piled up behind this one are counted but not refused, because backpressure on a stream
-            // must not end it. Its flow control window limits them.
+            // Only the current request can be refused for lack of memory. Requests queued behind it are charged but
+            // never refused, because they pile up under backpressure, which must not end the stream. HTTP/2 flow
+            // control limits how many there can be.
             let refusable = message.as_ref().map_or(self.joiner.left(), Bytes::len);
             let held = message.as_ref().map_or(0, Bytes::len) + self.joiner.left();
             self.memory
@@ -83,7 +85,7 @@ impl Requests {
         }
     }
 
-    /// The only message of a call.
+    /// Reads the single request message of a call that has no request stream.
     pub async fn only(&mut self) -> Result<Bytes, Status> {
         self.stream.await_rest();
         self.next_encoded()

@@ -1,4 +1,4 @@
-//! Selects the service for a call. Methods without a service here go to a member as they are.
+//! Dispatches each call to the proxy service that handles it. All other methods are forwarded to a member unchanged.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ use crate::grpc::watch::Watches;
 
 /// All services.
 pub struct Services {
-    /// The memory of all clients. Each connection has a child of this budget.
+    /// The memory budget for all clients together. Each connection gets a child budget of it.
     pub memory: Budget,
     pub store: Rc<Store>,
     pub kv: Kv,

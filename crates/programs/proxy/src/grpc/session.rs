@@ -21,7 +21,7 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 /// Pause after a failed renewal.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// A lease and its time limit.
+/// A lease that the proxy holds for itself, and how long it is known to be valid.
 pub struct Session {
     /// The ID of the lease.
     pub lease: LeaseId,
@@ -49,7 +49,7 @@ impl Session {
         })
     }
 
-    /// Whether the lease exists for certain.
+    /// Whether we can be sure that the lease hasn't expired yet.
     pub fn is_valid(&self) -> bool {
         Instant::now() < self.valid_until.get()
     }

@@ -27,10 +27,10 @@ use crate::grpc::namespace::Namespace;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 
-/// How many times a read goes round all the members in search of a recent enough revision.
+/// How many times a read tries every member, looking for one whose revision is recent enough, before it gives up.
 const ROUNDS: usize = 5;
 
-/// No member has a revision as new as one that a client has seen. The text is etcd's.
+/// The error for when every member is behind a revision that a client has already seen. The message matches etcd's.
 const TOO_OLD: Status = Status::new(
     Code::Unknown,
     "etcdclient: no cluster members have a revision higher than the previously received revision",
@@ -51,11 +51,11 @@ pub fn revision_of(response: &Bytes) -> Revision {
         .map_or(Revision::ZERO, |header| Revision(header.revision))
 }
 
-/// The keys of the cluster.
+/// The cluster's key-value store, as seen through the proxy's namespace and ordering settings.
 pub struct Store {
     pub members: Members,
     namespace: Namespace,
-    /// The newest revision that a client has seen; `None` without ordering.
+    /// The newest revision that any client has seen, or `None` if `--experimental-serializable-ordering` is off.
     newest: Option<Cell<Revision>>,
 }
 
@@ -94,13 +94,15 @@ impl Store {
         }
     }
 
-    /// Whether ordering allows a client to see this response. Always true if ordering is off.
+    /// Whether this response is at least as new as everything that clients have already seen. Always true if
+    /// `--experimental-serializable-ordering` is off.
     pub fn is_new_enough(&self, response: &Bytes) -> bool {
         let newest = self.newest.as_ref();
         newest.is_none_or(|newest| revision_of(response) >= newest.get())
     }
 
-    /// Sends a request. A write is sent once. A read is repeated at other members while its response is too old.
+    /// Sends a request to a member. With ordering enabled, a read whose response is older than what clients have
+    /// already seen is retried on other members. Writes are never retried.
     pub async fn call(&self, method: Method, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
         let message = self.namespace.add(method, message)?;
         let Some(newest) = &self.newest else {
@@ -175,7 +177,7 @@ fn is_read(method: Method, message: &Bytes) -> bool {
     }
 }
 
-/// One watch of a member.
+/// A watch that the proxy has opened on a member.
 pub struct Watching {
     stream: Stream,
     namespace: Namespace,

@@ -1,4 +1,4 @@
-//! The TLS settings of both sides: for clients, and for connections to members (grpc_proxy.go, newTLS).
+//! The proxy's TLS settings, both for serving clients and for connecting to members (etcd: grpc_proxy.go, newTLS).
 
 use std::path::Path;
 
@@ -37,7 +37,7 @@ pub fn for_clients(settings: &Settings, log: &Log) -> Result<Option<Info>, Strin
     Ok(Some(info))
 }
 
-/// Loads the files for clients.
+/// Loads the certificates that the proxy uses to serve clients.
 pub fn listener(info: &Info, log: &Log) -> Result<ListenerTls, String> {
     Ok(ListenerTls {
         side: server_side(info, log)?,

@@ -125,7 +125,7 @@ fn open(
 }
 
 fn open_unix(path: &str) -> io::Result<UnixListener> {
-    // Remove the socket of an earlier process, as client/pkg/transport/unix_listener.go does.
+    // Remove any socket file left by an earlier process (etcd: client/pkg/transport/unix_listener.go).
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -22,10 +22,11 @@ use crate::grpc::{self, ConnectionPolicy};
 use crate::http::{self, HttpRoutes, peer_endpoints};
 use crate::services::auth::Bearer;
 
-/// The most concurrent DNS lookups per thread. Lookups are needed to check the host names in peer certificates.
+/// The maximum number of concurrent DNS lookups per thread. Lookups are needed to check the host names in peer
+/// certificates.
 const LOOKUPS_MAX: usize = 4;
 
-/// The estimated memory of an idle connection, and what TLS adds to it.
+/// The estimated memory of an idle connection, and the extra memory if it uses TLS.
 const CONNECTION_BYTES: usize = 8 << 10;
 const TLS_BYTES: usize = 24 << 10;
 
@@ -141,8 +142,9 @@ async fn serve_socket(
     let Some(mut socket) = admitted else {
         return;
     };
-    // Without authentication, every client is exempt from the stricter memory limit for anonymous connections. We wait
-    // until after the handshake, so that sockets without a certificate can't use up the memory of legitimate clients.
+    // Connections that haven't logged in have a stricter memory limit. If authentication is disabled, nobody can log
+    // in, so we treat every client as logged in. We do so only after the TLS handshake, so that sockets without a valid
+    // certificate can't use up the memory of legitimate clients.
     if !front.is_auth_enabled() {
         memory.log_in();
     }
@@ -150,8 +152,8 @@ async fn serve_socket(
     // Like etcd, ignore the name in a certificate if clients are not required to have one.
     let requires_certificate = front.common.config.client_tls.client_cert_auth;
     let common_name = socket.common_name().filter(|_| requires_certificate);
-    // A `--listen-client-http-urls` listener gives no access to keys if the gateway is off, so it must not serve the
-    // console either.
+    // With the JSON gateway off, a `--listen-client-http-urls` listener gives no access to keys. The console would
+    // provide such access, so it must be off on that listener too.
     let serves_keys = kind != ListenerKind::ClientHttp || front.common.config.enable_grpc_gateway;
     let routes = HttpRoutes::Client {
         tls,
@@ -165,7 +167,7 @@ async fn serve_socket(
             ListenerKind::Client { http } => http.then_some(routes),
             ListenerKind::ClientHttp => Some(routes),
             ListenerKind::Metrics => Some(HttpRoutes::Metrics),
-            // The transport serves peers on its own thread.
+            // Peer connections aren't served here, because the peer transport has its own thread.
             ListenerKind::Peer => None,
         },
         tls,

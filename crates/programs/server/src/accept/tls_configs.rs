@@ -8,7 +8,7 @@ use listener::{CertificateReports, ListenerTls, self_cert, server_side};
 use logging::Log;
 use tls::{ClientSide, Info, ServerSide};
 
-/// The TLS settings of all listeners. A side is `None` if it has no certificate.
+/// The TLS settings of all listeners. `client` or `peer` is `None` if no certificate is configured for it.
 #[derive(Clone, Debug, Default)]
 pub struct TlsConfigs {
     client: Option<Arc<ServerSide>>,
@@ -76,8 +76,8 @@ impl TlsConfigs {
         Ok(())
     }
 
-    /// How this member dials its peers, or `None` without TLS settings. If `server_name` is set, the peers'
-    /// certificates must contain it.
+    /// Returns the TLS settings for connecting to peers, or `None` if none are configured. If `server_name` is set, the
+    /// peers' certificates must be valid for that name.
     pub fn for_dialing(&self, server_name: &str, log: &Log) -> Result<Option<Arc<ClientSide>>, String> {
         let info = Info {
             server_name: server_name.to_owned(),
@@ -86,8 +86,8 @@ impl TlsConfigs {
         if info.is_empty() && info.trusted_ca_file.is_empty() && info.server_name.is_empty() {
             return Ok(None);
         }
-        // The certificates are loaded even if none of our own listeners uses TLS. We offer no ALPN protocol, so that
-        // the peer speaks HTTP/1.1. Its listener advertises HTTP/2 too, but can't serve it on the peer port.
+        // Load the certificates even if none of our own listeners uses TLS. We offer no ALPN protocol, which makes the
+        // peer use HTTP/1.1. This matters because peer listeners advertise HTTP/2 but can't serve it.
         let side = ClientSide::new(&info, &[]).map_err(|error| error.to_string())?;
         Ok(Some(Arc::new(
             side.with_observer(CertificateReports::new(&info, "client", log)),

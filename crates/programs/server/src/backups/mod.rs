@@ -28,8 +28,8 @@ use crate::metrics::backups::{LogStatus, Status};
 pub use source::Source;
 use workers::{Common, Message, Supervisor};
 
-/// How often the applied index is sampled. A write in the last 100 ms of a second may therefore be timestamped with the
-/// following second.
+/// How often we sample the applied index to timestamp writes. Because of this delay, a write in the last 100 ms of a
+/// second may get the timestamp of the following second.
 const TICK: Duration = Duration::from_millis(100);
 /// The time limit for the final upload at shutdown. It is short because Docker kills a container ten seconds after
 /// SIGTERM.
@@ -104,7 +104,8 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
     Ok(Backups { status, messages })
 }
 
-/// The thread that runs the archiver. It never touches a disk or the target, so nothing can make it hang.
+/// The state of the archiver thread, which schedules the backup work. It leaves all disk and network I/O to the
+/// workers, so it can't hang.
 struct Driver {
     common: Arc<Common>,
     /// Indexed by [`Lane`].

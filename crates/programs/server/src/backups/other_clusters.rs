@@ -7,13 +7,14 @@
 use backup::{Archive, Error, Inventory};
 use doctor::{EarlierData, OtherCluster};
 
-/// The most clusters to examine. Each costs a few requests, and in a target shared by many clusters a match means
-/// little.
+/// The maximum number of other clusters to examine. Each one costs a few requests, and if many clusters share the
+/// target, one of them probably has nothing to do with us anyway.
 const CLUSTERS_MAX: usize = 16;
 
-/// Finds the cluster that is most likely our predecessor, and returns the newest state it saved. We prefer a cluster
-/// that had a member called `name`, and then the most recent one. A cluster that has saved anything since our first
-/// backup is running alongside us, so it is skipped.
+/// Finds the cluster in the backup target that is most likely our own under a former ID, and returns the newest state
+/// that it saved. We prefer a cluster that had a member called `name`, and after that the most recently active cluster.
+///
+/// A cluster that has saved anything since our first backup must be running alongside us, so it is skipped.
 pub(super) fn find(archive: &Archive, own: &Inventory, name: &str) -> Result<Option<EarlierData>, Error> {
     let first = own.catalog.complete().next();
     let began_at = first.map_or(i64::MAX, |(entry, _)| entry.id.time);
@@ -38,7 +39,8 @@ pub(super) fn find(archive: &Archive, own: &Inventory, name: &str) -> Result<Opt
         let earlier = EarlierData {
             revision: newest.revision.0,
             was_emptied: first.is_some_and(|(_, manifest)| manifest.content.revision.0 <= 1),
-            // `http::doctor_page` clears this flag unless this process founded its cluster.
+            // This is provisional: `http::doctor_page` resets it to false unless this process has founded a new
+            // cluster.
             is_refounded: has_namesake,
             other_cluster: Some(OtherCluster { id, has_namesake }),
         };

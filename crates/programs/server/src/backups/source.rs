@@ -56,7 +56,7 @@ impl Source {
         wal::CommittedReader::new(self.disk.clone(), self.wal_dir.clone())
     }
 
-    /// The size of the full WAL segments that wait for the log archive.
+    /// The total size of the completed WAL segments that we keep only because they haven't been archived yet.
     pub(super) fn held_bytes(&self) -> u64 {
         let segments = wal::Segments::list(&*self.disk, &self.wal_dir);
         let held = segments.map_or(0, |segments| self.shared.held_segments(&segments));
@@ -114,8 +114,9 @@ impl Source {
 
 impl Cluster for Source {
     fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
-        // Wait for the data file to catch up. It can lag far behind, for example on a full disk, and verification
-        // wouldn't notice, because a stale copy still matches the other members at its own revision.
+        // Wait until the data file contains all committed entries. It can lag far behind, for example on a full disk.
+        // Verification wouldn't catch such a stale backup, because it compares hashes with the other members at the
+        // backup's own revision.
         let committed = self.shared.raft_status.committed();
         wait_until(|| self.shared.applied() >= committed)?;
         let revision = self.views.load().revision;

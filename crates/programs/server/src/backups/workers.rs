@@ -25,12 +25,14 @@ use super::source::Source;
 /// An action is abandoned after this long without progress. On a slow bucket, uploading one part can take almost as
 /// long.
 const STALL_MAX: Duration = Duration::from_secs(20 * 60);
-/// How long to wait before replacing a lost worker, growing with the number of losses in the last day. A lost thread
-/// leaks its stack and a few file descriptors, so backing off limits how fast the leak grows.
+/// How long to wait before replacing a worker that hung or panicked. The pause grows with the number of such losses in
+/// the last day. Each lost thread leaks its stack and a few file descriptors, so backing off limits how fast the leak
+/// grows.
 const PAUSES_SECONDS: [u64; 5] = [1, 60, 600, 3600, 6 * 3600];
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// Gives a worker about a tenth of the CPU time of a normal thread. At an even lower priority, it could be descheduled
-/// for long while holding an allocator or page cache lock that other threads need.
+/// The nice value of backup workers, which gives them about a tenth of a normal thread's CPU time. With an even lower
+/// priority, a worker could be descheduled for a long time while holding an allocator or page cache lock that other
+/// threads need.
 const NICENESS: i32 = 10;
 
 /// The state shared by the archiver thread and its workers.
@@ -45,7 +47,7 @@ pub(super) enum Message {
     Report(Report),
     /// The result of searching the target for this cluster's data under another cluster ID.
     OtherCluster(Option<doctor::EarlierData>),
-    /// Asks for the last upload, and receives its result.
+    /// Requests the final upload before shutdown. The result is sent back on the channel.
     Stop(Sender<Result<(), String>>),
     Quit,
 }
@@ -53,7 +55,7 @@ pub(super) enum Message {
 /// A worker's report to its supervisor.
 pub(super) struct Report {
     pub(super) lane: Lane,
-    /// The size of the full WAL segments that wait for the log archive, if the worker has measured it.
+    /// The total size of the completed WAL segments that haven't been archived yet, if the worker has measured it.
     pub(super) held_bytes: Option<u64>,
     worker: Arc<Vitals>,
     event: Event,
@@ -82,16 +84,18 @@ struct Vitals {
 /// The body of a worker thread.
 type Work = Arc<dyn Fn(Task, Receiver<Option<Action>>) + Send + Sync>;
 
-/// Runs the actions of one lane on a worker thread, and makes sure that each of them gets a result.
+/// Runs the actions of one lane (backups or log uploads) on a worker thread. Every action gets a result, even if the
+/// worker hangs or panics.
 pub(super) struct Supervisor {
     lane: Lane,
     url: String,
     messages: Sender<Message>,
     work: Work,
-    /// The worker's job queue and shared state. A `None` job only asks it to measure the WAL held for the log archive.
+    /// The worker's job queue and shared state. Sending `None` instead of an action asks the worker to measure how much
+    /// WAL is waiting to be archived.
     worker: Option<(Sender<Option<Action>>, Arc<Vitals>)>,
     began_at: Instant,
-    /// `None` while no action is running.
+    /// When the current action last made progress, or `None` if no action is running.
     progressed_at: Option<Instant>,
     /// The error to report if no worker could be started for the current action.
     refusal: Option<Error>,
@@ -140,8 +144,8 @@ impl Supervisor {
         }
     }
 
-    /// Asks the worker to measure the WAL held for the log archive. The driver can't do this itself, because it must
-    /// never block on a disk.
+    /// Asks the worker to measure how much WAL is waiting to be archived. The archiver thread can't do this itself,
+    /// because it must never block on a disk.
     pub(super) fn measure_held_bytes(&self) {
         if let Some((jobs, _)) = &self.worker {
             let _ = jobs.send(None);
@@ -187,9 +191,9 @@ impl Supervisor {
             .take()
             .and_then(|(_, vitals)| lock(&vitals.copy).take())
         {
-            // Truncate the lost worker's local copy of the data. The thread keeps the file open, so repeated losses
-            // could fill the disk. Should it wake up after all, its upload fails verification when it is read back. We
-            // truncate on a separate thread because the local disk may be what is hanging.
+            // The lost worker keeps its local copy of the data open, so repeated losses could fill the disk. We
+            // truncate the copy to free the space, on a separate thread because the local disk may be what is hanging.
+            // If the worker does wake up again, the backup that it uploads will fail verification.
             let _ = thread::Builder::new().spawn(move || copy.set_len(0));
         }
         self.losses.retain(|(at, _)| now - *at < DAY);
@@ -274,8 +278,8 @@ impl Task {
                 },
             };
             let outcome = worker.run(action)?;
-            // The search for other clusters must not fail a backup, so on an error we just retry after the next
-            // listing.
+            // A failed search for other clusters must not fail the backup, so we ignore the error and search again
+            // after the next listing.
             if let (Outcome::Inventory(own), true) = (&outcome, has_suspect)
                 && let Ok(found) = super::other_clusters::find(archive, own, &settings.options.member)
             {
@@ -385,7 +389,8 @@ mod tests {
 
     #[test]
     fn a_worker_without_progress_is_reported_and_replaced() {
-        // The test takes the place of each worker, so a worker hangs until the test acts for it.
+        // The test plays the part of each worker thread, so a worker appears to hang until the test reports a result
+        // for it.
         let ((messages, inbox), (started, workers)) = (mpsc::channel(), mpsc::channel());
         let work: Work = Arc::new(move |task, jobs| drop(started.send((task, jobs))));
         let mut supervisor = Supervisor::with_work(Lane::Log, "file:///nfs".to_owned(), messages, work);
@@ -404,7 +409,7 @@ mod tests {
             copy.write_all(b"data").unwrap();
             *lock(&task.vitals.copy) = Some(copy.try_clone().unwrap());
 
-            // A slow transfer may take any time.
+            // A slow transfer never times out, as long as it keeps making progress.
             for _ in 0..3 {
                 now += STALL_MAX + SECOND;
                 Watched(io::repeat(0), task.vitals.clone())

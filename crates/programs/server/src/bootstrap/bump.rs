@@ -24,17 +24,17 @@ use super::StartError;
 /// `--force-new-cluster` must have committed its whole WAL. The work is done on a copy of the data file, so after a
 /// crash the member has either its old revision or the new one.
 ///
-/// The bump can't be expressed as a log entry, so the log must never be replayed across it. We therefore make the copy
-/// look like a snapshot from a leader, at an index for which the WAL has no entry, and the member installs it at its
-/// next start. This gap in the log forces new members to download the data file and the log archive to begin a new
-/// chain. It also keeps a data file from before the bump from being brought up to date from the WAL.
+/// The bump can't be expressed as a log entry, so the log must never be replayed across it. We therefore leave a gap in
+/// the log: the copy is made to look like a snapshot from a leader, at an index for which the WAL has no entry. The
+/// member installs this snapshot at its next start. Because of the gap, new members have to download the data file, the
+/// log archive begins a new chain, and the WAL can't be replayed onto a data file from before the bump.
 pub fn bump_revision(
     disk: &Arc<dyn Disk>,
     config: &Config,
     amount: u64,
     log: &Log,
 ) -> Result<(), StartError> {
-    // The next start removes a leftover file with this name.
+    // If we crash, the next start will recognize this name as a temporary file and remove it.
     let copy = config.snap_dir().join("db.tmp.bump");
     let revision = bump_with(disk, config, amount, &copy).map_err(|error| {
         let _ = disk.remove_file(&copy);
@@ -63,7 +63,8 @@ fn bump_with(
     let (mut wal, recovered) = Wal::open(disk, &config.wal_dir(), &start)?;
     std::fs::copy(&path, copy)?;
 
-    // Transactions compare revisions, so the entries that the data file lacks must be applied before the bump.
+    // First apply the log entries that the data file doesn't contain yet. Transactions can compare revisions, so
+    // applying them after the bump could give different results.
     let rules = Rules {
         min_ttl: 0,
         checkpoint_persist: config.lease_checkpoint_persist,
@@ -104,7 +105,7 @@ fn bump_with(
         term,
         conf_state: Some(snapshot.conf_state),
     })?;
-    // The snapshot record counts only once the commit index covers it.
+    // At startup, a snapshot record beyond the commit index is ignored, so advance the commit index to match it.
     let state = HardState {
         term,
         vote: MemberId::NONE,

@@ -21,8 +21,8 @@ use crate::peer_codec;
 
 /// How long each member of an existing cluster may take to respond (etcd: cluster_util.go).
 const JOIN_MAX: Duration = Duration::from_secs(10);
-/// The timeout for asking a member whether a downgrade is in progress. It is short because answering needs a quorum,
-/// and a single-member cluster has none between `member add` and the start of the new member.
+/// The timeout for asking a member whether a downgrade is in progress. We keep it short because the answer may never
+/// come: it needs a quorum, and after `member add` a single-member cluster has no quorum until the new member starts.
 const DOWNGRADE_MAX: Duration = Duration::from_secs(2);
 /// The timeout per URL when asking whether this member has already been bootstrapped (etcd: config.go,
 /// BootstrapTimeoutEffective).
@@ -108,8 +108,9 @@ impl Bootstrap<'_> {
         let has_own_url =
             |member: &&member::MemberInfo| member.peer_urls.iter().any(|url| own.peer_urls.contains(url));
         let known = members.iter().find(|member| member.id == id);
-        // A cluster ID is derived from the IDs of the founding members. If it matches ours, this member was a founder,
-        // so its absence from the list means that it was removed.
+        // Detect whether this member was removed. A cluster ID is derived from the IDs of the founding members, so if
+        // our `--initial-cluster` yields the running cluster's ID, we were one of its founders. If we are no longer in
+        // its member list, we must have been removed.
         let was_removed =
             known.is_none() && cluster_id == state_machine::cluster_id(self.cluster.iter().map(id_of));
         let current = known.or_else(|| members.iter().find(has_own_url).filter(|_| was_removed));
@@ -129,7 +130,7 @@ impl Bootstrap<'_> {
     }
 
     /// Fetches the ID, members and version of the existing cluster. Refuses to start if this member has served clients
-    /// before, because the leader would assume that it still has the log entries that it has lost.
+    /// before. In that case it has lost its data, but the leader would assume that it still has its log entries.
     ///
     /// # Errors
     /// The error messages match etcd's. etcd itself doesn't check for lost data, and panics at the leader's first
@@ -326,7 +327,7 @@ impl Bootstrap<'_> {
     }
 }
 
-/// Formats a cluster for an error text like membership/cluster.go, String.
+/// Formats a cluster for an error message, the way etcd does (membership/cluster.go, String).
 fn cluster_text(cluster_id: u64, members: &[member::MemberInfo]) -> String {
     let member = |member: &member::MemberInfo| {
         format!(
@@ -419,8 +420,8 @@ mod tests {
         assert_eq!(joined.cluster_id, 0xc1);
         let ids: Vec<MemberId> = joined.members.iter().map(|member| member.id).collect();
         assert_eq!(ids, [1, 2].map(MemberId));
-        // Like in etcd, `--initial-cluster` may use other host names than the cluster, if they have the same
-        // addresses.
+        // As in etcd, `--initial-cluster` may use different host names from the cluster's member list, as long as they
+        // resolve to the same addresses.
         let renamed = [member("a", "http://a:1"), member("b", "http://also-b:1")];
         assert!(join_with(&renamed, r#"{"etcdcluster":"3.6.0"}"#, "false").is_ok());
         // During a downgrade to 3.6, the cluster version is 3.7 until all members run 3.6.

@@ -56,7 +56,7 @@ pub enum StartError {
     /// The data directory could not be opened. The text says what to do.
     #[error(transparent)]
     Member(#[from] member::Error),
-    /// The system refused a thread or a runtime.
+    /// The operating system couldn't create a thread or an async runtime.
     #[error("cannot start threads: {0}")]
     Threads(#[from] std::io::Error),
 }
@@ -77,7 +77,7 @@ pub fn before_opening(
     log: &Log,
 ) -> Result<(), StartError> {
     let discovery = &given.discovery;
-    // Damage is reported later, when the member is opened.
+    // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
     let has_log = wal::exists(disk, &config.wal_dir()).unwrap_or(true);
     if has_log && discovery.is_asked_for() {
         log.warn("discovery token is ignored since cluster already initialized; valid logs are found")
@@ -116,8 +116,9 @@ pub fn before_opening(
     Ok(())
 }
 
-/// Asks the peers which release line to serve as. This is for a member that has joined, but was stopped before it
-/// received the cluster version. Falling back to the default release line could upgrade the cluster by accident.
+/// Asks the peers which etcd release line to emulate. This is needed if the member joined a cluster, but was stopped
+/// before it received the cluster version. Using the default release line instead could upgrade the cluster by
+/// accident.
 pub fn resume_join(config: &mut Config, given: &config::Config, dialer: &Dialer) {
     if config.new_cluster || config.join.is_some() {
         return;
@@ -127,7 +128,7 @@ pub fn resume_join(config: &mut Config, given: &config::Config, dialer: &Dialer)
     }
 }
 
-/// Makes a new member serve as the release of its cluster, unless `--emulated-version` is given.
+/// Makes a new member emulate the etcd release that its cluster runs, unless `--emulated-version` is given.
 fn adopt_release_line(config: &mut Config, given: &config::Config, version: Version) {
     if !given.emulated_is_given && version > MIN_CLUSTER_VERSION {
         config.line = ReleaseLine::of(version);

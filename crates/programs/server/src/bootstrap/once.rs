@@ -1,4 +1,4 @@
-//! Drops repeated log lines of an operation that is tried many times.
+//! Suppresses duplicate log lines from an operation that is retried many times.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use gocompat::log::{Log, LogLine};
 use mutex::lock;
 
-/// How many different lines are remembered. Further ones are always logged.
+/// How many distinct lines we remember. Once the limit is reached, new lines are logged every time.
 const LINES_MAX: usize = 256;
 
 /// A logger that forwards each distinct line only once.

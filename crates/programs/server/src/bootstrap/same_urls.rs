@@ -12,7 +12,8 @@ use gocompat::{quote, quote_all};
 
 /// Pause between attempts to resolve a name (etcd: netutil.go, retryInterval).
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How long the names of both lists may take to resolve (etcd: membership/cluster.go, ValidateClusterAndAssignIDs).
+/// The total time allowed for resolving the host names in both URL lists (etcd: membership/cluster.go,
+/// ValidateClusterAndAssignIDs).
 const LOOK_UP_MAX: Duration = Duration::from_secs(30);
 
 /// Resolves host names.
@@ -22,7 +23,7 @@ pub trait Resolver {
     /// # Errors
     /// If the host has no address.
     fn find(&self, host: &str) -> Result<IpAddr, String>;
-    /// Waits before another attempt. Returns false if there must be no further one.
+    /// Waits before the next lookup attempt. Returns false if the caller should give up instead.
     fn wait(&self) -> bool;
 }
 

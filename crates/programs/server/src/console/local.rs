@@ -23,7 +23,7 @@ use crate::metrics::histogram::buckets;
 
 /// The path prefix on peer URLs under which a member serves reports to other members' consoles. etcd responds with 404.
 pub const REPORT_PATH: &str = "/mainstay/report/";
-/// How long another member may take for a report, at each of its URLs.
+/// The timeout for fetching a report from another member, per peer URL.
 const REPORT_MAX: Duration = Duration::from_secs(1);
 /// Results of the doctor's checks are ignored once they are this old.
 const EXAMINED_AGE_MAX: Duration = Duration::from_secs(60);

@@ -66,7 +66,7 @@ pub async fn run<T: Send + 'static>(
         return None;
     }
     pool.run(Box::new(move || {
-        // The client may have gone while the job was waiting.
+        // Skip the work if the client disconnected while the job was queued.
         if !done.is_closed() {
             let _ = done.send(work(&local));
         }
@@ -77,7 +77,7 @@ pub async fn run<T: Send + 'static>(
     result.await.ok()
 }
 
-/// Makes the calls of one job until it ends.
+/// Makes the API calls that a console handler requests, until the handler finishes.
 async fn make_calls(front: Rc<Front>, client: Option<IpAddr>, mut requested: mpsc::Receiver<local::Call>) {
     while let Some(request) = requested.recv().await {
         // The console has already authenticated the user, so we pass the name as if it came from a client certificate.

@@ -16,8 +16,8 @@ impl Driver {
 
     fn run_raft(&self) {
         match failpoint::ENABLED {
-            // A failpoint may pause the raft stage, so run it on a worker. Pausing this thread would also stall the
-            // clients or the stage that it serves.
+            // With failpoints enabled, the raft stage may be paused, so we run it on a worker. If it were paused on
+            // this thread, it would also stall whatever else this thread serves.
             true => self.workers.wake_one(),
             false => _ = self.run_raft_here(),
         }
@@ -45,8 +45,8 @@ impl Driver {
 
     pub(super) fn work(&self) {
         loop {
-            // The raft stage may queue work for several stages. This thread may block in the first, so wake workers for
-            // the rest.
+            // The raft stage may have queued work for several stages. This thread takes one of them and may block in
+            // it, so wake other workers for the rest.
             if self.run_raft_here() || failpoint::ENABLED {
                 self.wake_workers(1);
             }
@@ -58,12 +58,14 @@ impl Driver {
         }
     }
 
-    /// After a batch, runs the raft stage and wakes workers. If the current stage has more work, this thread
-    /// continues with it; otherwise it takes one of the other stages.
+    /// Called after a stage has handled a batch. Runs the raft stage, and wakes workers for the stages that this thread
+    /// won't run next. If `has_more` returns true, this thread stays with its current stage. Otherwise it is free to
+    /// take one of the others.
     pub(super) fn follow_up(&self, has_more: impl FnOnce() -> bool) {
         self.run_raft();
-        // Check `has_more` only now, because the raft stage may just have queued the next WAL write. If so, another
-        // worker must apply the committed entries, or they would wait for that write's sync.
+        // Call `has_more` only after the raft stage has run, because raft may just have queued the next WAL write. In
+        // that case this thread stays with the WAL, and another worker has to apply the committed entries so that they
+        // don't wait for the next sync.
         self.wake_workers(usize::from(!has_more()));
     }
 }

@@ -20,7 +20,8 @@ pub enum FromMember {
     ListWatchers(Option<Box<[u8]>>, Sender<usage_stats::Watchers>),
 }
 
-/// The queued messages of one front thread. Only the first message wakes the thread; it takes all of them at once.
+/// The message queue of one front thread. The thread takes all queued messages at once, so only a message that finds
+/// the queue empty has to wake it.
 #[derive(Default)]
 pub struct Mailbox {
     messages: Mutex<Vec<FromMember>>,
@@ -40,7 +41,8 @@ impl Mailbox {
         }
     }
 
-    /// Swaps the queued messages with `into`, which must be empty. The caller reuses its capacity.
+    /// Moves the queued messages into `into`, which must be empty. The two vectors are swapped, so that their
+    /// allocations are reused.
     pub fn take(&self, into: &mut Vec<FromMember>) {
         assert!(
             into.is_empty(),

@@ -84,9 +84,9 @@ pub struct Driver {
     workers: WorkerParker,
     options: DriverOptions,
     fronts: Vec<Arc<Mailbox>>,
-    /// When the apply stage next needs to run without a message.
+    /// When the apply stage next has to run, even if no message arrives for it.
     apply_wake: timer::Alarm,
-    /// When the WAL stage next needs to run without a message.
+    /// When the WAL stage next has to run, even if no message arrives for it.
     wal_wake: timer::Alarm,
     /// When the timer thread wakes next, in nanoseconds since the clock started.
     timer_wake: AtomicU64,
@@ -126,7 +126,7 @@ pub struct DriverOptions {
     pub large_reads: Pool,
     /// Threads for long jobs.
     pub long: Pool,
-    /// Threads for password hashes, at a low priority: a hash uses a processor for a long time.
+    /// Threads for password hashing. They have a low priority because each hash takes a lot of CPU time.
     pub passwords: Pool,
     /// Receives the events of the member.
     pub events: Sender<Event>,
@@ -191,7 +191,7 @@ impl Driver {
         self.options.timeline.as_ref()
     }
 
-    /// Sets the connections to other members. Until then all of them count as unreachable.
+    /// Installs the peer transport. Until this is called, all other members count as unreachable.
     pub fn connect(&self, transport: Transport) {
         let is_first = self.transport.set(transport).is_ok();
         assert!(is_first, "a driver has only one transport");
@@ -203,7 +203,7 @@ impl Driver {
         self.transport.get()
     }
 
-    /// Passes the members to the transport if they have changed.
+    /// Passes the member list to the peer transport if the list has changed.
     fn update_transport_members(&self) {
         let Some(transport) = self.transport.get() else {
             return;
@@ -220,7 +220,7 @@ impl Driver {
         *known = Some(cluster);
     }
 
-    /// Starts the orderly stop, which ends with `Event::Stopped`.
+    /// Starts a graceful shutdown. `Event::Stopped` is sent when it is complete.
     pub fn stop(&self) {
         self.raft.push(ToRaft::Stop, true);
         self.run_stages();

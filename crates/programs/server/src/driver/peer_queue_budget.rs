@@ -9,7 +9,7 @@ use raft::Message;
 /// The most bytes that may be queued. A leader has at most a few hundred messages in flight to one member. For
 /// comparison, etcd queues up to 4096 messages of about 1 MB each.
 const BYTES_MAX: u64 = 128 << 20;
-/// The overhead of a message and of an entry.
+/// The estimated memory overhead per message and per log entry.
 const MESSAGE_BYTES: u64 = 256;
 const ENTRY_BYTES: u64 = 64;
 
@@ -32,8 +32,8 @@ impl PeerQueueBudget {
         false
     }
 
-    /// Reserves the bytes of a message even beyond the limit. This is for snapshots, whose data file has already
-    /// arrived.
+    /// Reserves memory for a message even if that exceeds the limit. This is used for snapshot messages, because
+    /// dropping one would waste a data file that has already been transferred.
     pub(super) fn reserve_always(&self, message: &Message) {
         self.used.fetch_add(weight(message), Ordering::SeqCst);
     }

@@ -29,7 +29,8 @@ impl Pool {
         Pool::start_with(name, threads, 0)
     }
 
-    /// Starts a pool with low priority. Next to one busy thread, each of its threads gets a third of a processor.
+    /// Starts a low-priority pool. When one of its threads competes with a normal thread for a core, it gets about a
+    /// third of the CPU time.
     pub fn start_in_background(name: &str, threads: usize) -> std::io::Result<Pool> {
         Pool::start_with(name, threads, 3)
     }
@@ -77,7 +78,7 @@ impl Pool {
     }
 }
 
-/// A pool with low priority that has no threads before its first use.
+/// A low-priority pool whose threads are only started when it is first used.
 #[derive(Default)]
 pub struct LazyPool(Mutex<Option<Pool>>);
 

@@ -139,7 +139,7 @@ impl Router for Driver {
     }
 
     fn fatal(&self, fatal: Fatal) {
-        // The receiver is dropped only when the process ends.
+        // Sending can only fail while the process is exiting, so ignore the result.
         let _ = self.options.events.send(Event::Fatal(fatal));
     }
 

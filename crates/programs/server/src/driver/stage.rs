@@ -17,7 +17,7 @@ pub struct Stage<S, M> {
     queue: Mutex<Vec<M>>,
     /// The queue has messages that must be handled now.
     ready: AtomicBool,
-    /// A thread runs the stage, or the stage is not installed yet.
+    /// Set while a thread is running the stage, and also until the stage is installed.
     busy: AtomicBool,
     body: Mutex<Body<S, M>>,
 }
@@ -29,7 +29,7 @@ struct Body<S, M> {
 }
 
 impl<S, M> Stage<S, M> {
-    /// A queue without its stage. Messages wait in it until `install`.
+    /// Creates the queue before the stage itself exists. Messages accumulate until `install` is called.
     pub fn empty() -> Stage<S, M> {
         Stage {
             queue: Mutex::new(Vec::new()),
@@ -48,7 +48,8 @@ impl<S, M> Stage<S, M> {
         self.busy.store(false, Ordering::SeqCst);
     }
 
-    /// Queues a message. If it is not urgent, it may wait for the next urgent one.
+    /// Queues a message. Only an `urgent` message makes the stage runnable, so other messages wait until the stage runs
+    /// for another reason.
     pub fn push(&self, message: M, urgent: bool) {
         lock(&self.queue).push(message);
         if urgent {
@@ -73,12 +74,14 @@ impl<S, M> Stage<S, M> {
         self.ready.load(Ordering::SeqCst) && !self.busy.load(Ordering::SeqCst)
     }
 
-    /// Runs the stage until it has no more work, unless another thread runs it. Returns whether this thread ran it.
+    /// Runs the stage until it has no more work, unless another thread is already running it. Returns whether this
+    /// thread ran the stage.
     pub fn run_ready(&self, mut handle: impl FnMut(&mut S, &mut Vec<M>)) -> bool {
         let mut ran = false;
         while self.ready.load(Ordering::SeqCst) {
             if self.busy.swap(true, Ordering::SeqCst) {
-                // The other thread reads `ready` again after it has cleared `busy`.
+                // Another thread is running the stage. It checks `ready` again after clearing `busy`, so our message
+                // won't be missed.
                 return ran;
             }
             if self.ready.swap(false, Ordering::SeqCst) {
@@ -107,7 +110,7 @@ impl<S, M> Stage<S, M> {
         self.ready.load(Ordering::SeqCst)
     }
 
-    /// The state of the stage.
+    /// Calls `reach` with the stage, so that tests can inspect its state.
     #[cfg(test)]
     fn with<R>(&self, reach: impl FnOnce(&mut S) -> R) -> R {
         reach(lock(&self.body).stage.as_mut().unwrap())

@@ -42,7 +42,7 @@ impl Alarm {
 }
 
 impl Driver {
-    /// Wakes the timer thread if it would sleep beyond `at`.
+    /// Wakes the timer thread if it plans to sleep past `at`, so that it recomputes its wake-up time.
     pub(super) fn wake_timer_before(&self, at: u64) {
         if at < self.timer_wake.load(Ordering::SeqCst)
             && let Some(timer) = self.timer.get()
@@ -82,9 +82,9 @@ fn run(driver: &Driver) {
         }
         driver.run_stages();
         let planned = nanos(next_tick);
-        // Publish a wake-up time before reading the alarms. A stage that sets its alarm concurrently then compares it
-        // with `planned` or `until`, and unparks us if the alarm is earlier. Neither value is earlier than our real
-        // wake-up, so no alarm is missed.
+        // Publish our wake-up time before reading the alarms, so that we can't miss an alarm that is set concurrently.
+        // A stage that sets an alarm compares it with `timer_wake`, and unparks us if the alarm is earlier. This works
+        // whether the stage sees `planned` or `until`, because we never sleep past either.
         driver.timer_wake.store(planned, Ordering::SeqCst);
         let until = planned.min(driver.apply_wake.get()).min(driver.wal_wake.get());
         driver.timer_wake.store(until, Ordering::SeqCst);

@@ -1,4 +1,4 @@
-//! Parks idle worker threads. One piece of work wakes one thread, or none if all are awake.
+//! Parks idle worker threads. Each new piece of work wakes one parked thread, if there is any.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 

@@ -10,20 +10,23 @@ use std::time::{Duration, Instant};
 
 use super::pool::Work;
 
-/// The shortest and longest turn.
+/// The minimum and maximum time for which a large read runs before it yields the CPU.
 const TURN_MIN: Duration = Duration::from_micros(150);
 const TURN_MAX: Duration = Duration::from_millis(10);
-/// Each turn lasts a third as long as the preceding yield took, so that other busy threads can't starve the read. With
-/// a divisor of 1, two pool threads that yield to each other would take longer and longer turns.
+/// After yielding the CPU, a large read runs for the time that the yield took, divided by this number. The read thus
+/// keeps a share of the CPU even if other threads are busy.
+///
+/// The divisor must be above 1, or two pool threads that yield to each other would run for longer and longer turns.
 const YIELD_DIVISOR: u32 = 3;
 
 thread_local! {
     static TURN_END: Cell<Instant> = Cell::new(Instant::now());
-    /// What was left of the turn when the previous job ended. The next job continues that turn.
+    /// How much time the previous job on this thread had left before it would have yielded. The next job starts with
+    /// that time.
     static TURN_LEFT: Cell<Duration> = const { Cell::new(TURN_MIN) };
 }
 
-/// Wraps a job for the pool of large reads. It yields between its reads of the data file.
+/// Wraps a large-read job so that it regularly yields the CPU between its reads from the data file.
 pub(super) fn job(work: impl FnOnce() + Send + 'static) -> Work {
     Box::new(|| {
         disk::call_before_reads(yield_if_due);

@@ -27,7 +27,8 @@ pub fn detach(work: impl Future<Output = ()> + 'static) {
 #[derive(Default)]
 struct Waiter {
     response: RefCell<Option<Result<Bytes, Status>>>,
-    /// The pieces of a large response. If this is set, `response` holds only the outline.
+    /// Set if the response is large and is streamed in pieces. `response` then holds only the outline, which is the
+    /// response without its keys and values.
     pieces: RefCell<Option<Box<StreamedResponse>>>,
     woken: RefCell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -146,7 +147,7 @@ impl Stream {
         let waiter = Rc::new(Waiter::default());
         let owner: Rc<dyn Owner> = waiter.clone();
         let token = front.stream_open(&owner, 0, method, context)?;
-        // The first response may already be there.
+        // Start out as woken, because the first response may already be available.
         *waiter.woken.borrow_mut() = true;
         Ok(Stream {
             front: front.clone(),
@@ -167,7 +168,7 @@ impl Stream {
         }
     }
 
-    /// The client has closed its side.
+    /// Tells the frontend that the client will send no more requests.
     pub fn finish(&self) {
         if let Some(token) = self.token {
             self.front.stream_finished(token);

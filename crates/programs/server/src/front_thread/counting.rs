@@ -18,7 +18,7 @@ const CANCELED: Status = Status::new(Code::Canceled, "the client cancelled the r
 pub(super) struct CountedStream {
     /// The connection to attribute the stream to. `None` if the stream's [`Owner`] supplies it.
     connection: Option<Connection>,
-    /// A stream with a single request counts as one call when it ends.
+    /// Set if the stream has only a single request. Such a stream is counted as one call when it ends.
     call: Option<MeasuredCall>,
     bytes_out: usize,
 }
@@ -31,8 +31,8 @@ pub fn connection(context: &Context, agent: &str) -> Connection {
 }
 
 impl Front {
-    /// Derives the connection from `context`, for calls whose [`Owner`] doesn't supply one. Returns `None` for the
-    /// member's internal calls, which aren't counted.
+    /// Builds the connection details for the usage statistics from `context`, for calls whose [`Owner`] doesn't supply
+    /// them. Returns `None` for the member's internal calls, which aren't counted.
     pub(super) fn connection_of(&self, context: &Context) -> Option<Connection> {
         self.recorder.as_ref()?;
         Some(connection(context, context.agent.as_ref()?))

@@ -31,9 +31,11 @@ pub trait PieceSink {
 }
 
 impl Front {
-    /// Sends the pieces that `read` returns, reading each on a pool thread once the client has accepted the previous
-    /// piece. If this returns false, the caller must abort the response, so that the client can't mistake it for a
-    /// complete one.
+    /// Sends a large response piece by piece. Each piece comes from `read`, which runs on a pool thread once the client
+    /// has accepted the previous piece.
+    ///
+    /// Returns false if the response is incomplete. The caller must then abort it, so that the client can't mistake it
+    /// for a complete response.
     pub async fn send_pieces(
         &self,
         mut response: Box<StreamedResponse>,
@@ -72,8 +74,8 @@ impl Front {
                 end => break end.is_ok(),
             }
         };
-        // This response no longer needs its large-read permit, so poll the frontend, which may have another large read
-        // waiting.
+        // Only a limited number of large reads run at once. This one is done, so wake the frontend in case another is
+        // waiting to start.
         self.mailbox.notify();
         is_complete
     }

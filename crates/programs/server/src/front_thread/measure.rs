@@ -18,8 +18,8 @@ use super::{Common, Front, MeasuredCall};
 use crate::metrics::RequestKind;
 
 impl Front {
-    /// Records a call that was answered immediately, which means that it was a read or was rejected. For a read,
-    /// returns the time at which it ended.
+    /// Records the metrics for a call that was answered immediately. Such a call is either a read or was rejected. For
+    /// a read, this returns the time at which it finished.
     pub(super) fn record_immediate_response(
         &self,
         measured: &MeasuredCall,
@@ -36,7 +36,8 @@ impl Front {
         None
     }
 
-    /// Records a call whose response has arrived after a wait. `round` is when the front thread's current round began.
+    /// Records the metrics for a call that wasn't answered immediately. `round` is when the front thread began its
+    /// current pass over its mailbox.
     pub(super) fn record_response(
         &self,
         measured: &MeasuredCall,
@@ -62,7 +63,8 @@ impl Front {
         }
     }
 
-    /// Records a read. `took` includes the wait for a read index, `reading` does not.
+    /// Records the metrics for a read. `took` is its total duration, while `reading` excludes the wait for Raft's read
+    /// index.
     fn read(
         &self,
         measured: &MeasuredCall,
@@ -87,7 +89,7 @@ impl Front {
         }
     }
 
-    /// Records the poll of a stream that began at `start`.
+    /// Records the metrics for one poll of a stream. `start` is when the poll began.
     pub(super) fn stream_polled(&self, polled: &StreamPoll, start: Instant) {
         let given = polled.counts;
         if given.events + given.controls + given.progress == 0 {

@@ -39,11 +39,11 @@ const OVERHEAD_BYTES: usize = 512 << 10;
 /// How many bytes to take from a stream's responses at a time.
 const STREAM_BATCH: usize = 64 << 10;
 
-/// The starter of a call, such as a gRPC connection, which is called back when there is a response. `slot` is the
-/// owner's own number for the call.
+/// Whoever started a call, such as a gRPC connection. The owner is called back when there is a response, and `slot` is
+/// the number by which it identifies the call.
 pub trait Owner {
-    /// Delivers the response for the call in `slot`, whose token is now free. If [`Context::delivery`] allows it, a
-    /// large response comes in `pieces`, and `result` is then only its outline.
+    /// Delivers the response for the call in `slot`, after which its token is no longer valid. If [`Context::delivery`]
+    /// allows it, a large response comes in `pieces`, and `result` then lacks the keys and values.
     fn reply(
         &self,
         slot: usize,
@@ -97,13 +97,13 @@ pub struct Common {
 struct OpenCall {
     owner: Rc<dyn Owner>,
     slot: usize,
-    /// `Some` for a unary call of a client.
+    /// The data for measuring the call's duration. Only set for a client's unary call.
     call: Option<MeasuredCall>,
     token: Token,
-    /// `None` if the call is not counted.
+    /// The client and user that the usage statistics attribute the call to, or `None` if it isn't counted.
     sender: Option<Rc<usage_stats::Sender>>,
     stream: Option<Box<counting::CountedStream>>,
-    /// When a job was started to read the keys.
+    /// When the call's read was handed to a pool thread, if it was.
     read_at: Option<api::clock::Instant>,
 }
 
@@ -162,7 +162,7 @@ struct MeasuredCall {
     at: api::clock::Instant,
 }
 
-/// One front thread, as its connections see it.
+/// The state of one front thread, through which its client connections make calls.
 pub struct Front {
     pub common: Arc<Common>,
     number: usize,
@@ -173,7 +173,7 @@ pub struct Front {
     mailbox: Arc<Mailbox>,
     /// Held while the metrics page is rendered, so that concurrent scrapes take turns.
     pub metrics_turn: tokio::sync::Mutex<()>,
-    /// Queues the tasks that have a backlog. See [`Front::next_busy_turn`].
+    /// Makes connections that have a backlog of work take turns. See [`Front::next_busy_turn`].
     busy_turn: tokio::sync::Mutex<()>,
     /// The server is stopping: connections finish their in-flight requests and end.
     stopping: Cell<bool>,
@@ -221,7 +221,7 @@ impl Front {
         })
     }
 
-    /// Counts a connection until the result is dropped.
+    /// Registers an open connection, which is counted until the returned guard is dropped.
     pub fn open_connection(self: &Rc<Front>) -> OpenConnection {
         self.connections.set(self.connections.get() + 1);
         OpenConnection(self.clone())
@@ -233,14 +233,15 @@ impl Front {
         self.last_connection_number.get()
     }
 
-    /// Makes a task with a backlog wait for its next turn. Such tasks run one at a time, and all other tasks get to run
-    /// in between. A small request therefore waits for at most one long turn, however many connections are busy.
+    /// Called by a task that has a backlog of work, to wait until it may continue. Such busy tasks run one at a time,
+    /// and all other tasks get to run in between. A small request therefore waits for at most one busy task's turn,
+    /// however many connections are busy.
     pub async fn next_busy_turn(&self) {
         let has_others = self.busy_turn.try_lock().is_err();
         let _turn = self.busy_turn.lock().await;
         if has_others {
-            // With several busy connections, this thread might never sleep. Yield the CPU, so that the stage threads
-            // don't have to wait milliseconds for its time slice to end.
+            // With several busy connections, this thread might never sleep. Yield the CPU, so that the threads that
+            // write the WAL and apply entries don't have to wait milliseconds for our time slice to end.
             std::thread::yield_now();
         }
         poll_sockets().await;
@@ -421,7 +422,7 @@ impl Front {
         self.mailbox.notify();
     }
 
-    /// The client has closed its side of the stream.
+    /// Tells the frontend that the client will send no more requests on this stream.
     pub fn stream_finished(&self, token: Token) {
         self.frontend.borrow_mut().stream_finished(token, self.now());
         self.mailbox.notify();
@@ -440,7 +441,7 @@ impl Front {
         polled
     }
 
-    /// The client has cancelled the stream.
+    /// Closes a stream that the client has cancelled.
     pub fn stream_close(&self, token: Token) {
         self.frontend.borrow_mut().stream_close(token);
         self.count_and_release(token, None);

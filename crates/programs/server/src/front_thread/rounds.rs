@@ -29,13 +29,13 @@ impl Front {
                 continue;
             };
             if at == Instant::default() {
-                // The frontend wants to run again at once, because watchers are catching up one step per round. Give
-                // the sockets a chance first.
+                // The frontend wants to run again immediately, because it has watchers that are catching up in small
+                // steps. Poll the sockets first, so that clients aren't starved.
                 super::poll_sockets().await;
                 continue;
             }
-            // Reset a pending timer only if the new deadline is earlier. Resetting may cost a system call, whereas a
-            // round that comes too early does no harm.
+            // Reset a pending timer only if the new deadline is earlier. Resetting may cost a system call, whereas
+            // waking up too early does no harm.
             let at = self.common.clock.to_std(at).into();
             if timer.is_elapsed() || at < timer.deadline() {
                 timer.as_mut().reset(at);
@@ -71,8 +71,8 @@ impl Front {
         }
     }
 
-    /// Records a finished call and frees its token. If `result` is only an outline, `omitted_bytes` is the size of the
-    /// rest.
+    /// Records a finished call and frees its token. For a large response that is streamed in pieces, `result` lacks the
+    /// keys and values, and `omitted_bytes` is their size.
     fn end_call(
         &self,
         token: Token,

@@ -12,7 +12,7 @@ use super::sender::ResponseEncoding;
 use crate::http::{HttpRoutes, is_gateway, is_known};
 use crate::services::auth::Bearer;
 
-/// The services that a connection may use, and the user of its client's certificate.
+/// The services that a connection may use, and the user named in its client certificate.
 #[derive(Clone, Debug)]
 pub struct ConnectionPolicy {
     pub grpc: bool,
@@ -30,11 +30,12 @@ pub struct ConnectionPolicy {
 }
 
 impl ConnectionPolicy {
-    /// The HTTP endpoints that serve a request; `None` if it is a gRPC call.
+    /// Decides whether a request is plain HTTP or gRPC. Returns the HTTP endpoints that should serve it, or `None` if
+    /// it is a gRPC call.
     ///
-    /// Encrypted connections follow embed/serve.go grpcHandlerFunc. On plain-text connections etcd passes
-    /// everything to gRPC, which answers 415 to other requests; this server also serves the paths that it knows as
-    /// HTTP endpoints.
+    /// On TLS connections we decide as etcd does (embed/serve.go, grpcHandlerFunc). On plain-text connections, etcd
+    /// passes everything to gRPC, which rejects other requests with status 415. We are more lenient, and still serve
+    /// the paths of known HTTP endpoints.
     pub(super) fn http_routes(&self, target: &str, content_type: &str) -> Option<HttpRoutes> {
         if self.grpc && target == doctor::EXAMINE_METHOD && is_grpc(content_type) {
             let credentials = self.bearer.credentials(None, None);
@@ -53,8 +54,8 @@ impl ConnectionPolicy {
         is_http.then(|| routes.clone())
     }
 
-    /// Whether a client that pings too often is disconnected. On encrypted connections that serve both gRPC and
-    /// HTTP, etcd uses Go's net/http, which does not count pings.
+    /// Whether to disconnect a client that pings too often. etcd doesn't do so on TLS connections that serve both gRPC
+    /// and HTTP, because it serves them with Go's net/http, which doesn't count pings.
     pub(super) fn counts_pings(&self) -> bool {
         !(self.tls && self.http.is_some())
     }
@@ -140,7 +141,7 @@ pub(super) fn admit(
     })
 }
 
-/// The subtype of the request's content type. The response repeats it.
+/// Extracts the part of a content type after `application/grpc+`, which the response has to echo.
 fn subtype(content_type: &str) -> Option<&str> {
     let rest = content_type.strip_prefix("application/grpc")?;
     rest.get(1..).filter(|subtype| !subtype.is_empty())

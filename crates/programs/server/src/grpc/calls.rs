@@ -40,14 +40,16 @@ use crate::services::recipes::RunningRecipe;
 /// The size limit for a health request. It is small because a health watch decodes its request again at every check.
 const HEALTH_BYTES_MAX: usize = 1 << 10;
 
-/// The allowance for one turn, granted once for starting new calls and once for continuing open calls. A short message
-/// costs 1, so a turn takes about 0.2 ms.
+/// How much work a connection may do in one turn, before it lets other connections run. A short message costs 1, so a
+/// turn takes about 0.2 ms. The connection gets this allowance once for starting new calls, and again for continuing
+/// open calls.
 const TURN_COST_MAX: usize = 32;
-/// This many bytes of a decompressed request cost as much as a short message.
+/// A request adds 1 to the cost of a turn (see `TURN_COST_MAX`) per this many decompressed bytes.
 const REQUEST_BYTES_PER_COST: usize = 2 << 10;
-/// This many bytes of an auth token cost as much as a short message, because the token is checked for every message.
+/// An auth token adds 1 to the cost of a turn (see `TURN_COST_MAX`) per this many bytes, because the token is checked
+/// for every message.
 const TOKEN_BYTES_PER_COST: usize = 1 << 10;
-/// This many bytes of a response cost as much as a short message.
+/// A response adds 1 to the cost of a turn (see `TURN_COST_MAX`) per this many bytes.
 const RESPONSE_BYTES_PER_COST: usize = 16 << 10;
 
 /// The estimated memory of a call, excluding its headers but including a request of up to `SHORT_MESSAGE_BYTES`.
@@ -55,10 +57,11 @@ const CALL_BYTES: usize = 2 << 10;
 const SHORT_MESSAGE_BYTES: usize = 512;
 /// The estimated memory of an HTTP request or of a lock or election call, which need a future of their own.
 const TASK_BYTES: usize = 8 << 10;
-/// How many times a lock or election request is charged, because those services copy it into several internal requests.
+/// A lock or election request counts against the memory budget at this multiple of its size, because those services
+/// copy it into several internal requests.
 const RECIPE_COPIES: usize = 4;
 
-/// Responses and wake-ups from the front for the calls of one connection.
+/// The responses and wake-ups that the frontend has produced for one connection's calls.
 #[derive(Default)]
 struct CallEvents {
     queue: RefCell<Vec<CallEvent>>,
@@ -109,19 +112,20 @@ struct Call {
     context: frontend::Context,
     encoding: Option<String>,
     sender: Sender,
-    /// The deadline of a stream. The front checks the deadlines of unary calls.
+    /// The deadline timer of a streaming call. Unary calls need none, because the frontend checks their deadlines.
     deadline: Option<Pin<Box<Sleep>>>,
     joiner: Joiner,
-    /// Covers `fixed_bytes` plus the peak size of the call's request data, since its buffers do not shrink.
+    /// The memory reserved for this call: `fixed_bytes` plus the peak size of its request data. We use the peak because
+    /// the buffers never shrink.
     memory: Reservation,
     /// The memory of the call and its headers. Headers must be counted per call, because HPACK lets a client repeat
     /// large headers with a few bytes, and each call gets its own copy.
     fixed_bytes: usize,
-    /// The client has closed its side.
+    /// Whether the client has finished sending.
     has_request_ended: bool,
     /// The request message of a unary call.
     message: Option<Bytes>,
-    /// `None` if the call is not sampled, or has ended.
+    /// The call's tracing spans, or `None` if the call isn't sampled for tracing or has ended.
     trace: Cell<Option<Box<CallTrace>>>,
     state: CallState,
 }
@@ -129,11 +133,11 @@ struct Call {
 enum CallState {
     /// A unary call whose request message is incomplete.
     Reading,
-    /// A unary call that waits for the front's response.
+    /// A unary call that is waiting for the frontend's response.
     Waiting(Token),
-    /// A stream of the front, such as a watch.
+    /// A streaming call that the frontend serves, such as a watch.
     Streaming(Streaming),
-    /// A stream of the health service. The watch begins with the request message.
+    /// A `Watch` call of the gRPC health service. Holds `None` until the request message has arrived.
     Watching(Option<HealthWatch>),
     /// A call of the lock or election service.
     Recipe(RunningRecipe),
@@ -158,7 +162,7 @@ pub(super) struct Calls {
     pub(super) memory: Budget,
     /// How much of [`TURN_COST_MAX`] the current turn has used.
     turn_cost: usize,
-    /// The ready calls that didn't fit into the last turn.
+    /// The calls that were ready to continue when the connection's last turn ran out.
     left_over: VecDeque<usize>,
     events: Rc<CallEvents>,
     ready: Arc<ReadyCalls>,
@@ -186,7 +190,7 @@ impl Calls {
         self.slots.len()
     }
 
-    /// Starts a new turn with a full allowance.
+    /// Starts a new turn, in which the connection may again do `TURN_COST_MAX` worth of work.
     pub(super) fn begin_turn(&mut self) {
         self.turn_cost = 0;
     }
@@ -219,7 +223,8 @@ impl Calls {
         };
         admitted.context.memory = self.memory.clone();
         if self.memory.is_anonymous() {
-            // Verifying a signed token takes about as long as a request, so charge the turn for it.
+            // Verifying a signed auth token takes about as long as handling a request, so it counts towards the work
+            // limit of this turn.
             self.turn_cost += 1;
             self.front.note_login(&admitted.context, started);
         }
@@ -313,7 +318,8 @@ impl Calls {
         };
         let mut cx = Context::from_waker(Waker::noop());
         match call.read(self.message_bytes_max, &mut self.turn_cost, &mut cx) {
-            // Most messages arrive together with their headers, so we create a real waker only when we have to wait.
+            // The read above used a no-op waker, because most messages arrive together with their headers. This one
+            // hasn't, so `drop_if_reset` registers a real waker.
             Read::Pending => self.drop_if_reset(slot),
             Read::Message(message) => self.call(slot, message),
             Read::End => {
@@ -396,7 +402,8 @@ impl Calls {
         tokio::task::spawn_local(pieces::send(self.front.clone(), call.sender, pieces));
     }
 
-    /// Whether a call still waits for its response. It may have been cancelled, and its slot reused.
+    /// Whether the call with `token` is still waiting in `slot`. If it was cancelled, the slot may now hold a different
+    /// call.
     fn waits(&self, slot: usize, token: Token) -> bool {
         let state = self.slots.get(slot).map(|call| &call.state);
         matches!(state, Some(CallState::Waiting(waiting)) if *waiting == token)
@@ -552,7 +559,7 @@ impl Calls {
         self.run_stream(slot, &waker);
     }
 
-    /// Passes the requests of a stream to the front, then sends the responses.
+    /// Passes a stream's requests to the frontend, and then sends the responses to the client.
     fn run_stream(&mut self, slot: usize, waker: &Waker) {
         let mut cx = Context::from_waker(waker);
         loop {
@@ -685,7 +692,7 @@ impl Calls {
         }
     }
 
-    /// Ends a stream for a reason outside the front, such as its deadline.
+    /// Ends a stream that the frontend hasn't ended itself, for example because its deadline has passed.
     fn end_stream(&mut self, slot: usize, result: &Result<(), Status>) {
         let Some(call) = self.slots.try_remove(slot) else {
             return;
@@ -714,8 +721,8 @@ impl Calls {
         }
     }
 
-    /// Sends the responses that have arrived, and continues the calls that are ready. Returns true if the turn was used
-    /// up, in which case there may be more to do.
+    /// Sends the responses that have arrived, and continues the calls that are ready. Returns true if it reached the
+    /// work limit for one turn, in which case there may be more to do.
     pub(super) fn run(&mut self, cx: &mut Context<'_>) -> bool {
         *self.events.waker.borrow_mut() = Some(cx.waker().clone());
         let events = std::mem::take(&mut *self.events.queue.borrow_mut());
@@ -732,8 +739,8 @@ impl Calls {
         if self.left_over.is_empty() {
             self.left_over = self.ready.take(cx.waker()).into();
         } else {
-            // We skipped `ready.take`, so calls that became ready in the meantime may not wake us. Schedule another
-            // poll.
+            // We still have calls left over from the last turn, so we didn't call `ready.take`, which registers our
+            // waker. Wake ourselves instead, or calls that have become ready since then could be missed.
             cx.waker().wake_by_ref();
         }
         self.begin_turn();
@@ -788,24 +795,24 @@ impl Drop for Calls {
 enum Read {
     Pending,
     Message(Bytes),
-    /// The client has closed its side.
+    /// The client has finished sending.
     End,
-    /// The client has closed its side in the middle of a message. The flag is true if that was within the length
-    /// prefix.
+    /// The client finished sending in the middle of a message. The flag is true if it stopped inside the length prefix.
     Truncated(bool),
     Invalid(Status),
     /// The client has reset the stream.
     Reset,
 }
 
-/// grpc-go's status for a server stream without a request.
+/// The error that grpc-go returns if a server-streaming call has no request message.
 const NO_REQUEST: Status = Status::new(
     Code::Internal,
     "cardinality violation: received no request message from non-client-streaming RPC",
 );
 
 impl Call {
-    /// Reads the next request message, and counts its memory and its cost.
+    /// Reads the next request message, charges its memory to the connection's budget, and adds the work of reading it
+    /// to `turn_cost`.
     fn read(&mut self, bytes_max: usize, turn_cost: &mut usize, cx: &mut Context<'_>) -> Read {
         let read = match self.route {
             Route::Health(_) => self.join(HEALTH_BYTES_MAX, cx),
@@ -819,7 +826,8 @@ impl Call {
                     + message.len() / REQUEST_BYTES_PER_COST
                     + token.map_or(0, String::len) / TOKEN_BYTES_PER_COST;
             }
-            // An invalid message may have been decompressed up to the size limit first, so it costs a whole turn.
+            // We may have decompressed an invalid message all the way to the size limit before rejecting it, so it uses
+            // up the connection's whole turn.
             Read::Invalid(_) => *turn_cost += TURN_COST_MAX,
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! Serves one HTTP/2 connection in a single task, which reads requests, calls the front and writes responses. gRPC
+//! Serves one HTTP/2 connection in a single task, which reads requests, calls the frontend and writes responses. gRPC
 //! calls need no task or timer of their own, which keeps unary calls cheap. Each HTTP request gets its own task.
 
 use std::future::{Future, poll_fn};
@@ -51,7 +51,7 @@ where
         buffers.set(task.connection().buffered_bytes() + ended * ENDED_STREAM_BYTES);
         turn
     };
-    // An error means that the client has gone.
+    // An error means that the client has disconnected, so it simply ends the loop.
     while let Ok(Turn::CutShort) = poll_fn(&mut poll_turn).await {
         front.next_busy_turn().await;
     }

@@ -30,7 +30,7 @@ fn is_enabled(settings: &str) -> bool {
 /// Prints the headers of a request, if enabled.
 pub(super) fn print_headers(head: &Head) {
     if *IS_ENABLED {
-        // Standard error may be closed.
+        // Ignore write errors, because standard error may be closed.
         let _ = std::io::stderr().write_all(lines(head.fields()).as_bytes());
     }
 }

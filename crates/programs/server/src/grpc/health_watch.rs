@@ -9,7 +9,7 @@ use tokio::time::Interval;
 
 use crate::services::health::respond;
 
-/// How soon a change is reported.
+/// How often we check the health status for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A `Watch` call after its first response.
@@ -27,7 +27,8 @@ impl HealthWatch {
         HealthWatch { request, last, ticks }
     }
 
-    /// The next response, if the status has changed. Otherwise, the task is woken to look again.
+    /// Returns a response if the health status has changed. Otherwise, arranges for the task to be woken at the next
+    /// check.
     pub(super) fn poll_change(&mut self, serving: bool, cx: &mut Context<'_>) -> Option<Bytes> {
         let mut is_due = false;
         while self.ticks.poll_tick(cx).is_ready() {

@@ -38,7 +38,8 @@ pub async fn exchange(
         () = poll_fn(|cx| stream.poll_reset(cx)) => return,
         response = respond(front.clone(), request, routes) => response,
     };
-    // Never refuse a short response, such as a health check, since it needs no more memory than its request.
+    // Only long responses are refused for lack of memory. A short one, such as a health check's, needs no more memory
+    // than its request already did.
     let is_long = response.body().size_hint().lower() >= memory.negligible_bytes() as u64;
     if may_refuse && is_long && !memory.has_room() {
         return stream.reset(Reason::RefusedStream);
@@ -50,8 +51,8 @@ pub async fn exchange(
     }
 }
 
-/// Reads and discards the rest of the request body, because a client that is still sending would see the closed stream
-/// as an error. The limit is the same as in Go's net/http (maxPostHandlerReadBytes).
+/// Reads and discards the rest of the request body. If we closed the stream instead, a client that is still sending
+/// would get an error. We discard at most as many bytes as Go's net/http does (maxPostHandlerReadBytes).
 async fn drain(mut body: Inbound) {
     const BYTES_MAX: usize = 256 << 10;
     let mut read = 0;

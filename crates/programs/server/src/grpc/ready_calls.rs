@@ -1,4 +1,4 @@
-//! Wakers for single calls, so that a connection polls only the calls that are ready.
+//! Gives each call its own waker, so that a connection only polls the calls that are ready.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Wake, Waker};

@@ -17,13 +17,13 @@ static DEFAULT_HEADERS: LazyLock<HeaderBlock> =
     LazyLock::new(|| ResponseEncoding::default().headers(StatusCode::OK));
 static OK_TRAILERS: LazyLock<HeaderBlock> = LazyLock::new(|| with_status(HeaderBlock::default(), &Ok(())));
 
-/// The encoding of a response, which follows the request's.
+/// The encoding of a response, which mirrors the encoding of the request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ResponseEncoding {
     /// The part of the content type after `application/grpc+`.
     pub(super) subtype: Option<Box<str>>,
-    /// Compress messages. A client that sends compressed messages is assumed to read them as well (grpc-go:
-    /// server.go processUnaryRPC).
+    /// Whether to compress responses. As in grpc-go, we assume that a client that sends compressed messages can also
+    /// read them (server.go, processUnaryRPC).
     pub(super) compressed: bool,
 }
 
@@ -50,7 +50,7 @@ impl ResponseEncoding {
     }
 }
 
-/// The stream of a call. The headers are sent with the first message.
+/// Sends a call's responses on its HTTP/2 stream. The response headers go out with the first message.
 pub(super) struct Sender {
     pub(super) stream: Stream,
     encoding: ResponseEncoding,

@@ -38,7 +38,8 @@ pub(super) struct Request {
     pub took: Duration,
 }
 
-/// Logs a finished call. If `result` is only the outline of a large response, `omitted_bytes` is the size of the rest.
+/// Logs a finished call. For a large response that is streamed in pieces, `result` lacks the keys and values, and
+/// `omitted_bytes` is their size.
 pub(super) fn log_call(
     log: &Log,
     level: Level,

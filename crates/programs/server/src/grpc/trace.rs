@@ -64,8 +64,8 @@ impl CallTrace {
         }
     }
 
-    /// Called for each response on a stream. Only a lease renewal ends here, since other operations have several
-    /// responses.
+    /// Called for each response on a stream. For a lease renewal, the response ends the operation's span. Other
+    /// operations have several responses, so their spans stay open.
     pub(super) fn response(&mut self, route: Route) {
         if route == Route::Member(Method::LeaseKeepAlive) {
             self.end_operation();
@@ -251,7 +251,7 @@ mod tests {
         }
     }
 
-    /// The values are those of etcd's test: tests/integration/tracing_test.go.
+    /// The expected values come from etcd's tests/integration/tracing_test.go.
     #[test]
     fn a_transaction_has_the_attributes_of_etcd() {
         let compare = pb::Compare {

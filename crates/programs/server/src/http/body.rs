@@ -21,7 +21,8 @@ pub enum Inbound {
 }
 
 impl Inbound {
-    /// Like [`Inbound::poll_next`], for a body that is needed as a whole. A client that pauses then counts as stalled.
+    /// Like [`Inbound::poll_next`], for a caller that needs the complete body. Over HTTP/2, a client that pauses before
+    /// the end of the body is then treated as stalled.
     pub fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, String>>> {
         if let Inbound::Http2(stream) = self {
             stream.await_rest();
@@ -29,7 +30,8 @@ impl Inbound {
         self.poll_next(cx)
     }
 
-    /// The next bytes, or `None` at the end. Taking bytes opens the flow-control window for as many more.
+    /// Returns the next bytes of the body, or `None` at the end. Flow control then lets the client send the same number
+    /// of bytes again.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, String>>> {
         match self {
             Inbound::Fed(messages) => messages.poll_recv(cx).map(|bytes| bytes.map(Ok)),
@@ -85,7 +87,7 @@ impl Body {
         Body(Inner::Pieces(pieces))
     }
 
-    /// The lines of a stream.
+    /// A body that streams gateway responses, one line of JSON each.
     pub fn lines(lines: Lines) -> Body {
         Body(Inner::Lines(Box::new(lines)))
     }

@@ -77,7 +77,7 @@ fn incomplete(error: impl ToString) -> Error {
     Error::new(Kind::Invalid, "The request did not arrive completely. Try again.").with_detail(error)
 }
 
-/// Responds to another member of this cluster. `None` if the request does not ask for a known report.
+/// Serves a report that another member's console has requested. Returns `None` if the request isn't for a known report.
 pub async fn report(front: &Rc<Front>, request: &HttpRequest) -> Option<HttpResponse> {
     let name = request.path.strip_prefix(REPORT_PATH)?.to_owned();
     let is_peer = request.header("x-etcd-cluster-id")? == format!("{:x}", front.common.shared.cluster_id);

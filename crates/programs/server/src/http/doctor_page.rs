@@ -25,7 +25,8 @@ const PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 const METRIC_AGE_MAX: Duration = Duration::from_secs(30);
 /// How long `/doctor` waits for the checks.
 const WAIT_MAX: Duration = Duration::from_secs(4);
-/// How long the `doctor` command's call waits for the checks. After that, it responds without the facts about the host.
+/// How long a call from the `doctor` command waits for the checks. If they take longer, we respond without the
+/// information about the host.
 const CALL_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long the console caches a result, and how long it waits for a new one. The wait is short because a peer that
 /// asks for our report gives up after a second.
@@ -33,7 +34,7 @@ const CONSOLE_AGE_MAX: Duration = Duration::from_secs(4);
 const CONSOLE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The shortest time between two stored readings of the metrics.
 const READING_EVERY: Duration = Duration::from_secs(60);
-/// Older readings are discarded, because they no longer reflect the member's current state.
+/// Stored metric readings older than this are discarded, because they no longer reflect the member's current state.
 const READING_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 
 /// The body of `/doctor`. `None` if the checks do not finish in time.
@@ -101,8 +102,8 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
     response
 }
 
-/// The key prefixes that use the most space. Returns `None` until the member has caught up, because it may be checking
-/// access against outdated users and roles.
+/// The key prefixes that use the most space. Returns `None` until the member has caught up with the cluster, because
+/// until then the caller's access may have been checked against outdated users and roles.
 fn space(common: &Common) -> Option<doctor::Space> {
     let space = common
         .usage
@@ -122,7 +123,8 @@ fn space(common: &Common) -> Option<doctor::Space> {
     })
 }
 
-/// Updates the facts that the console reads. If the checks hang, the console keeps using the previous facts.
+/// Refreshes the doctor's results that the console shows. If the checks hang, the console keeps showing the previous
+/// results.
 pub async fn refresh_console(common: &Arc<Common>) {
     let mut last = common.metrics.findings.last.subscribe();
     if refresh(common, CONSOLE_AGE_MAX) {
@@ -253,10 +255,10 @@ fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
     }
 }
 
-/// Pairs the current metrics page with an earlier reading, so that the checks can look at recent changes. The earlier
-/// reading is at least a minute old if possible, however often this is called.
+/// Pairs the current metrics page with an earlier copy, so that the checks can see how the metrics have changed. We use
+/// a copy that is at least a minute old if there is one, no matter how often this is called.
 fn window(readings: &mut Vec<(Instant, String)>, page: &str, now: Instant) -> Window {
-    // Drop series that are 0 to save memory. Most are, and the checks treat a missing counter as 0.
+    // To save memory, drop the series whose value is 0, which is most of them. The checks treat a missing counter as 0.
     let lines = page.split_inclusive('\n').filter(|line| !line.starts_with('#'));
     let is_set = |line: &&str| !line.ends_with(" 0\n");
     readings.retain(|(at, _)| now - *at < READING_AGE_MAX);

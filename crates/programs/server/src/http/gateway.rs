@@ -30,11 +30,11 @@ use crate::services::recipes::RunningRecipe;
 /// How many times larger than the message size limit a JSON request may be. Base64 alone adds a third.
 const JSON_FACTOR: usize = 2;
 
-/// The largest message that is converted straight away on the front thread. Longer responses are converted on a pool
-/// thread, and longer requests wait for a turn, so that neither delays other clients.
+/// The largest message that the front thread converts to or from JSON immediately. Larger messages would delay other
+/// clients, so large responses are converted on a pool thread, and large requests first let other connections run.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// A stream passes on this many requests before other clients have their turn.
+/// How many requests a stream may forward before it lets other clients run.
 const REQUESTS_PER_POLL: usize = 64;
 
 /// Responds to a request for `/v3/{path}`.
@@ -78,7 +78,8 @@ pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) ->
     responded.unwrap_or_else(|status| refuse(&status, line))
 }
 
-/// The call at a path, or the error code if there is none.
+/// Finds the gRPC method for a request's path. Returns an error code if the path is unknown or the HTTP method isn't
+/// POST.
 fn routed(path: &str, verb: &http::Method) -> Result<Route, Code> {
     let route = routes::route(path).ok_or(Code::NotFound)?;
     match *verb == http::Method::POST {
@@ -140,7 +141,7 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
     Ok(frontend::Context {
         deadline,
         agent: Some(usage_stats::name(header("user-agent").unwrap_or_default().as_bytes()).into()),
-        // Headers with the prefix `Grpc-Metadata-` are metadata of the call.
+        // The gateway treats headers with the prefix `Grpc-Metadata-` as gRPC metadata.
         require_leader: header("grpc-metadata-hasleader") == Some("true"),
         // Ignore the name in the client's certificate (CVE-2018-16886).
         credentials: Bearer::default().credentials(token, authorization),
@@ -161,14 +162,15 @@ fn timeout(text: &str) -> Option<Option<std::time::Duration>> {
     Some(Some(std::time::Duration::from_nanos(count.saturating_mul(nanos))))
 }
 
-/// A request and the call that it makes.
+/// An HTTP request to the gateway, together with the API call that it maps to.
 struct Exchange {
     front: Rc<Front>,
     route: Route,
     context: frontend::Context,
     body: Inbound,
     requests: Requests,
-    /// Covers the longest request so far, since the buffer does not shrink.
+    /// The memory reserved for the request buffer. It stays at the size of the longest request so far, because the
+    /// buffer never shrinks.
     memory: Reservation,
 }
 
@@ -310,7 +312,8 @@ impl Exchange {
             begun: None,
             _permit: permit,
         };
-        // The status code depends on the first response: runtime/handler.go ForwardResponseStream.
+        // Wait for the first response, because it determines the HTTP status code (grpc-gateway: runtime/handler.go,
+        // ForwardResponseStream).
         let first = poll_fn(|cx| lines.poll_part(cx)).await;
         let Some(part) = first? else {
             return Ok(Response::new(Body::empty()));
@@ -332,7 +335,7 @@ impl Exchange {
     }
 }
 
-/// The most bytes of a JSON body that may be buffered before they are parsed.
+/// The maximum number of bytes of a JSON body that we buffer before parsing them.
 pub fn pending_bytes_max(front: &Front) -> usize {
     front.message_bytes_max().saturating_mul(JSON_FACTOR)
 }
@@ -369,7 +372,8 @@ impl Drop for GatewayPermit {
     }
 }
 
-/// Waits for a permit for a call that outlives the request's handler.
+/// Waits for a permit to make a gateway call. Unlike `permit`, this returns an owned guard, for streaming calls that
+/// outlive the request handler.
 async fn acquire_permit(
     front: &Front,
     deadline: Option<api::clock::Instant>,
@@ -417,14 +421,14 @@ pub struct Lines {
     deadline: Option<Pin<Box<dyn Future<Output = ()>>>>,
     /// `None` after the end of the stream.
     source: Option<Source>,
-    /// Lines that have been produced but not sent yet, such as the first ones, which were read to choose the status
-    /// code.
+    /// Lines that have been produced but not sent yet. This includes the stream's first lines, which we read early to
+    /// choose the HTTP status code.
     begun: Option<Bytes>,
     _permit: GatewayPermit,
 }
 
 impl Drop for Lines {
-    /// A client that disconnects before the end has cancelled the call.
+    /// If the stream hasn't ended, the client must have disconnected, so count the call as cancelled.
     fn drop(&mut self) {
         if self.source.is_some() {
             let route = self.exchange.route;
@@ -569,7 +573,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// The expected responses are those of real etcd of each release line.
+    /// The expected responses come from real etcd binaries of each release line.
     #[test]
     fn requests_without_a_call_get_the_response_of_their_release_line() {
         let (get, put, post) = (http::Method::GET, http::Method::PUT, http::Method::POST);

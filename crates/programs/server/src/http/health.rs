@@ -75,8 +75,8 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
     if !serializable && shared.raft_status.wal_is_stalled() {
         return Some(WAL_STALLED.to_string());
     }
-    // A full disk refuses writes just like the NOSPACE alarm, but can't raise the alarm, because that would need a
-    // write.
+    // A full disk makes writes fail just as the NOSPACE alarm does, so we report it in the same way. It can't raise the
+    // real alarm, because raising an alarm is itself a write.
     if !serializable && shared.raft_status.a_disk_is_full() && !excluded.contains(&"NOSPACE") {
         return Some("NOSPACE: a disk of this member is full".to_string());
     }
@@ -113,8 +113,8 @@ async fn read(front: &Front, serializable: bool) -> Result<(), Status> {
         ..Context::default()
     };
     match call::unary(front, Method::Range, message, context).await {
-        // With authentication enabled, this anonymous read is refused. The refusal comes only after the steps that we
-        // want to test have succeeded, so it counts as healthy (etcd: etcdhttp/health.go).
+        // With authentication enabled, this anonymous read is refused. That still counts as healthy, because
+        // permissions are only checked after the steps that we want to test have succeeded (etcd: etcdhttp/health.go).
         Err(status) if status == error::USER_EMPTY => Ok(()),
         result => result.map(drop),
     }
@@ -174,8 +174,8 @@ const READYZ: &[Check] = &[
     Check::NonLearner,
 ];
 
-/// Responds to `/livez` and `/readyz`, with `?exclude=name` and `?verbose`, and the path of each single check. Returns
-/// `None` for an unknown path.
+/// Responds to `/livez` and `/readyz`, which accept `?exclude=name` and `?verbose`, and to their subpaths, which run a
+/// single check. Returns `None` for an unknown path.
 pub async fn checks(front: &Rc<Front>, request: &Request<Inbound>) -> Option<Response<Body>> {
     let path = request.uri().path();
     let (kind, checks, rest) = match path.strip_prefix("/livez") {

@@ -36,11 +36,11 @@ pub fn version_text(shared: &Shared) -> String {
     }
 }
 
-/// Responds to `/doctor`. Findings do not change the status, because the page is not a probe.
+/// Responds to `/doctor`. Findings don't affect the HTTP status code, because the page isn't meant as a health probe.
 ///
 /// Details are shown only to clients that could list the members anyway. That excludes metrics URLs, which are often
-/// open to more machines than the client URLs. They are also withheld until the member has caught up, because it may
-/// have missed `auth enable`.
+/// open to more machines than the client URLs. We also withhold details until the member has caught up, because it may
+/// not yet know that authentication was enabled.
 pub async fn doctor(front: &Front, is_client_url: bool) -> Response<Body> {
     let config = &front.common.config;
     // On `--listen-client-http-urls`, a client can list the members only if the gateway is enabled.

@@ -1,7 +1,8 @@
 //! Streams the JSON of a large read in pieces, producing the same text as converting the whole response would.
 //!
-//! We first convert the outline, whose JSON has an empty `{}` in place of each key-value pair. Each piece then replaces
-//! as many placeholders as it has pairs. Counting braces is safe because keys and values are base64-encoded.
+//! We first convert the *outline*, which is the response with its key-value pairs left empty, so its JSON has `{}` in
+//! place of each pair. As the pairs are read, they replace these placeholders in order. Counting braces is safe because
+//! keys and values are base64-encoded.
 
 use std::rc::Rc;
 
@@ -44,14 +45,16 @@ impl PieceSink for mpsc::Sender<Option<Bytes>> {
     }
 
     fn send_piece(&mut self, piece: Bytes) {
-        // The channel has no other sender, so this fails only if the client has gone.
+        // `wait_for_capacity` has found room and nobody else sends on this channel, so this only fails if the client
+        // has disconnected.
         let _ = self.try_send(Some(piece));
     }
 }
 
 struct Text {
     outline: String,
-    /// How many bytes of the outline have been sent or replaced.
+    /// Our position in the outline (the JSON with `{}` in place of each key-value pair). Everything before it has been
+    /// sent.
     sent: usize,
 }
 

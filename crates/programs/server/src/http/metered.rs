@@ -8,13 +8,14 @@ use std::task::{Context, Poll, ready};
 use budget::{Budget, Purpose, Reservation};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A socket wrapper that assumes that its reader buffers each message in full. Buffers do not shrink, so the size of
-/// the longest message stays reserved until the socket is closed.
+/// A socket wrapper that estimates how much memory the library reading from it uses, assuming that the library buffers
+/// each message in full. Such buffers never shrink, so the size of the longest message stays reserved until the socket
+/// is closed.
 pub(super) struct Metered<S> {
     socket: S,
     /// The bytes that were read since the last message ended.
     read_bytes: usize,
-    /// The reader's own limit for its buffer.
+    /// The maximum buffer size of the library that reads from this socket.
     bytes_max: usize,
     message_end: MessageEnd,
     memory: Reservation,
@@ -23,9 +24,9 @@ pub(super) struct Metered<S> {
 /// How a [`Metered`] socket learns that its reader has taken a message out of its buffer.
 #[derive(PartialEq, Eq)]
 pub(super) enum MessageEnd {
-    /// The reader writes a response, as in HTTP/1.1.
+    /// A message ends when a response is written to the socket, as in HTTP/1.1.
     Write,
-    /// The owner calls [`Metered::end_message`].
+    /// A message ends when the socket's owner calls [`Metered::end_message`].
     Reported,
 }
 

@@ -84,7 +84,7 @@ fn write_member_state(text: &mut Text, common: &Common) {
     text.gauge("etcd_server_is_leader", "Whether this member is the leader.", u8::from(leader == shared.member_id));
     text.gauge("etcd_server_is_learner", "Whether this member is a learner.", u8::from(raft_status.is_learner()));
     text.counter("etcd_server_leader_changes_seen_total", "Changes of the leader.", counters.leader_changes.get());
-    // etcd names the next two as counters, but their type is gauge.
+    // The next two names end in `_total` like counters, but etcd exports them as gauges, so we do too.
     text.gauge("etcd_server_proposals_committed_total", "The commit index of the raft log.", raft_status.committed());
     text.gauge("etcd_server_proposals_applied_total", "The applied index of the raft log.", shared.applied());
     text.gauge("etcd_server_proposals_pending", "Proposals that are not applied yet.", sum(fronts, |front| &front.proposals_pending));
@@ -131,7 +131,7 @@ fn write_store(text: &mut Text, common: &Common) {
     let txns = stages.txns.get() + sum(fronts, |front| &front.txns);
     text.gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the data file.", view.db.size());
     text.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The bytes of the data file that are in use.", view.db.size_in_use());
-    // All readers share the newest view.
+    // We always report one open read transaction, because all readers share the newest view of the data file.
     text.gauge("etcd_mvcc_db_open_read_transactions", "Open views of the data file.", 1u8);
     text.gauge("etcd_debugging_mvcc_keys_total", "Keys in the store.", view.keys());
     text.gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values put.", stages.put_bytes.get());
@@ -190,7 +190,7 @@ fn write_leases(text: &mut Text, common: &Common) {
         let bound = match bucket {
             LEASE_TTL_BUCKETS => "+Inf".to_string(),
             ..20 => (1u64 << bucket).to_string(),
-            // From a million on, Go writes an exponent with two digits.
+            // Match Go, which formats numbers of a million or more with a two-digit exponent, such as `1.048576e+06`.
             _ => format!("{:e}", 1u64 << bucket).replace('e', "e+0"),
         };
         text.labelled(&format!("{name}_bucket"), &format!("le=\"{bound}\""), total);
@@ -222,7 +222,7 @@ fn write_calls(text: &mut Text, metrics: &Metrics) {
     });
     let name = "grpc_server_handled_total";
     text.head(name, "counter", "Calls that have ended.");
-    // Like etcd, show a series for each code and method from the start.
+    // Like etcd, export a series for every status code and method, even if its count is still 0.
     for code_number in 0..CODES {
         let code = Code::from_number(u32::try_from(code_number).unwrap_or(2)).name();
         for (number, labels) in &routes {

@@ -43,9 +43,10 @@ pub use health::wal_failure;
 /// The size limit for an HTTP/1.1 request head. It matches Go's DefaultMaxHeaderBytes plus the slack that
 /// net/http/server.go adds.
 const HEAD_BYTES_MAX: usize = (1 << 20) + (4 << 10);
-/// The most headers of a request. Go limits only their bytes.
+/// The maximum number of headers in a request. Go has no such limit, and only restricts their total size.
 const HEADERS_MAX: usize = 1000;
-/// The estimated memory of a parsed header excluding its text, and of a new HTTP/1.1 connection's buffers and tasks.
+/// Memory estimates. `HEADER_BYTES` is the overhead of one parsed header beyond its text, and `CONNECTION_BYTES` covers
+/// the buffers and tasks of a new HTTP/1.1 connection.
 const HEADER_BYTES: usize = 128;
 const CONNECTION_BYTES: usize = 24 << 10;
 
@@ -58,9 +59,11 @@ const HEAD_MAX: Duration = Duration::from_secs(5 * 60);
 pub enum HttpRoutes {
     /// All endpoints for clients.
     Client {
-        /// The connection is encrypted, so the certificate proves the host name.
+        /// Whether the connection uses TLS. If so, the `Host` header needs no check, because our certificate already
+        /// proves the host name.
         tls: bool,
-        /// The name in the client's certificate. The console accepts it as a user, and the gateway does not.
+        /// The common name in the client's certificate. The console accepts it as a user name, but the JSON gateway
+        /// ignores it.
         common_name: Option<Arc<str>>,
         has_console: bool,
         /// The client's address; `None` on a unix socket.
@@ -153,7 +156,8 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
     clean_path(request.uri_mut());
     let memory = SharedConnection::of(request.extensions()).memory;
     let response = match routes {
-        // The console has stricter checks than `guarded`, and must not get its CORS headers.
+        // Console requests bypass `guarded`, because the console does its own, stricter checks and must not send the
+        // CORS headers that `guarded` adds.
         HttpRoutes::Client {
             has_console: true,
             tls,
@@ -199,7 +203,8 @@ fn is_gateway_call(front: &Front, request: &Request<Inbound>) -> bool {
     front.common.config.enable_grpc_gateway && is_gateway(request.uri().path())
 }
 
-/// Checks the host, then the origin, like embed/serve.go accessController.
+/// Serves a client request after checking its host against `--host-whitelist` and its origin against `--cors` (etcd:
+/// embed/serve.go, accessController).
 async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Response<Body> {
     let config = &front.common.config;
     let header = |name| {
@@ -211,8 +216,8 @@ async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Resp
     // HTTP/2 requests have the host in `:authority`.
     let host = request.uri().authority().map(|authority| authority.as_str());
     let authority = host.or_else(|| header(HOST)).unwrap_or_default();
-    // A browser presents its client certificate no matter which website makes the request, so `--cors=*` must not let
-    // other websites in.
+    // A browser presents its client certificate no matter which website makes the request. Any website could therefore
+    // act as the user, so we refuse other websites even with `--cors=*`.
     let has_certificate = tls && config.client_tls.demands_certificates();
     if has_certificate && is_from_other_website(request.headers(), authority, &config.cors) {
         return text_response(StatusCode::FORBIDDEN, OTHER_WEBSITE);
@@ -268,9 +273,11 @@ async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Resp
 
 const OTHER_WEBSITE: &str = "Other websites may not use the client certificate of a browser. To allow one, list its origin in --cors.";
 
-/// Whether a browser sent the request on behalf of a website that is neither this server nor listed by name in `cors`.
-/// Clients other than browsers send neither `Origin` nor `Sec-Fetch-Site`, apart from WebSocket libraries, which give
-/// the server itself as the origin.
+/// Whether a browser sent this request on behalf of another website, meaning one that is neither this server nor listed
+/// by name in `cors`.
+///
+/// We tell from the `Origin` and `Sec-Fetch-Site` headers. Other clients aren't affected, because they don't send these
+/// headers. WebSocket libraries do send `Origin`, but set it to the server itself.
 fn is_from_other_website(headers: &HeaderMap, authority: &str, cors: &[String]) -> bool {
     let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
     let origin = headers
@@ -307,8 +314,8 @@ pub fn is_known(path: &str) -> bool {
     whole || is_gateway(path) || matches!(first, "livez" | "readyz" | "debug" | "console")
 }
 
-/// Turns `/v3//kv/range` into `/v3/kv/range`, because some clients append a path to a URL that ends in a slash.
-/// etcd answers with a redirect.
+/// Normalizes the path, for example from `/v3//kv/range` to `/v3/kv/range`. Some clients produce such paths by
+/// appending to a URL that ends in a slash. etcd answers them with a redirect instead.
 fn clean_path(uri: &mut Uri) {
     if !uri.path().contains("//") && !uri.path().contains("/.") {
         return;
@@ -411,7 +418,8 @@ fn method_not_allowed() -> Response<Body> {
     response
 }
 
-/// The values of a query parameter. They are not unescaped, because names of alarms and checks need no escapes.
+/// The values of a query parameter. We don't percent-decode them, because the only values that we accept are names of
+/// alarms and checks, which need no escaping.
 fn query<'a>(request: &'a Request<Inbound>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = request.uri().query().unwrap_or_default().split('&');
     pairs.filter_map(move |pair| {

@@ -23,8 +23,8 @@ use super::info::version_text;
 use crate::front_thread::{Front, call};
 use crate::peer_codec;
 
-/// How long a leader may take to apply the entries that were committed when the request arrived (etcd:
-/// lease/leasehttp/http.go, applyTimeout).
+/// How long a forwarded lease request waits for the leader to apply the entries that were already committed when it
+/// arrived (etcd: lease/leasehttp/http.go, applyTimeout).
 const LEASE_MAX: Duration = Duration::from_secs(1);
 /// The largest request about a lease (etcd: leasehttp/http.go, maxLeaseHTTPRequestSize).
 const LEASE_BYTES_MAX: usize = 64 << 10;
@@ -33,7 +33,8 @@ const PROMOTE: &str = "/members/promote/";
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/protobuf";
 
-/// Responds to a request of another member. Where etcd's handler panics, the connection is closed without a response.
+/// Responds to a request from another member. For requests that make etcd's handler panic, we do what the peer would
+/// see from etcd, and close the connection without a response.
 pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responder) {
     let path = request.path.as_str();
     let response = match path {
@@ -66,7 +67,7 @@ trait WithCluster {
 }
 
 impl WithCluster for HttpResponse {
-    /// Adds the cluster ID. Like in etcd, the response to a wrong method has none.
+    /// Adds the cluster ID header. As in etcd, it is left out of "405 Method Not Allowed" responses.
     fn with_cluster(self, front: &Front) -> HttpResponse {
         match self.status {
             405 => self,
@@ -264,7 +265,7 @@ async fn promote(front: &Front, request: &HttpRequest) -> HttpResponse {
     }
 }
 
-/// The response to all other errors: etcdhttp/utils.go writeError.
+/// The generic response for errors that have no specific one (etcd: etcdhttp/utils.go, writeError).
 fn internal_error() -> HttpResponse {
     let mut response = typed(JSON, r#"{"message":"Internal Server Error"}"#);
     response.status = 500;

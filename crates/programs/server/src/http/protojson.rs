@@ -14,8 +14,9 @@ use prost_reflect::{
 };
 use serde_json::json;
 
-/// The most objects, lists and commas in the JSON of one request. Each can take up to 700 bytes of memory during
-/// parsing, so this limits a request to 50 MB. A transaction with 10,000 operations has about 40,000 of them.
+/// The maximum number of objects, lists and commas in one JSON request. Each can take up to 700 bytes of memory during
+/// parsing, so this limits the parser's memory to 50 MB per request. For comparison, a transaction with 10,000
+/// operations has about 40,000 of them.
 const VALUES_MAX: usize = 1 << 16;
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
@@ -83,13 +84,15 @@ impl Requests {
             .map_err(|error| invalid(format!("the body is not a valid {name}: {error}")))
     }
 
-    /// The end of the first request in the buffer, or `None` if it is incomplete. The request may be invalid.
+    /// Returns the offset at which the first JSON request in the buffer ends, or `None` if it is incomplete. This
+    /// doesn't check that the request is valid.
     fn end(&mut self) -> Result<Option<usize>, Status> {
         let scan = &mut self.scan;
         while let Some(&byte) = self.buffer.get(scan.at) {
             scan.at += 1;
             match byte {
-                // Only an object can be a request, so the parser will reject this.
+                // A request must be a JSON object, and this isn't one. Hand the whole buffer to the parser, which will
+                // report the error.
                 _ if scan.depth == 0 && byte != b'{' && !byte.is_ascii_whitespace() => {
                     return Ok(Some(self.buffer.len()));
                 }
@@ -302,7 +305,8 @@ mod tests {
             let items = vec![item; count].join(",");
             requests(Method::Txn, &format!("{{\"compare\":[{items}]}}"), 16 << 10)
         };
-        // Each item counts as a bracket and a comma. The body itself has two brackets.
+        // Opening brackets and commas count towards `VALUES_MAX`. Each item adds two (its `{` and a comma), and the
+        // enclosing body has two brackets of its own.
         assert!(list("{}", VALUES_MAX / 2 - 1).is_ok());
         let text = format!("the body has more than {VALUES_MAX} JSON values");
         for item in ["{}", "0", "[]", r#"{"key":""}"#] {

@@ -4,7 +4,7 @@
 use api::method::Method;
 use listener::route::{Recipe, Route};
 
-/// The call at a path below `/v3/`.
+/// Maps a path below `/v3/` to its gRPC method.
 #[rustfmt::skip]
 pub fn route(path: &str) -> Option<Route> {
     let recipe = match path {

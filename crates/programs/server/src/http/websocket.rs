@@ -29,7 +29,7 @@ use crate::front_thread::Front;
 /// The size of each connection's read buffer. Most messages are watch requests of about 100 bytes.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
-/// The memory of an idle WebSocket with its call.
+/// The estimated memory of an idle WebSocket connection, including its API call.
 const CONNECTION_BYTES: usize = 32 << 10;
 
 /// Whether the request asks for an upgrade to WebSocket.
@@ -162,7 +162,7 @@ async fn serve(
             () = &mut stopped, if body.is_none() => break,
         }
     }
-    // An error means that the client has disconnected.
+    // Closing only fails if the client has already disconnected, so ignore the result.
     let _ = socket.close(None).await;
 }
 
@@ -176,7 +176,8 @@ where
     if socket.flush().await.is_err() {
         return false;
     }
-    // Read only when the call can accept the message. The channel is closed if the call accepts no more.
+    // For backpressure, wait until the call has room for a message before reading one. If the call accepts no more
+    // messages at all, the channel is closed and `permit` is an error.
     let permit = messages.reserve().await;
     let Some(Ok(message)) = socket.next().await else {
         return false;

@@ -21,9 +21,10 @@ pub struct Status {
     /// The cause of the last failure, until an attempt succeeds.
     pub failing: Option<&'static str>,
     pub log: LogStatus,
-    /// What the target held before this process started.
+    /// The newest data that the backup target held for this cluster before this process started.
     pub earlier: Option<doctor::EarlierData>,
-    /// What the target holds for the cluster that is most likely this one under a former ID.
+    /// The newest data that the backup target holds under another cluster ID, if that is probably a former ID of this
+    /// cluster.
     pub of_other_cluster: Option<doctor::EarlierData>,
 }
 
@@ -34,7 +35,7 @@ pub struct LogStatus {
     pub interval: Option<Duration>,
     pub index: LogIndex,
     pub revision: Revision,
-    /// The time of the oldest change that is not in the target.
+    /// The time of the oldest change that hasn't been uploaded to the backup target yet.
     pub waiting_since: Option<i64>,
     pub uploaded_bytes: u64,
     pub held_bytes: u64,
@@ -70,7 +71,8 @@ impl Status {
         self.log.failing = Some(error.cause());
     }
 
-    /// Notes the newest state in the target from before `started_at`, in seconds since 1970.
+    /// Records the newest state that was saved to the backup target before this process started. `started_at` is a Unix
+    /// time in seconds.
     pub fn note_earlier_data(&mut self, inventory: &backup::Inventory, started_at: i64) {
         let backups = || {
             inventory
@@ -89,8 +91,9 @@ impl Status {
         self.earlier = newest.map(|(revision, time)| doctor::EarlierData {
             revision: revision.0,
             was_emptied: backups().any(|(later, at)| later.0 <= 1 && at > time),
-            // Data from the very second in which this process started may be its own, so it doesn't count.
-            // `http::doctor_page` also clears this flag unless this process founded its cluster.
+            // Data saved in the same second as this process started may have come from this process, so it doesn't
+            // count as earlier data. The flag is provisional: `http::doctor_page` resets it unless this process has
+            // founded a new cluster.
             is_refounded: time < started_at,
             other_cluster: None,
         });

@@ -18,9 +18,11 @@ pub const CODES: usize = 17;
 /// How many client versions are counted separately. Further versions are counted as `others`.
 pub const VERSIONS_MAX: usize = 32;
 
-/// The number of routes that always have a series: the methods of the member and of the health service.
+/// The number of gRPC methods that always appear on the metrics page: those of etcd's core services and of the health
+/// service.
 pub const ROUTES_SHOWN: usize = Method::ALL.len() + HealthMethod::ALL.len();
-/// The number of all routes. Like etcd, the page shows the lock and election services only after their first call.
+/// The total number of gRPC methods. This adds the lock and election methods, which, as in etcd, only appear on the
+/// metrics page after their first call.
 pub const ROUTES: usize = ROUTES_SHOWN + Recipe::ALL.len();
 
 /// The index of a route in [`FrontMetrics::calls`].
@@ -58,7 +60,7 @@ pub fn labels(route: Route) -> String {
 /// The `type` label of `etcd_server_request_duration_seconds`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// An operation that goes through the raft log, or would in etcd.
+    /// A request that etcd sends through the raft log, whether or not we do.
     Op(OpKind),
     /// A transaction that only reads.
     ReadonlyTxn,
@@ -120,9 +122,9 @@ impl RequestKind {
     }
 }
 
-/// Reasons why a learner is not promoted: the error that the client gets, and the label in
-/// `etcd_server_learner_promote_failures` (server/etcdserver/errors, membership/errors.go). The last one stands for
-/// all other errors.
+/// The reasons why promoting a learner can fail. Each row has the error that the client gets, and the matching label
+/// for `etcd_server_learner_promote_failures`. The last row covers all other errors (etcd: server/etcdserver/errors,
+/// membership/errors.go).
 pub static NOT_PROMOTED: [(Option<Status>, &str); 9] = [
     (Some(error::MEMBER_NOT_FOUND), "membership: ID not found"),
     (
@@ -171,7 +173,7 @@ pub struct FrontMetrics {
     pub received_bytes: Counter,
     /// Bytes of messages to clients.
     pub sent_bytes: Counter,
-    /// Calls by client version: unary calls and streams.
+    /// Call counts for each client version, as `[unary, streaming]`.
     pub by_version: Vec<[Counter; 2]>,
     /// Failed promotions of learners, in the order of `NOT_PROMOTED`.
     pub not_promoted: [Counter; NOT_PROMOTED.len()],
@@ -183,15 +185,15 @@ pub struct FrontMetrics {
     pub slow_reads: Counter,
     /// Durations of snapshot downloads.
     pub snapshots: Histogram,
-    /// Durations of hashes of the data file.
+    /// How long it took to hash the whole data file.
     pub hashes: Histogram,
-    /// Durations of hashes of the keys up to a revision.
+    /// How long it took to hash the keys up to a revision.
     pub hashes_of_revisions: Histogram,
     /// How long it took to prepare a batch of events.
     pub watch_events: Histogram,
     /// The time to prepare a batch, divided by its number of events.
     pub watch_per_event: Histogram,
-    /// How long it took to prepare other responses of a watch stream.
+    /// How long it took to prepare watch responses other than events and progress notifications.
     pub watch_control: Histogram,
     /// How long it took to prepare progress notifications.
     pub watch_progress: Histogram,
@@ -246,9 +248,10 @@ impl FrontMetrics {
         self.sent_bytes.add(bytes as u64);
     }
 
-    /// Counts the response of a unary call. `read` says whether the request message was received. If so, a failure also
-    /// counts as a sent message of zero bytes, because etcd's go-grpc-middleware counts every return from a handler
-    /// (interceptors/server.go).
+    /// Counts the response to a unary call. `read` says whether the request message had been received.
+    ///
+    /// If it had, an error also counts as a sent message of zero bytes. This matches etcd, whose go-grpc-middleware
+    /// counts a message whenever a handler returns (interceptors/server.go).
     pub fn response(&self, route: Route, result: &Result<Bytes, Status>, read: bool) {
         match result {
             Ok(message) => self.sent(route, message.len()),

@@ -28,7 +28,7 @@ pub struct DiskMetrics {
     pub wal_write_bytes: AtomicU64,
     /// `etcd_snap_fsync_duration_seconds`.
     pub snap_fsync: Histogram,
-    /// Nanoseconds of writes and syncs of the data file since the last `take_data_time`.
+    /// The nanoseconds spent writing and syncing the data file since the last call to `take_data_time`.
     data_nanos: AtomicU64,
 }
 

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use listener::metrics::text::{Text, label};
 use usage_stats::{Census, Counts, Metrics, Stage, Traffic};
 
-/// A family has at most this many prefixes or users.
+/// The maximum number of key prefixes or users that get their own series in a metric family.
 const NAMES_MAX: usize = 20;
 
-/// The stages of writes and of reads.
+/// The phases into which request latency is broken down, first for writes and then for reads.
 const STAGES: [&[Stage]; 2] = [
     &[
         Stage::Wal,
@@ -22,7 +22,8 @@ const STAGES: [&[Stage]; 2] = [
     &[Stage::ReadIndex, Stage::Read],
 ];
 
-/// `with_names` is `--console-metrics`.
+/// Writes the usage metrics. Key prefixes and user names are included only if `with_names` is set, by
+/// `--console-metrics`.
 #[rustfmt::skip]
 pub fn write(text: &mut Text, metrics: &Metrics, with_names: bool) {
     text.counter("mainstay_usage_slow_requests_total", "Requests that were slow or large.", metrics.slow_requests);

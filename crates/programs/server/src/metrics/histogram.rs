@@ -24,9 +24,9 @@ const fn doubling(first: u64, count: usize) -> Bounds {
     Bounds::Doubling { first, count }
 }
 
-/// Nanoseconds of a second.
+/// Nanoseconds per second.
 const SECOND: f64 = 1e9;
-/// Nanoseconds of a millisecond.
+/// Nanoseconds per millisecond.
 const MILLISECOND: f64 = 1e6;
 
 const MICROS: u64 = 1_000;
@@ -73,7 +73,7 @@ impl Bounds {
         }
     }
 
-    /// The index of the first bucket whose bound is not less than `nanos`.
+    /// The index of the bucket that `nanos` falls into, which is the first whose upper bound is at least `nanos`.
     fn bucket(self, nanos: u64) -> usize {
         match self {
             Bounds::Doubling { first, count } => {
@@ -85,9 +85,9 @@ impl Bounds {
         }
     }
 
-    /// The upper bound of a bucket in units of `unit` nanoseconds. The operations are in the same order as in Go, so
-    /// that the result is rounded identically.
-    #[allow(clippy::cast_precision_loss)] // Bounds are small.
+    /// The upper bound of a bucket, in units of `unit` nanoseconds. We do the floating-point arithmetic in the same
+    /// order as Go, so that the result is rounded identically.
+    #[allow(clippy::cast_precision_loss)] // The bounds are small enough to convert to f64 exactly.
     fn bound(self, bucket: usize, unit: f64) -> f64 {
         match self {
             Bounds::Doubling { first, .. } => (first as f64 / unit) * (1u64 << bucket) as f64,
@@ -121,7 +121,8 @@ impl Histogram {
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    /// Records a duration. Only one thread may write to this histogram, which makes it cheaper.
+    /// Like `observe`, but cheaper, because it avoids atomic additions. Use it only if a single thread writes to this
+    /// histogram.
     pub fn observe_alone(&self, span: Duration) {
         let nanos = nanos(span);
         let add = |to: &AtomicU64, more: u64| {

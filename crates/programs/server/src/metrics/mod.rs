@@ -30,7 +30,7 @@ pub use stages::StageMetrics;
 
 /// The index in `Metrics::versions` for clients that do not send their version.
 pub const UNKNOWN_VERSION: usize = 0;
-/// The longest client version that is counted separately.
+/// The maximum length of a client version string that gets its own counter.
 const VERSION_BYTES_MAX: usize = 32;
 
 /// The results of one check of `/livez` or `/readyz`.
@@ -38,7 +38,7 @@ const VERSION_BYTES_MAX: usize = 32;
 pub struct Checked {
     /// The last result.
     pub ok: bool,
-    /// Failures and successes.
+    /// How often the check has failed and succeeded, in that order.
     pub counts: [u64; 2],
 }
 
@@ -58,7 +58,7 @@ pub struct Metrics {
     pub health_failures: AtomicU64,
     /// The results of health checks, keyed by endpoint and check name.
     pub checks: Mutex<BTreeMap<(&'static str, &'static str), Checked>>,
-    /// The known client versions. Their index selects the counter.
+    /// The client versions seen so far. A version's position in this list is the index of its counters.
     pub versions: Mutex<Vec<String>>,
     /// Requests for the metrics page, as `[in progress, finished]`.
     pub pages: [AtomicU64; 2],
@@ -101,7 +101,7 @@ impl Metrics {
         checked.counts[usize::from(ok)] += 1;
     }
 
-    /// Counts a request of the metrics page while `make` runs.
+    /// Runs `make`, which renders the metrics page, and counts the request as in progress meanwhile.
     pub fn making_page<T>(&self, make: impl FnOnce() -> T) -> T {
         self.pages[0].fetch_add(1, Ordering::Relaxed);
         let made = make();

@@ -19,8 +19,8 @@ const ROUND_TRIP: Bounds = Bounds::Doubling {
 };
 /// The label for a snapshot whose sender is unknown: rafthttp/http.go, unknownSnapshotSender.
 const UNKNOWN_SENDER: &str = "UNKNOWN_SNAPSHOT_SENDER";
-/// How many addresses get their own failure counter. Without a limit, a client that reaches the port could create
-/// new series without end.
+/// How many remote addresses get their own failure counter. Without a limit, anyone who can reach the peer port could
+/// create an unlimited number of series.
 const ADDRESSES_MAX: usize = 256;
 
 /// A family of counters or gauges.
@@ -40,7 +40,7 @@ enum Family {
     SnapshotReceiveFailures,
 }
 
-/// The name after `etcd_network_`, the type, the name of the label, and the help text.
+/// Each row has a metric family, its name after `etcd_network_`, its type, its label name and its help text.
 #[rustfmt::skip]
 const FAMILIES: [(Family, &str, &str, &str, &str); 12] = [
     (Family::Active, "active_peers", "gauge", "Remote", "Members that this member is connected to."),
@@ -65,7 +65,8 @@ enum Spans {
     SnapshotReceive,
 }
 
-/// The name after `etcd_network_`, the name of the label, the help text, and the bounds.
+/// Each row has a histogram family, its name after `etcd_network_`, its label name, its help text and its bucket
+/// bounds.
 #[rustfmt::skip]
 const SPANS: [(Spans, &str, &str, &str, Bounds); 3] = [
     (Spans::RoundTrip, "peer_round_trip_time_seconds", "To", "Round-trip times between this member and others.", ROUND_TRIP),
@@ -101,7 +102,7 @@ impl Default for Files {
     }
 }
 
-/// The member or address of a counter.
+/// The label value of a counter, which is a member ID or an address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Label {
     Member(MemberId),

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 pub struct SingleRun(Arc<AtomicBool>);
 
 impl SingleRun {
-    /// Starts `work` unless it is already running. Either way, a caller that subscribed to `results` beforehand will
-    /// receive a new value, unless the thread can't be spawned.
+    /// Starts `work` on a new thread, unless it is already running. In both cases, a caller that has already subscribed
+    /// to `results` will receive the result, provided that the thread can be spawned.
     pub fn start<T: Send + Sync + 'static>(
         &self,
         name: &str,
@@ -26,8 +26,8 @@ impl SingleRun {
         let (is_running, results) = (self.0.clone(), results.clone());
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
             let result = work();
-            // Clear the flag before publishing, so that a request that still saw the flag set always receives the
-            // result.
+            // Clear the running flag before publishing the result. In the opposite order, a request could subscribe
+            // just too late for this result, see the flag still set, and wait for a result that never comes.
             is_running.store(false, Ordering::Release);
             results.send_replace(result);
         });

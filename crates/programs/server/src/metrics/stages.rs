@@ -26,9 +26,9 @@ pub struct StageMetrics {
     pub slow_applies: AtomicU64,
     /// Commits to the data file.
     pub commit: Histogram,
-    /// The part of a commit that waited for the disk.
+    /// The time that a commit spent waiting for the disk.
     pub commit_write: Histogram,
-    /// The part of a commit that prepared pages.
+    /// The time that a commit spent preparing pages.
     pub commit_spill: Histogram,
     /// Always 0, because the time spent merging underfull pages is included in `commit_spill`.
     pub commit_rebalance: Histogram,
@@ -36,17 +36,17 @@ pub struct StageMetrics {
     pub defrag: Histogram,
     /// 1 while the data file is being defragmented.
     pub defrag_inflight: AtomicU64,
-    /// Steps of compactions in the index.
+    /// The duration of each compaction step in the key index.
     pub compact_index: Histogram,
-    /// Steps of compactions in the data file.
+    /// The duration of each compaction step in the data file.
     pub compact_rows: Histogram,
-    /// Complete compactions.
+    /// The total duration of each compaction.
     pub compaction: Histogram,
     /// When the last compaction ended, in seconds since 1970.
     pub compaction_last: AtomicU64,
-    /// Writes of snapshot files.
+    /// How long it took to write snapshot files.
     pub snap_save: Histogram,
-    /// Encodings of snapshot files.
+    /// How long it took to encode snapshot files.
     pub snap_marshal: Histogram,
     /// When each kind of work last began or ended, in nanoseconds since the clock started.
     began: [AtomicU64; WORKS],

@@ -39,7 +39,8 @@ const DIAL_MORE: Duration = Duration::from_secs(1);
 pub struct Peers {
     driver: Weak<Driver>,
     options: PeerOptions,
-    /// The front thread that answers other members. The sender is weak, so that the thread can end.
+    /// The command channel of the front thread that answers HTTP requests from peers. It is a weak sender, so that it
+    /// doesn't keep the thread alive.
     front: WeakUnboundedSender<FrontCommand>,
     /// The connected members, and since when each is connected.
     active: Mutex<BTreeMap<MemberId, Instant>>,
@@ -208,9 +209,9 @@ impl RaftHandler for Peers {
             .warn("data-dir used by this member must be removed")
             .emit();
         self.tell(ToRaft::Stop);
-        // An orderly stop waits for the disks, but a hung disk may be why the member was removed. Its files are no
-        // longer needed, so we report it as stopped after a while regardless. If the thread can't be spawned, we only
-        // lose that time limit.
+        // A graceful shutdown waits for the disks, but a hung disk may be the very reason why this member was removed.
+        // Its files are no longer needed, so after a timeout we report it as stopped anyway. If this thread can't be
+        // spawned, the shutdown simply has no such timeout.
         let (driver, patience) = (self.driver.clone(), 2 * self.options.config.request_timeout());
         let _ = std::thread::Builder::new().name("removed".into()).spawn(move || {
             std::thread::sleep(patience);

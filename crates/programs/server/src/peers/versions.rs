@@ -19,14 +19,14 @@ use types::{MemberId, Term};
 use super::Peers;
 use crate::driver::Driver;
 
-/// Pause between rounds: server.go, monitorVersionInterval.
+/// How often the leader polls the members' versions (etcd: server.go, monitorVersionInterval).
 const ROUND_INTERVAL: Duration = Duration::from_secs(4);
 /// How often this task checks for a new leader or member.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a member may take to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Term, leader and members. A change starts the next round at once.
+/// The term, the leader and the member IDs. If any of them changes, we poll the versions again immediately.
 type ClusterState = (Term, MemberId, Vec<MemberId>);
 
 /// The task for the transport's thread.
@@ -63,7 +63,7 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
     })
 }
 
-/// The responses of a round, and the number of missing ones.
+/// The versions received so far in one round of polling, and how many responses are still missing.
 struct Round {
     versions: BTreeMap<MemberId, Version>,
     missing: usize,

@@ -23,7 +23,8 @@ impl Bearer {
         }
     }
 
-    /// The credentials in the headers `token` and `authorization`, or `None`.
+    /// Builds a request's credentials from its `token` or `authorization` header and the client certificate. Returns
+    /// `None` if it has neither a token nor a certificate name.
     pub fn credentials(&self, token: Option<&str>, authorization: Option<&str>) -> Option<Arc<Credentials>> {
         let token = token.or(authorization);
         let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token));

@@ -38,7 +38,8 @@ fn encode(status: ServingStatus) -> Bytes {
     .into()
 }
 
-/// Encodes `map<string, HealthCheckResponse> statuses = 1` with one entry. Go writes the empty key (field 1) too.
+/// Encodes the response to `List` by hand. It is a `map<string, HealthCheckResponse> statuses = 1` with a single entry.
+/// The entry's key is the empty string, which we write explicitly, as Go does.
 fn list(status: ServingStatus) -> Bytes {
     let value = encode(status);
     let length = |bytes: &[u8]| u8::try_from(bytes.len()).expect("a status has two bytes");

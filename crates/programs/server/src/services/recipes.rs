@@ -31,9 +31,9 @@ type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// The responses of a running call. Dropping this cancels the call, which then deletes its key in the background.
 pub struct RunningRecipe {
-    /// `None` once the client has its result.
+    /// Drives the call. `None` once the client has received its result.
     runner: Option<Box<Runner>>,
-    /// The error of a request that cannot be started.
+    /// The error to return if the call couldn't be started.
     refusal: Option<Status>,
     deadline: Option<Boxed<()>>,
 }
@@ -127,7 +127,8 @@ fn call_of(recipe: Recipe, message: Bytes) -> Result<Call, Status> {
 struct Runner {
     front: Rc<Front>,
     context: frontend::Context,
-    /// The user to whom the caller's token belonged while it was valid.
+    /// The user that the client's auth token belonged to. We remember it so that we can still clean up after the token
+    /// has expired.
     user: Option<Arc<str>>,
     call: Call,
     wait: Wait,
@@ -210,9 +211,11 @@ impl Runner {
         }
     }
 
-    /// The context for deleting the call's key. The client's token may have expired during a long wait, so we act in
-    /// the name of its user, whose current permissions still apply. The deletion skips the write queue, because other
-    /// clients are waiting for it.
+    /// Returns the request context for deleting the call's lock or election key. The client's auth token may have
+    /// expired during a long wait, so we authenticate by user name instead. That user's current permissions still
+    /// apply.
+    ///
+    /// The deletion skips the write queue, because other clients are blocked until the key is gone.
     fn cleanup_context(&self) -> frontend::Context {
         let by_name = |name| {
             Arc::new(Credentials {
@@ -231,13 +234,14 @@ impl Runner {
         }
     }
 
-    /// Lets the call finish without its client. The first request goes out at once, in case the server is stopping.
+    /// Finishes the call in the background after its client has gone. We poll it once immediately, so that its next
+    /// request is sent even if the server is about to stop.
     fn detach(mut self) {
         if self.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        // The client's connection may be gone, so charge the member-wide budget. If that is exhausted, we give up, and
-        // the key stays until its lease expires.
+        // The client's connection may be gone, so charge the cleanup to the member-wide memory budget. If that budget
+        // is exhausted, we skip the cleanup, and the lock or election key stays until its lease expires.
         let root = &self.front.common.shared.memory;
         if let Ok(reservation) = root.try_reserve(Purpose::Requests, self.bytes) {
             call::detach(async move {

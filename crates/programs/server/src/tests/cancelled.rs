@@ -29,12 +29,14 @@ fn a_waiting_call_is_dropped_when_its_client_cancels_it() {
         "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Put\",",
         "grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}"
     );
-    // Requests are handled in order, so earlier ones have arrived when this one returns.
+    // Makes a round trip to the server. Requests are handled in order, so once this returns, the server has seen all
+    // earlier ones.
     let catch_up = |client: &mut Client| {
         let path = "/etcdserverpb.Maintenance/Status";
         let _: pb::StatusResponse = client.unary(path, &pb::StatusRequest::default()).unwrap();
     };
-    // The request timeout of the member may end the call first on a slow machine. Then try again.
+    // On a slow machine, the member's request timeout may end the call before we cancel it, so retry until we get there
+    // first.
     eventually(true, || {
         let call = client.begin("/etcdserverpb.KV/Put", &put);
         catch_up(&mut client);

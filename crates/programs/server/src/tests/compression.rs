@@ -16,7 +16,7 @@ pub(super) fn zipped(message: &[u8]) -> Bytes {
 }
 
 impl Client {
-    /// Returns the encoding in the headers of the response, and its raw bytes.
+    /// Sends a request marked as gzip-compressed. Returns the response's `grpc-encoding` header and its undecoded body.
     fn raw(&mut self, path: &str, body: Bytes) -> (Option<String>, Bytes) {
         let request = Self::request(path)
             .header("content-type", "application/grpc")
@@ -52,7 +52,7 @@ fn the_response_to_a_compressed_request_is_compressed() {
         key: Bytes::from_static(b"key"),
         ..Default::default()
     };
-    // A single response, and a stream of responses.
+    // Test both a unary call and a streaming call.
     for path in ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"] {
         let (encoding, bytes) = client.raw(path, zipped(&range.encode_to_vec()));
         assert_eq!(encoding.as_deref(), Some("gzip"), "{path}");

@@ -1,4 +1,5 @@
-//! Tests that clients that flood the server, or never read its responses, can't exhaust its memory or starve others.
+//! Tests that a client can't exhaust the server's memory or starve other clients by flooding it or by never reading its
+//! responses.
 
 use super::*;
 
@@ -23,7 +24,7 @@ fn endless_headers_close_the_connection() {
     let dir = tempfile::tempdir().unwrap();
     let running = start(dir.path(), &[]);
     for payload in [
-        // The same header, by its index, again and again.
+        // Frames that repeat one header over and over, using its one-byte HPACK index.
         &[0x90; 1 << 10][..],
         // Empty frames.
         &[],
@@ -32,7 +33,7 @@ fn endless_headers_close_the_connection() {
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.write_all(HELLO).unwrap();
         socket.write_all(&frame(HEADERS, 0, 1, &[0x83])).unwrap();
-        // This is more than the kernel buffers for a server that does not read.
+        // We send more than the kernel can buffer, so a write must fail if the server has cut us off.
         let piece = frame(CONTINUATION, 0, 1, payload).repeat(1 << 10);
         let is_over = (0..1 << 10).any(|_| socket.write_all(&piece).is_err());
         assert!(is_over, "the server accepts everything");
@@ -80,7 +81,8 @@ fn many_connections_with_unfinished_heads_are_evicted_in_favour_of_small_ones() 
     let head = format!("GET /version HTTP/1.1\r\nx: {}", "x".repeat(1_000_000));
     let sockets = [(); 40].map(|()| {
         let mut socket = connect(&running);
-        // The connection may be evicted before it has sent everything.
+        // Ignore write errors, because the server may close the connection to free memory before we have sent
+        // everything.
         let _ = socket.write_all(head.as_bytes());
         socket
     });
@@ -93,7 +95,8 @@ fn many_connections_with_unfinished_heads_are_evicted_in_favour_of_small_ones() 
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// The server delays its reply to the ping with which a Go client measures bandwidth, but must send it eventually.
+/// Go clients send pings to measure bandwidth. The server delays its reply to them, but must send it eventually even if
+/// there is no other traffic.
 #[test]
 fn a_ping_without_other_traffic_gets_its_response() {
     const PING: u8 = 6;
@@ -110,7 +113,7 @@ fn a_ping_without_other_traffic_gets_its_response() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// Returns the bytes of the server up to the end of `wanted`.
+/// Reads from the server until the data ends with `wanted`, and returns everything that was read.
 fn read_until(socket: &mut TcpStream, wanted: &[u8]) -> Vec<u8> {
     let mut received = Vec::new();
     while !received.ends_with(wanted) {
@@ -121,7 +124,7 @@ fn read_until(socket: &mut TcpStream, wanted: &[u8]) -> Vec<u8> {
     received
 }
 
-/// Sends frames to a new server, and returns its bytes up to the end of `wanted`.
+/// Starts a server, sends it `frames`, and returns its output up to and including `wanted`.
 fn exchange(frames: &[u8], wanted: &[u8]) -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let running = start(dir.path(), LITTLE_MEMORY);
@@ -137,7 +140,8 @@ fn exchange(frames: &[u8], wanted: &[u8]) -> Vec<u8> {
 #[test]
 fn http_requests_that_repeat_a_large_header_are_refused_beyond_a_limit() {
     let post = &b"\x83\x86\x04\x0c/v3/kv/range"[..];
-    // The first request puts a header of 3,711 bytes into the table. Each of the others refers to it 17 times.
+    // The first request adds a header of 3,711 bytes to the HPACK table. Each later request repeats that header 17
+    // times, at one byte per repetition.
     let mut frames = frame(1, 4, 1, &[post, b"\x40\x01x\x7f\x80\x1c", &[b'a'; 3711]].concat());
     for stream in (3..=1201).step_by(2) {
         frames.extend(frame(1, 4, stream, &[post, &[0xbe; 17]].concat()));
@@ -149,7 +153,8 @@ fn http_requests_that_repeat_a_large_header_are_refused_beyond_a_limit() {
 #[test]
 fn a_health_watch_responds_only_to_its_first_message() {
     let head = b"\x83\x86\x04\x1c/grpc.health.v1.Health/Watch\x0f\x10\x10application/grpc";
-    // A thousand empty messages, and a part of one that ends the call.
+    // 5,001 zero bytes are a thousand empty gRPC messages of five bytes each, followed by a truncated message that ends
+    // the call.
     let frames = [frame(1, 4, 1, head), frame(0, 1, 1, &[0; 5001])].concat();
     assert!(exchange(&frames, b"unexpected EOF").len() < 1000);
 }
@@ -250,7 +255,7 @@ fn a_stream_with_many_messages_lets_other_calls_run() {
 
 #[test]
 fn the_messages_of_open_streams_are_refused_beyond_their_memory() {
-    // A renewal with an unknown field of 2,000,000 bytes.
+    // A lease renewal that is padded with an unknown protobuf field of 2,000,000 bytes.
     let request = [&b"\x7a\x80\x89\x7a"[..], &[0; 2_000_000]].concat();
     let message = super::compression::zipped(&request);
     let mut frames = Vec::new();
@@ -299,7 +304,7 @@ fn a_websocket_that_does_not_read_its_pongs_cannot_send_more_pings() {
     socket
         .set_write_timeout(Some(Duration::from_millis(500)))
         .unwrap();
-    // These are 130 MB, which is more than the kernel buffers in both directions.
+    // We try to send 130 MB of pings, which is more than the kernel can buffer in both directions together.
     let pings = [&b"\x89\xfd\0\0\0\0"[..], &[0; 125]].concat().repeat(1000);
     assert!((0..1000).any(|_| socket.write_all(&pings).is_err()));
     drop(socket);
@@ -320,7 +325,7 @@ fn unfinished_json_bodies_are_refused_beyond_their_memory() {
             let request = Client::request("/v3/maintenance/status").body(()).unwrap();
             let (response, mut send) = requests.send_request(request, false).unwrap();
             send.send_data(body.clone(), false).unwrap();
-            // Capacity is free again when the body is sent.
+            // Wait until the body has been sent, which is when the stream has send capacity again.
             send.reserve_capacity(1);
             std::future::poll_fn(|cx| send.poll_capacity(cx)).await;
             send.reserve_capacity(0);
@@ -389,7 +394,7 @@ fn stalled_streams_do_not_block_other_calls_of_their_connection() {
                 Client::request("/v3electionpb.Election/Observe").header("content-type", "application/grpc");
             let (response, mut send) = requests.send_request(request.body(()).unwrap(), false).unwrap();
             send.send_data(body.clone(), false).unwrap();
-            // The stream has capacity again when its body has been sent.
+            // Wait until the body has been sent, which is when the stream has send capacity again.
             send.reserve_capacity(1);
             std::future::poll_fn(|cx| send.poll_capacity(cx)).await;
             open.push((response, send));
@@ -418,7 +423,8 @@ fn an_idle_client_may_ping_at_the_allowed_rate() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// A connection on which no response can be sent until the client opens the window of its stream.
+/// Connects with an initial flow-control window of zero, so the server can't send response data on a stream until the
+/// client opens its window.
 fn connect_with_closed_windows(running: &Running) -> TcpStream {
     let mut socket = connect(running);
     let settings = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
@@ -474,7 +480,8 @@ fn requests_that_pile_up_behind_backpressure_are_charged_but_not_refused() {
     let memory = &running.server.common.shared.memory;
     let _others = memory.reserve(budget::Purpose::Responses, 21 << 20);
     let mut socket = connect_with_closed_windows(&running);
-    // Renewals with an unknown field of 1,000 bytes, and a last one whose lease ID marks the last response.
+    // Send 600 renewals, each padded with an unknown field of 1,000 bytes. A final renewal has a distinctive lease ID,
+    // by which we recognize the last response.
     let padded = framed(&[&b"\x7a\xe8\x07"[..], &[0; 1000]].concat());
     let renewals = [&padded.repeat(600)[..], &framed(b"\x08\xb9\xe0\x01")].concat();
     let frames = [
@@ -494,8 +501,8 @@ fn sockets_count_as_anonymous_until_their_handshake_has_ended() {
     let dir = tempfile::tempdir().unwrap();
     let tls = ["--listen-client-urls=https://127.0.0.1:0", "--auto-tls"];
     let running = start(dir.path(), &[LITTLE_MEMORY, &tls].concat());
-    // Anonymous connections share 8 MiB. This budget takes nearly all of it, so it is evicted if the socket that is
-    // still in its handshake counts as anonymous too.
+    // All anonymous connections share 8 MiB, and we reserve nearly all of it here. If a socket that is still in its TLS
+    // handshake also counts as anonymous, opening one exceeds the limit and evicts our reservation.
     let anonymous = running.server.common.shared.memory.child();
     let _held = anonymous.reserve(budget::Purpose::Requests, (15 << 19) - 1000);
     assert!(!anonymous.is_evicted());

@@ -77,7 +77,8 @@ fn one_address_serves_tls_and_plain_text() {
     plain.put("foo", "bar");
     let mut secure = Client::connect_secure(&running.client, &client);
     assert_eq!(secure.get("foo").as_deref(), Some("bar"));
-    // This response is larger than the kernel's buffers. The buffered rest must be sent without further requests.
+    // Build a response that is larger than the kernel's socket buffers. The server must flush the remainder by itself,
+    // without being prompted by another request.
     let value = "x".repeat(1 << 20);
     for at in 0..24 {
         secure.put(&format!("large{at}"), &value);
@@ -297,7 +298,7 @@ fn cve_2018_16886_a_certificate_names_no_user_of_the_gateway() {
     stream.write_all((head + body).as_bytes()).unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
-    // The error says that the client's own name is ignored, too.
+    // The error message explains that the name in the client's own certificate is ignored as well.
     let refused = "CommonName of client sending a request against gateway will be ignored";
     assert!(
         response.starts_with("HTTP/1.1 400") && response.contains(refused),

@@ -11,14 +11,14 @@ use prost::Message;
 
 use super::{Call, FakeMember, TestProxy, run};
 
-/// The lease of the proxy, and that of another one.
+/// The lease IDs of the proxy under test and of another proxy.
 const OWN: i64 = 7;
 const OTHER: i64 = 8;
 
 const KEY: &str = "k";
 const LEASING_KEY: &str = "_leasing/k";
 
-/// A proxy with a leasing session, and its watch of the leasing keys.
+/// Starts a proxy with leasing enabled. Returns the fake member, the proxy, and the proxy's watch on the leasing keys.
 async fn start() -> (FakeMember, TestProxy, Call) {
     let mut member = FakeMember::start(1000).await;
     let proxy = TestProxy::start(&member, "--experimental-leasing-prefix=_leasing/").await;
@@ -97,7 +97,7 @@ fn first_of(txn: &pb::TxnRequest) -> Option<&Request> {
     txn.success.first()?.request.as_ref()
 }
 
-/// Whether a transaction puts the key for a client.
+/// Whether a transaction carries a client's put of `KEY`, as opposed to a change of its leasing key.
 fn is_write(txn: &pb::TxnRequest) -> bool {
     matches!(first_of(txn), Some(Request::RequestPut(put)) if put.key == KEY)
 }
@@ -112,7 +112,7 @@ async fn read(proxy: &TestProxy) -> String {
     String::from_utf8(response.kvs[0].value.to_vec()).unwrap()
 }
 
-/// Reads the key while the member responds to one call.
+/// Reads the key through the proxy, and has the fake member answer the resulting call.
 async fn read_from(
     proxy: &TestProxy,
     member: &mut FakeMember,
@@ -137,7 +137,7 @@ async fn put(proxy: &TestProxy) -> Result<pb::PutResponse, Status> {
     proxy.call(Method::Put, &request).await
 }
 
-/// Writes the key while the member responds to one call.
+/// Writes the key through the proxy, and has the fake member answer the resulting call.
 async fn write(proxy: &TestProxy, member: &mut FakeMember, revision: i64) {
     let response = written(revision);
     let (result, request) = tokio::join!(put(proxy), answer_txn(member, &response));
@@ -243,9 +243,8 @@ fn a_session_that_has_missed_events_revokes_its_lease() {
     });
 }
 
-/// 1. A read acquires the key, but its response is late.
-/// 2. A write finds that this proxy owns the key, and gives it up.
-/// 3. The response to the read arrives, with the old value.
+/// Tests this race: a read acquires the key, but its response is delayed. Meanwhile, a write finds that this proxy owns
+/// the key, and gives it up. When the read's response finally arrives, its old value must not be cached.
 #[test]
 fn a_late_response_does_not_bring_back_a_key() {
     run(async {
@@ -272,9 +271,8 @@ fn a_late_response_does_not_bring_back_a_key() {
     });
 }
 
-/// 1. A write waits for another owner of its key.
-/// 2. That owner gives it up, and a read acquires it for this proxy.
-/// 3. The write succeeds.
+/// Tests this race: a write is waiting for another proxy to give up the key. When that proxy does, a read acquires the
+/// key for our proxy and caches its value. The write then succeeds, and must invalidate the cached value.
 #[test]
 fn a_write_replaces_the_value_that_a_read_has_stored_while_it_waited() {
     run(async {
@@ -283,7 +281,7 @@ fn a_write_replaces_the_value_that_a_read_has_stored_while_it_waited() {
             answer_txn(&mut member, &owned_by(OTHER, 3)).await;
             answer_txn(&mut member, &pb::TxnResponse::default()).await;
             let reading = read(&proxy);
-            // The write tries again from time to time.
+            // The waiting write retries periodically, so its transactions can arrive before the read's.
             let acquire = async {
                 loop {
                     let mut call = member.call(Method::Txn).await;
@@ -310,9 +308,8 @@ fn a_write_replaces_the_value_that_a_read_has_stored_while_it_waited() {
     });
 }
 
-/// 1. A write has emptied the stored value, and a read asks the member for the new one.
-/// 2. The key is given up, acquired again, and written.
-/// 3. The response to the read arrives.
+/// Tests this race: after a write has cleared the cached value, a read asks the member for the new value. Before the
+/// response arrives, the key is given up, acquired again and written. The late response must not be cached.
 #[test]
 fn a_late_response_is_not_stored_for_a_newer_owner() {
     run(async {

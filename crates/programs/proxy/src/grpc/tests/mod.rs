@@ -30,10 +30,10 @@ use crate::grpc::members::Members;
 use crate::grpc::pages::Pages;
 use crate::grpc::services::Services;
 
-/// A test that takes longer has failed.
+/// The timeout for a whole test.
 const TEST_MAX: Duration = Duration::from_secs(60);
 
-/// Runs a test on one thread, as the proxy needs it.
+/// Runs a test on a single-threaded runtime, which the proxy requires.
 pub fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -47,7 +47,7 @@ pub fn run(test: impl Future<Output = ()>) {
     );
 }
 
-/// A member that passes its calls to the test.
+/// A fake member that hands each incoming call to the test, which decides how to respond.
 pub struct FakeMember {
     address: String,
     calls: UnboundedReceiver<Call>,
@@ -128,12 +128,12 @@ async fn serve(socket: TcpStream, calls_max: u32, calls: UnboundedSender<Call>) 
             received: Joiner::default(),
             responses: response.send_response(Response::new(()), false).unwrap(),
         };
-        // The test may have ended.
+        // Sending fails if the test has already ended, which is fine.
         let _ = calls.send(call);
     }
 }
 
-/// A call of the proxy.
+/// A call that the fake member has received from the proxy.
 pub struct Call {
     path: String,
     pub token: Option<String>,

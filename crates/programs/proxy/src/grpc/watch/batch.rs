@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prost::Message;
 use types::Revision;
 
-/// The events that a watcher receives, and their form.
+/// A watcher's options, which decide which events it receives and whether they include the previous value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options {
     pub prev_kv: bool,
@@ -21,7 +21,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// The filters of a request.
+    /// Builds the options from the `prev_kv` and `filters` fields of a watch request.
     pub fn new(prev_kv: bool, filters: &[i32]) -> Options {
         Options {
             prev_kv,
@@ -48,8 +48,8 @@ pub struct Batch {
     events: Vec<Event>,
     /// The lazily encoded events for each combination of options, indexed by `Options::number`.
     encoded: [OnceCell<Bytes>; 8],
-    /// Set if several watchers share the batch. Holds the root budget, to which the encoded events are then charged,
-    /// and the number of watchers.
+    /// Who pays for the memory of the encoded events when several watchers share this batch: the proxy-wide budget,
+    /// along with the number of those watchers. `None` if the batch isn't shared.
     pub payer: Option<(Budget, usize)>,
 }
 
@@ -74,7 +74,7 @@ impl Batch {
         self.events.last().map_or(Revision::ZERO, revision)
     }
 
-    /// The memory that the batch needs, without the encoded forms.
+    /// The approximate memory of the events, not counting their cached encodings.
     pub fn len(&self) -> usize {
         self.events.iter().map(Event::encoded_len).sum()
     }
@@ -94,8 +94,11 @@ impl Batch {
         }
     }
 
-    /// How many bytes of `encoded` (from [`Batch::encoded`]) are exempt from a client's own budget. Each client still
-    /// pays its share, because otherwise stalled clients could fill the root budget and get healthy clients evicted.
+    /// How many bytes of `encoded` (from [`Batch::encoded`]) are not charged to an individual client, because several
+    /// watchers share them.
+    ///
+    /// With `n` watchers, each client is still charged for `1/n` of the bytes. If shared bytes were free, stalled
+    /// clients could fill the proxy-wide budget and get healthy clients disconnected.
     pub fn shared_bytes(&self, encoded: &Bytes) -> usize {
         match &self.payer {
             Some((root, watchers)) if encoded.len() >= root.negligible_bytes() => {

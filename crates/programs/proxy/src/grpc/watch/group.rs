@@ -54,12 +54,12 @@ pub struct Group {
 struct Recent {
     batches: VecDeque<(Rc<Batch>, Reservation)>,
     bytes: usize,
-    /// `batches` has all events from this revision on.
+    /// The start of the history: `batches` holds every event from this revision on.
     from: Revision,
 }
 
 impl Group {
-    /// A group that begins with the events of revision `next`, or `None` if there is no memory for it.
+    /// Creates a group whose watch starts at revision `next`. Returns `None` if there is no memory for it.
     pub fn new(
         span: Span,
         token: Option<String>,
@@ -116,7 +116,7 @@ impl Group {
         }
         watcher.set_group(self);
         self.change(|watchers| watchers.insert(watcher.number, watcher));
-        // Wake the group's task, which may be paused because none of the existing watchers has room.
+        // Wake the group's task. It may have stopped reading because the queues of all existing watchers were full.
         self.changed.notify_one();
     }
 
@@ -133,7 +133,7 @@ impl Group {
         self.change(std::mem::take).into_values().collect()
     }
 
-    /// Changes the set of watchers, and updates the number of those that share a watch.
+    /// Applies `change` to the set of watchers, and updates the metric that counts coalesced watchers.
     fn change<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Rc<Watcher>>) -> T) -> T {
         let mut watchers = self.watchers.borrow_mut();
         let shared = &self.metrics.watchers_shared;
@@ -143,13 +143,13 @@ impl Group {
         result
     }
 
-    /// Asks the member for its revision as soon as possible.
+    /// Makes the group's task send a progress request to the member as soon as possible.
     pub fn ask_for_progress(&self) {
         self.wants_progress.set(true);
         self.changed.notify_one();
     }
 
-    /// Whether a client waits for the progress of one of the watchers.
+    /// Whether any watcher in this group has a client that is waiting for a progress response.
     pub fn awaits_progress(&self) -> bool {
         self.watchers
             .borrow()
@@ -163,7 +163,7 @@ impl Group {
         watchers.is_empty() || watchers.values().any(|watcher| watcher.has_room())
     }
 
-    /// A number that changes when the queue of a watcher regains room.
+    /// A counter that changes whenever a watcher's full queue gets room again.
     pub fn turns(&self) -> u64 {
         let watchers = self.watchers.borrow();
         watchers
@@ -172,7 +172,7 @@ impl Group {
             .sum()
     }
 
-    /// Whether all clients keep up with their watchers.
+    /// Whether every watcher's client is reading its events fast enough.
     pub fn is_current(&self) -> bool {
         self.watchers
             .borrow()
@@ -185,7 +185,8 @@ impl Group {
     pub fn deliver(&self, mut batch: Batch) -> Vec<Rc<Watcher>> {
         batch.payer = (self.len() > 1).then(|| (self.memory.clone(), self.len()));
         let batch = Rc::new(batch);
-        // Find the slow watchers before queuing anything, so that all watchers of one client get the same verdict.
+        // Decide which watchers are too slow before queuing anything. Queuing could fill a client's queue halfway
+        // through, and we would then keep some of its watchers and remove others.
         let slow: Vec<Rc<Watcher>> = self.change(|watchers| {
             // If no client has room, keep only the client with the shortest queue. If we kept all of them, a stalled
             // client's queue would grow each time another client made room.
@@ -212,7 +213,8 @@ impl Group {
         let mut recent = self.recent.borrow_mut();
         loop {
             let fits = recent.bytes + batch.len() <= RECENT_BYTES_MAX && recent.batches.len() < RECENT_MAX;
-            // The history is only an optimization, so all groups together may use just a sixteenth of the memory.
+            // The history of recent events is only an optimization, so the histories of all groups together may use at
+            // most a sixteenth of the memory limit.
             let is_spare = self.memory.total_for(Purpose::Events) + batch.len() <= self.memory.limit() / 16;
             if fits
                 && is_spare

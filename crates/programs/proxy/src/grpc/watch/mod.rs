@@ -46,23 +46,27 @@ use crate::grpc::store::Store;
 
 /// Pause before a group tries to reach a member again, or repeats a request for progress.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How many times to retry a call after a "no leader" error, per additional endpoint. One retry each wouldn't be
-/// enough: concurrent calls share the round robin, so a call may land on the same member several times.
+/// How many times to retry a call after a "no leader" error, for each endpoint beyond the first. One retry per endpoint
+/// wouldn't be enough, because concurrent calls advance the same round-robin counter, so a call's retries may land on
+/// the same member several times.
 const LEADER_ATTEMPTS: usize = 8;
-/// The most watchers of one client stream, so that a client that forgets to cancel its watches leaves memory for others.
+/// The maximum number of watchers on one client stream. It stops a client that forgets to cancel its watches from using
+/// up the memory that others need.
 const STREAM_WATCHERS_MAX: usize = 1 << 14;
 /// The memory of a watcher, without its key range.
 const WATCHER_BYTES: usize = 512;
-/// How often a group that catches up asks whether it has received all events.
+/// How often a group that is catching up sends a progress request, to find out whether it has received all events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to recheck the permissions of watchers whose token differs from their group's.
+/// How often to recheck a watcher's permissions if its auth token isn't the one that opened the shared watch on the
+/// member.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a group keeps its watch open while it isn't reading. The member charges the unsent events to the
-/// connection, which all groups share, so a stalled watch must not stay open for long.
+/// How long a group keeps its watch on the member open after it has stopped reading because its clients are slow. The
+/// member counts unsent events against our connection's memory budget, and all groups share that connection, so a
+/// stalled watch must not stay open for long.
 const UNREAD_MAX: Duration = Duration::from_secs(5);
 
-// The texts of etcd (mvcc/watcher.go).
+// These error messages match etcd's (mvcc/watcher.go).
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
@@ -70,7 +74,7 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 pub struct Watches {
     store: Rc<Store>,
     metrics: Rc<Metrics>,
-    /// The groups of each range. There is usually one.
+    /// The watcher groups for each key range. A range usually has only one group.
     groups: RefCell<HashMap<Span, Vec<Rc<Group>>>>,
     watchers_made: Cell<u64>,
     memory: Budget,
@@ -80,13 +84,14 @@ pub struct Watches {
     header: Cell<ResponseHeader>,
 }
 
-/// How the watch of a group has ended.
+/// Why a group's watch on the member has ended.
 enum Ended {
     /// The group has no watchers, or they have joined another group.
     Empty,
-    /// All watchers of the group are too slow.
+    /// We closed the watch because all of the group's clients are reading too slowly.
     Unread,
-    /// The watch was opened at the current revision, but that is already past revisions which the group needs.
+    /// We opened the watch without a start revision, but the member was already ahead of the group, so the watch would
+    /// have skipped events.
     TooLate,
     /// The member has canceled the watch.
     Canceled(WatchResponse),
@@ -105,12 +110,12 @@ impl Watches {
         })
     }
 
-    /// The queue for the responses to a client.
+    /// Creates the response queue for a client's watch stream.
     pub fn outbox(&self, record: CallRecord, call: Reservation) -> Rc<Outbox> {
         Outbox::new(record, self.room.clone(), call)
     }
 
-    /// Serves the call `Watch` of a client.
+    /// Serves a client's `Watch` call.
     pub async fn serve(
         self: Rc<Self>,
         requests: Requests,
@@ -163,7 +168,7 @@ impl Watches {
                 None => {}
             }
         }
-        // etcd keeps the stream open after the client's last request.
+        // As in etcd, keep the stream open and delivering events after the client has finished sending requests.
         std::future::pending().await
     }
 
@@ -325,10 +330,12 @@ impl Watches {
         Some(group)
     }
 
-    /// Follows the events of a group until it has no watchers.
+    /// The task of a group. It keeps a watch open on a member, reconnecting as needed, until the group has no watchers
+    /// left.
     async fn run(self: Rc<Self>, group: Rc<Group>) {
-        // Members send no progress notifications to a watch whose start revision is in the future. A group that is up
-        // to date therefore first tries a watch without a start revision ("from now").
+        // If the group is up to date, its next revision is still in the future, and members send no progress
+        // notifications to a watch that starts in the future. Such a group therefore first tries a watch without a
+        // start revision ("from now").
         let mut from_now = group.next() > Revision(self.header.get().revision);
         let mut attempts = self.leader_attempts();
         while !group.is_empty() {
@@ -351,7 +358,8 @@ impl Watches {
                     return self.canceled(&group, &refusal);
                 }
                 Err(status) if attempts > 0 && status.message == NO_LEADER.message => attempts -= 1,
-                // The clients connect again, and then wait until there is a leader.
+                // These clients asked to fail if there is no leader, so end their streams. They will reconnect and wait
+                // for a leader.
                 Err(status) if group.span.requires_leader && status.message == NO_LEADER.message => {
                     for watcher in group.take_all() {
                         watcher.stream.outbox.end(Err(NO_LEADER));
@@ -373,7 +381,8 @@ impl Watches {
         }
     }
 
-    /// Opens the watch of a group, and delivers its events. A member that accepts the watch resets `attempts`.
+    /// Opens the group's watch on a member, and delivers its events. `attempts` counts the remaining retries after "no
+    /// leader" errors, and is reset once a member accepts the watch.
     async fn follow(
         self: &Rc<Self>,
         group: &Rc<Group>,
@@ -428,7 +437,7 @@ impl Watches {
                         if *from_now && response.header.is_some_and(|header| Revision(header.revision) >= group.next()) {
                             return Ok(Ended::TooLate);
                         }
-                        // The next watch tries "from now" first.
+                        // If this watch breaks, first try to reopen it without a start revision.
                         *from_now = true;
                     }
                     self.receive(group, response);
@@ -446,8 +455,9 @@ impl Watches {
     }
 
     async fn wait_for_room(&self, group: &Group) {
-        // Also stop waiting if a queue had room only briefly. A busier group may refill the queue before we run, and
-        // would starve this group unless we deliver one response anyway.
+        // Stop waiting as soon as any queue has had room, even if it is full again by now. A busier group that writes
+        // to the same client may always refill the queue before this task runs. To avoid starving this group, we then
+        // deliver one response anyway.
         let turns = group.turns();
         while !group.has_room() && group.turns() == turns {
             tokio::select! {
@@ -461,8 +471,8 @@ impl Watches {
         let header = response.header.unwrap_or_default();
         if response.created {
             if Revision(header.revision) + 1 < group.next() {
-                // The revision went backwards, so the cluster may have been restored from a snapshot. Our history could
-                // then differ from the cluster's.
+                // The revision went backwards, so the cluster may have been restored from a snapshot. The events that
+                // we remember may no longer exist there, so new watchers must not receive them.
                 group.forget_recent();
             }
             return;
@@ -475,8 +485,9 @@ impl Watches {
                 return;
             }
             let batch = Batch::new(header, response.events);
-            // Slow watchers resume at this batch. There were no events since their previous one, and the revisions in
-            // between may already be compacted.
+            // Watchers that are too slow for this batch move to a new group, which starts at the batch's first
+            // revision. Starting earlier would gain nothing, since they have received all earlier events, and it could
+            // fail because those revisions may have been compacted.
             let next = batch.first();
             let slow = group.deliver(batch);
             add(&self.metrics.events_shared, group.len().saturating_sub(1) as u64);
@@ -501,7 +512,8 @@ impl Watches {
         }
     }
 
-    /// Merges this group into another group for the same range, if the other group has all the events that it needs.
+    /// Moves the watchers of `group` into another group for the same key range, if that group can continue their events
+    /// without a gap.
     fn merge(&self, group: &Rc<Group>) {
         if !group.is_current() {
             return;
@@ -524,9 +536,9 @@ impl Watches {
 
     /// Handles the member's cancellation of a group's watch.
     ///
-    /// After a compaction, only watchers that need compacted revisions are canceled. Otherwise the group's token is
-    /// taken to be the cause, so clients with that token are disconnected and can reconnect with a fresh token. In both
-    /// cases, the remaining watchers carry on.
+    /// After a compaction, only watchers that need compacted revisions are canceled. For any other cancellation, we
+    /// assume that the auth token which opened the watch is no longer accepted. Clients with that token are
+    /// disconnected, so that they reconnect with a fresh one. In both cases, the remaining watchers carry on.
     fn canceled(self: &Rc<Self>, group: &Rc<Group>, response: &WatchResponse) {
         let (canceled, others): (Vec<_>, Vec<_>) =
             group
@@ -570,7 +582,7 @@ impl Drop for OpenStream {
     }
 }
 
-/// Whether another attempt with the same token would fail, too.
+/// Whether an error with this code is permanent, so that retrying with the same auth token would be pointless.
 fn is_refusal(code: Code) -> bool {
     matches!(
         code,
@@ -578,7 +590,8 @@ fn is_refusal(code: Code) -> bool {
     )
 }
 
-/// Whether a range contains any key. An empty end means a single key, and `\0` no end.
+/// Whether a key range is non-empty. An empty `range_end` means a single key, and `\0` means that the range is
+/// unbounded.
 fn is_range(key: &Bytes, range_end: &Bytes) -> bool {
     range_end.is_empty() || **range_end == *b"\0" || range_end > key
 }

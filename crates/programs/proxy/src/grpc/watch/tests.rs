@@ -97,7 +97,8 @@ fn a_late_watcher_receives_each_event_once() {
     assert_eq!(early.revisions(), [1, 2, 3, 4, 5, 6, 7, 8]);
     assert_eq!(late.revisions(), [3, 4, 5, 6, 7, 8]);
     assert_eq!(future.revisions(), [7, 8]);
-    // Old events are forgotten, and then a watcher cannot join from the beginning.
+    // These large events push the oldest ones out of the group's history, so a watcher can no longer join at revision
+    // 3.
     (9..=12).for_each(|revision| drop(put(&group, revision, 100 << 10)));
     assert!(!group.covers(Revision(3)) && group.covers(Revision(12)));
 }
@@ -139,7 +140,7 @@ fn a_slow_client_leaves_the_group_without_losing_an_event() {
     assert_eq!(left.iter().map(|watcher| watcher.number).collect::<Vec<_>>(), [2]);
     assert_eq!((fast.revisions(), group.len()), (vec![2], 1));
     assert_eq!((slow.revisions(), slow.watcher.next()), (vec![1], Revision(2)));
-    // It can join again, because the group remembers the event.
+    // The slow watcher can rejoin, because the event that it missed is still in the group's history.
     group.join(slow.watcher.clone());
     assert_eq!(slow.revisions(), [2]);
 }
@@ -168,7 +169,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
         .iter()
         .map(|response| (response.watch_id, response.header));
     assert_eq!(found.collect::<Vec<_>>(), [(NO_WATCH_ID, Some(header(7)))]);
-    // A notification that no client has asked for goes to the watchers that want it.
+    // A periodic progress notification only goes to watchers that have enabled progress notifications.
     groups.iter().for_each(|group| group.progress(&header(10), false));
     let ids: Vec<i64> = client
         .responses()
@@ -177,7 +178,8 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
         .collect();
     assert_eq!(ids, [1]);
 
-    // No progress response here: a client that has event 11 would get it again if it resumed from revision 10.
+    // The client receives event 11 while its progress request is pending. It must not get a progress response for
+    // revision 10, because resuming from there would deliver event 11 twice.
     stream.request_progress();
     groups[0].progress(&header(10), true);
     put(&groups[0], 11, 1);
@@ -185,7 +187,8 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
     groups[1].progress(&header(11), true);
     assert_eq!(client.responses(), []);
 
-    // Nor if a watcher was created after the request, since resuming would skip its events or precede its start.
+    // There is also no progress response if a watcher was created after the progress request. Resuming from the
+    // reported revision would skip events for a watcher that starts at 1, and be too early for one that starts at 100.
     for start in [1, 100] {
         stream.request_progress();
         let permit = Reservation::default();
@@ -196,7 +199,7 @@ fn a_progress_response_waits_for_all_watchers_of_the_client() {
         stream.watchers.borrow_mut().remove(&2);
     }
 
-    // The progress doesn't apply to a canceled watcher, so the client must see the cancellation first.
+    // The progress response says nothing about a canceled watcher, so the client must receive the cancellation first.
     stream.request_progress();
     groups[0].progress(&header(12), true);
     stream.end_watcher(&WatchResponse {
@@ -291,7 +294,7 @@ fn all_watchers_of_a_group_share_an_event() {
     let mut event_address = |client: &mut TestClient| match Pin::new(&mut client.reply).poll_frame(&mut cx) {
         Poll::Ready(Some(Ok(frame))) => {
             let mut piece = frame.into_data().unwrap();
-            // The event is the last part.
+            // Skip the small header chunks to reach the event, which is the last chunk of the message.
             while piece.chunk().len() < 1000 {
                 piece.advance(piece.chunk().len());
             }
@@ -430,7 +433,8 @@ fn watches_go_on_after_the_loss_of_their_member() {
         assert_eq!(start, 6);
         send_event(&mut watch, 7);
         assert_eq!(client.event().await, 7);
-        // A progress notification, and then an event that shows that the proxy has received both.
+        // Send a progress notification and then an event. Once the client has the event, we know that the proxy has
+        // handled both.
         watch.respond(&WatchResponse {
             header: header(20),
             ..WatchResponse::default()
@@ -482,7 +486,8 @@ fn a_watch_moves_on_from_a_member_without_a_leader() {
             send_created(&mut watch, 5);
             watch.end(Err(NO_LEADER));
         }
-        // The next member is ahead, so all further attempts must begin in the past.
+        // This member's revision is ahead of the group, so a watch without a start revision would skip events. All
+        // further attempts must start explicitly at revision 6.
         let (mut ahead, _) = next_watch(&mut member).await;
         send_created(&mut ahead, 1000);
         for _ in 0..=LEADER_ATTEMPTS {
@@ -552,7 +557,8 @@ fn a_watcher_with_another_token_than_its_group_is_checked_again() {
         let mut deleted = Client::watch(&proxy, &mut member, &[("token", "deleted")], 0).await;
         let check = member.call(Method::Range).await;
         assert_eq!(check.token.as_deref(), Some("deleted"));
-        // Even an overload error must end the stream, because an attacker could provoke it to keep watching.
+        // The stream must end even if the permission check only failed because of overload. Otherwise, a user who has
+        // lost access could provoke an overload in order to keep watching.
         check.end(Err(api::error::REQUEST_TOO_MANY_REQUESTS));
         assert_eq!(deleted.next().await.unwrap_err().code, Code::Unavailable);
         send_event(&mut watch, 6);
@@ -585,7 +591,8 @@ fn a_compaction_ends_only_watches_that_need_older_events() {
     });
 }
 
-/// A member sends no progress to a watch that starts in the future.
+/// Members send no progress notifications to a watch that starts at a future revision, so the proxy omits the start
+/// revision when it safely can.
 #[test]
 fn a_current_group_watches_from_now_unless_that_skips_a_revision() {
     run(async {
@@ -638,7 +645,7 @@ fn a_new_watcher_receives_no_event_from_before_a_restore() {
         member.disconnect();
         let (mut watch, _) = watched(&mut member).await;
         send_created(&mut watch, 5);
-        // This event shows that the proxy has received both responses.
+        // Once the client has this event, we know that the proxy has also handled the `created` response before it.
         send_event(&mut watch, 10);
         assert_eq!(old.event().await, 10);
         let mut new = Client::watch(&proxy, &mut member, &[], 0).await;
@@ -667,7 +674,7 @@ fn new_watches_are_refused_without_memory_for_them() {
         // Existing watches go on.
         send_event(&mut watch, 6);
         assert_eq!(client.event().await, 6);
-        // A client that is too slow for its group would need a new one.
+        // A slow client has to move to a new group. There is no memory for one, so its stream is closed.
         let mut slow = TestClient::new(1, 7);
         watches.separate(&span(), vec![slow.watcher.clone()], Revision(7));
         let mut cx = Context::from_waker(Waker::noop());

@@ -25,22 +25,22 @@ pub struct ClientStream {
     pub requires_leader: bool,
     pub watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     next_id: Cell<i64>,
-    /// No event that was queued for the client is newer than this revision.
+    /// An upper bound on the revisions of all events queued for this client so far.
     newest_event: Cell<Revision>,
-    /// The client has asked for the revision that all its watchers have reached.
+    /// Set while the client is waiting for a response to its progress request.
     progress: RefCell<Option<Progress>>,
 }
 
 struct Progress {
-    /// The watchers whose revision is not known yet.
+    /// The IDs of the watchers that haven't reported their revision yet.
     waiting: BTreeSet<i64>,
-    /// The smallest revision of the others.
+    /// The header with the lowest revision that any watcher has reported so far.
     reached: Option<ResponseHeader>,
 }
 
 /// A watcher of a client.
 pub struct Watcher {
-    /// Distinguishes the watchers of all streams.
+    /// Identifies the watcher across the whole proxy, whereas `id` is only unique within its stream.
     pub number: u64,
     pub id: i64,
     pub stream: Rc<ClientStream>,
@@ -68,7 +68,8 @@ impl ClientStream {
         })
     }
 
-    /// The ID for a new watcher, or `None` if the client has chosen one that is in use.
+    /// Returns the ID for a new watcher: `chosen`, or a free ID if `chosen` is 0. Returns `None` if `chosen` is already
+    /// in use.
     pub fn take_id(&self, chosen: i64) -> Option<i64> {
         let watchers = self.watchers.borrow();
         if chosen != 0 {
@@ -85,15 +86,17 @@ impl ClientStream {
         self.outbox.push(Piece::new(response.encode_to_vec().into()));
     }
 
-    /// Queues the last response of a watcher, and removes it.
+    /// Queues the final response for a watcher, and removes the watcher from the stream.
     pub fn end_watcher(&self, response: &WatchResponse) {
         self.respond(response);
         self.watchers.borrow_mut().remove(&response.watch_id);
-        // Do this last, because it may send a progress response for a revision that the ended watcher never reached.
+        // This may send a pending progress response, for a revision that the ended watcher never reached. We do it
+        // last, so that the client learns of the watcher's end first.
         self.reached(response.watch_id, None);
     }
 
-    /// Finds out which revision all watchers have reached. Without watchers there is no response, as in etcd.
+    /// Handles a client's progress request by finding out which revision all of its watchers have reached. As in etcd,
+    /// a stream without watchers gets no response.
     pub fn request_progress(&self) {
         let watchers = self.watchers.borrow();
         if watchers.is_empty() {

@@ -1,5 +1,5 @@
-//! Joins a new cluster through a discovery service: the member checks that the cluster is not full, registers
-//! itself, and waits for the others. The service is a trait, so that tests need none.
+//! Joins a new cluster through a discovery service: the member checks that the cluster is not full, registers itself,
+//! and waits for the others. The service is a trait, so that tests can use a fake.
 //!
 //! etcd: server/etcdserver/api/v3discovery/discovery.go, JoinCluster.
 
@@ -176,8 +176,8 @@ impl<'a, S: Service> Joining<'a, S> {
         self.log.log(line.with("memberKey", key).with("memberInfo", own));
     }
 
-    /// Waits until all members have registered. If the watch fails, this reads the registry again, so no member is
-    /// missed.
+    /// Waits until all members have registered. If the watch fails, this rereads the member list from the service, so
+    /// that no member is missed.
     async fn wait(&mut self, mut seen: Seen) -> Result<Seen, &'static str> {
         self.log_count("waiting for peers from discovery service", &seen);
         let prefix = registry::members_prefix(self.token);
@@ -216,7 +216,7 @@ impl<'a, S: Service> Joining<'a, S> {
         self.log.log(line);
     }
 
-    /// Starts a log line that names this discovery.
+    /// Starts a log line with the discovery token and endpoints as fields.
     fn line(&self, level: Level, text: &'static str) -> LogLine {
         LogLine::new(level, text)
             .with("discovery-token", self.token)

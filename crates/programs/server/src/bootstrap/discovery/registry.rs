@@ -25,7 +25,7 @@ pub fn member_key(token: &str, member_id: MemberId) -> String {
     join(&[PREFIX, token, "members", &format!("{member_id:x}")])
 }
 
-/// Go's `path.Join` of an absolute path.
+/// Joins the parts into a normalized absolute path, like Go's `path.Join`.
 fn join(parts: &[&str]) -> String {
     let mut names: Vec<&str> = Vec::new();
     for name in parts.iter().flat_map(|part| part.split('/')) {
@@ -104,7 +104,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Whether the member is among the first `size`, or would be if it registered now.
+    /// Whether the member is among the first `size` members to register, or would be if it registered now.
     pub fn has_room_for(&self, member_id: MemberId, size: usize) -> bool {
         let key = member_key(&self.token, member_id);
         let place = self.entries.iter().position(|entry| entry.key == key);

@@ -39,7 +39,7 @@ pub struct SelfJoin<'a> {
     pub given: &'a config::Config,
     pub disk: &'a Arc<dyn Disk>,
     pub dialer: &'a Dialer,
-    /// The listeners are bound, and nothing else accepts their connections yet.
+    /// The server's listeners. They are already bound, but nothing else accepts connections on them yet.
     pub listeners: &'a [Listener],
     pub log: &'a Log,
 }
@@ -47,21 +47,21 @@ pub struct SelfJoin<'a> {
 impl SelfJoin<'_> {
     /// Takes the place of [`super::before_opening`] if `--join` is set.
     ///
-    /// # Errors
-    /// If the operator has to change a setting.
+    /// # Errors If the join can't succeed until the operator changes a setting.
     pub fn before_opening(&self, config: &mut Config) -> Result<(), StartError> {
         if config.force_new_cluster {
-            // There is nothing to join. If the WAL is missing, opening the member will reject this flag.
+            // `--force-new-cluster` overrides `--join`. If there is no WAL to recover from, the error is reported when
+            // the member is opened.
             return Ok(());
         }
         let marker = config.wal_dir().join(wal::JOIN_MARKER);
         let has = |name| matches!(self.disk.metadata(&config.wal_dir().join(name)), Ok(Some(_)));
         let must_join = has(wal::JOIN_MARKER) && !has(wal::EXCHANGE_MARKER);
-        // Damage is reported later, when the member is opened.
+        // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
         if must_join || !wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
             self.join(config)?;
-            // Keep the join marker until a WAL exists. Otherwise, a restart without `--join` would found an empty
-            // cluster.
+            // Keep the marker of an unfinished join until a WAL exists. Without the marker, a restart without `--join`
+            // would create a new, empty cluster.
             if wal::awaits_join(&**self.disk, &config.wal_dir()) {
                 return Ok(());
             }
@@ -152,9 +152,9 @@ impl SelfJoin<'_> {
             Step::Change(change) => {
                 self.version(&cluster, config, once)?;
                 session.apply(&change, &cluster)?;
-                // Forget `--join-replaces` after the first change, so that a join removes at most one member. If we
-                // have just removed the old entry with our own peer URL, the flag may only be left over from an earlier
-                // join.
+                // Ignore `--join-replaces` after the first membership change, so that a join removes at most one
+                // member. For example, we may just have removed the old member with our own peer URL, while the flag is
+                // a leftover from an earlier join and names someone else.
                 replaces.clear();
                 Ok(false)
             }

@@ -1,7 +1,7 @@
 //! Checks which of the advertised peer URLs really lead to this process.
 //!
-//! A joining server replaces an old member that has the same peer URL. If its settings were copied from another
-//! machine, it could otherwise remove that machine's member while the machine is merely rebooting.
+//! A joining server replaces an old member that has the same peer URL. Without this check, a server whose settings were
+//! copied from another machine could remove that machine's member while the machine is merely rebooting.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
@@ -14,11 +14,11 @@ use listener::{Listener, ListenerKind, ListenerSocket};
 /// The timeout for connecting, and again for the test bytes to arrive.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
-/// The most accepted connections that we keep open while waiting for their first bytes.
+/// The maximum number of accepted connections that we keep open while waiting for their first bytes.
 const SILENT_MAX: usize = 64;
 
 /// Returns the URLs that lead to a peer listener of this process. As a side effect, this closes any connections waiting
-/// in the listeners' backlog, which other members opened to reach our predecessor.
+/// in the listeners' backlog, which other members opened to reach the member that used this URL before.
 pub fn verify(urls: &[Url], listeners: &[Listener]) -> Vec<String> {
     let peers: Vec<&Listener> = listeners
         .iter()

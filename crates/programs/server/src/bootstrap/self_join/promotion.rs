@@ -20,8 +20,8 @@ const ERROR_PAUSE: Duration = Duration::from_secs(10);
 pub fn start_auto_promotion(config: &Config, shared: &Arc<Shared>, log: &Log) -> std::io::Result<()> {
     let (config, shared, log) = (config.clone(), shared.clone(), log.clone());
     let run = move || {
-        // Wait until the member list is current. That holds once the member is ready, because it has then applied an
-        // entry that this process proposed.
+        // Wait until the member is ready, because only then is its member list up to date. A ready member has applied
+        // an entry that this process proposed, and therefore all earlier entries too.
         while !shared.is_ready() && !shared.raft_status.is_stopped() {
             thread::sleep(PAUSE);
         }

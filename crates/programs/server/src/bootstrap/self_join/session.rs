@@ -15,9 +15,10 @@ use crate::bootstrap::StartError;
 /// The timeouts are the defaults of etcdctl.
 const DIAL_MAX: Duration = Duration::from_secs(2);
 const REQUEST_MAX: Duration = Duration::from_secs(5);
-/// The largest response. A member list is far smaller.
+/// The response size limit, far above any realistic member list.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// The minimum time between two log lines about waiting. `REPEAT_PAUSE` applies if the reason hasn't changed.
+/// The minimum time between two log lines that explain why we are waiting. The longer `REPEAT_PAUSE` applies if the
+/// reason is the same as last time.
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
 const REPEAT_PAUSE: Duration = Duration::from_secs(30);
 
@@ -73,7 +74,7 @@ impl Session {
         Ok(())
     }
 
-    /// Logs a reason for waiting, unless the last such line is too recent.
+    /// Logs why we are waiting, unless we have done so too recently.
     pub fn report(&mut self, text: &str, reason: String) {
         let is_due = self.reported.as_ref().is_none_or(|(last, at)| {
             at.elapsed()

@@ -18,7 +18,7 @@ const OWN_URLS: &str = "a=http://a:1";
 struct FakeService {
     size: Option<&'static str>,
     entries: Vec<Entry>,
-    /// The results of the calls of `changes`. A further call panics.
+    /// The results that successive calls to `changes` return. A call panics if none are left.
     changes: VecDeque<Result<Vec<Entry>, String>>,
     /// How many of the next requests fail.
     failures: u32,
@@ -202,6 +202,6 @@ fn a_broken_watch_is_replaced_by_a_new_one() {
         ..FakeService::default()
     });
     assert_eq!(join(&service).0, names(&["a", "b"]));
-    // Both results were used: the error, and the change that the second watch reported.
+    // The join consumed both scripted results: the error from the first watch, and the change from the second.
     assert!(service.borrow().changes.is_empty());
 }

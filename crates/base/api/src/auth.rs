@@ -10,7 +10,8 @@ use crate::error::{self, Status};
 pub struct Claims {
     /// The user name.
     pub user: String,
-    /// The auth revision when the token was made. A later change of users or roles invalidates the token.
+    /// The revision of the auth store when the token was issued. Any later change to users or roles invalidates the
+    /// token.
     pub revision: u64,
     /// A fingerprint of the cluster ID and the user's password hash. etcd ignores this claim, and its tokens lack it.
     pub binding: Option<String>,
@@ -24,7 +25,8 @@ pub trait Secrets: Debug + Send + Sync {
     /// Whether `password` matches `hash`. This is as slow as `hash_password`.
     fn is_password(&self, password: &str, hash: &[u8]) -> bool;
 
-    /// Generates the random prefix for a simple token. Returns `None` if signed (JWT) tokens are configured instead.
+    /// Generates the random prefix for a token of etcd's `simple` (unsigned) type. Returns `None` if signed (JWT)
+    /// tokens are configured instead.
     fn token_prefix(&self) -> Option<String>;
 
     /// Signs a token that expires after the configured TTL. This can take a millisecond, so only call it from a

@@ -426,14 +426,14 @@ pub const NOT_CAUGHT_UP: Status = Status::new(
     "mainstay: no leader has brought this member up to date since it started, so its users and roles may be outdated. \
      Use another member, or restart it with --serve-before-ready to read its data anyway",
 );
-/// As [`NOT_CAUGHT_UP`], if a full disk is the reason.
+/// Returned instead of [`NOT_CAUGHT_UP`] when the member can't catch up with the cluster because its disk is full.
 pub const TOO_FULL_TO_CATCH_UP: Status = Status::new(
     Code::Unavailable,
     "mainstay: this member cannot catch up because its disk is full, so its users and roles may be outdated. Free some \
      space, or restart it with --serve-before-ready to read its data anyway",
 );
 
-/// Finds the error with this text, as clients do.
+/// Finds the known error that has this exact message, which is also how etcd's clients identify errors.
 pub fn from_message(message: &str) -> Option<Status> {
     TABLE.iter().find(|status| status.message == message).cloned()
 }

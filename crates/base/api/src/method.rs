@@ -94,7 +94,7 @@ methods! {
 mod tests {
     use super::*;
 
-    /// Compares the table with the compiled service descriptors.
+    /// Checks that `Method::ALL` lists the same methods as the services in the .proto files.
     #[test]
     fn the_table_contains_every_method_of_the_services() {
         let set: prost_types::FileDescriptorSet = prost::Message::decode(crate::DESCRIPTORS).unwrap();

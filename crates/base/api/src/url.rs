@@ -80,7 +80,7 @@ pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     Ok(urls)
 }
 
-/// Parses the URLs of one member, and sorts them. There must be at least one. Errors have Go's texts
+/// Parses and sorts the URLs of one member, which must have at least one URL. The error messages match etcd's
 /// (client/pkg/types/urls.go, NewURLs).
 pub fn parse_all<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<Vec<Url>, String> {
     let mut urls = texts

@@ -20,7 +20,7 @@ impl Version {
         Version { major, minor, patch }
     }
 
-    /// The same version with patch 0, the form of cluster and storage versions.
+    /// Returns this version with the patch number set to 0, as cluster and storage versions require.
     pub const fn minor_only(self) -> Version {
         Version { patch: 0, ..self }
     }
@@ -86,7 +86,7 @@ impl ReleaseLine {
         reached.unwrap_or(ReleaseLine::V3_5)
     }
 
-    /// The release that a member of this line reports as its own.
+    /// The full etcd version that a member reports when it emulates this release line.
     pub const fn release(self) -> Version {
         match self {
             ReleaseLine::V3_5 => Version::new(3, 5, 37),
@@ -101,7 +101,8 @@ impl ReleaseLine {
     }
 }
 
-/// The lowest cluster version. A new cluster has it until the leader knows the versions of all members.
+/// The lowest cluster version. A new cluster uses this version until the leader has learned the versions of all
+/// members.
 pub const MIN_CLUSTER_VERSION: Version = Version::new(3, 0, 0);
 
 #[cfg(test)]

@@ -50,12 +50,14 @@ const FULL: usize = 16;
 const UNLIMITED: usize = usize::MAX / 16;
 /// A reservation counts as large once it grows beyond this many bytes.
 const SMALL_RESERVATION_BYTES: usize = 16 << 10;
-/// Connections up to this size count as small even if that exceeds 1/256 of the pool, since a few calls need this much.
+/// A connection that holds at most this many bytes always counts as small, and so is among the last to be refused
+/// memory. The usual threshold is 1/256 of the limit, but with a low limit that wouldn't be enough for even a few
+/// calls.
 const SMALL_CONNECTION_BYTES: usize = 64 << 10;
-/// A connection above this size always counts as crowded, however high the limit is, because its stalled watchers would
-/// soon hold up its healthy ones.
+/// When a connection holds more than this many bytes, [`Budget::is_crowded`] tells the caller to reset its stalled
+/// streams, however high the memory limit is. Otherwise its stalled watchers would soon hold up its healthy watchers.
 const CROWDED_BYTES: usize = 192 << 20;
-/// The top bit of [`Connection::state`].
+/// The bit in [`Connection::state`] that is set once the client has logged in.
 const HAS_LOGIN: usize = 1 << (usize::BITS - 1);
 
 /// A handle to the memory budget of a whole server, or of one connection. Clones refer to the same budget.
@@ -72,7 +74,7 @@ pub enum Purpose {
     Connections,
     /// Open calls and streams, with their headers and messages.
     Requests,
-    /// Writes that wait for their turn.
+    /// Write requests that are waiting in a queue.
     Writes,
     /// Responses that their clients have not received.
     Responses,
@@ -101,7 +103,8 @@ pub struct Refused;
 #[derive(Debug)]
 struct Account {
     root: Arc<Root>,
-    /// The root budget has a dummy connection here for its own reservations, which has ID 0 and is never evicted.
+    /// The connection that this account charges. The root budget charges its own reservations to a dummy connection,
+    /// which has ID 0 and is never evicted.
     connection: Arc<Connection>,
 }
 
@@ -110,7 +113,8 @@ struct Root {
     limit: usize,
     /// The bytes of all connections, indexed by [`Purpose`].
     used: [AtomicUsize; Purpose::ALL.len()],
-    /// The bytes of the connections without a login. It can be negative for a moment while one of them logs in.
+    /// The bytes held by all connections that haven't logged in. The count can briefly be negative while a connection
+    /// is logging in.
     anonymous: AtomicIsize,
     last_id: AtomicU64,
     connections: Mutex<BTreeMap<u64, Arc<Connection>>>,
@@ -121,15 +125,18 @@ struct Root {
 #[derive(Debug, Default)]
 struct Connection {
     id: u64,
-    /// The bytes in use, and the bit [`HAS_LOGIN`]. They share a word so that each byte moves out of
-    /// [`Root::anonymous`] exactly once, even if another thread releases it during the login.
+    /// The number of bytes that the connection holds, combined with the [`HAS_LOGIN`] flag.
+    ///
+    /// Both a login and a release of memory subtract bytes from [`Root::anonymous`], and they can race. Keeping the
+    /// count and the flag in one atomic ensures that each byte is subtracted exactly once.
     state: AtomicUsize,
     is_evicted: AtomicBool,
     /// The task that closes the connection after an eviction.
     waker: AtomicWaker,
 }
 
-/// A set of connections that share a limit: all of them, or those without a login.
+/// A set of connections that share a memory limit. One pool contains all connections, and a second pool contains only
+/// those that haven't logged in.
 #[derive(Clone, Copy)]
 struct Pool {
     limit: usize,
@@ -137,9 +144,11 @@ struct Pool {
     is_anonymous: bool,
 }
 
-/// The default limit for a process that may use `memory_bytes`. It is normally a quarter, because the index, the data
-/// file's cache and the Raft log need the rest. The result is at least 32 MiB, and exceeds 1 GiB only when 1/32 of the
-/// memory does, since few healthy workloads need more.
+/// The default budget limit for a process that may use `memory_bytes` of memory.
+///
+/// The limit is normally a quarter of that memory, because the index, the data file's cache and the Raft log need the
+/// rest. It is never below 32 MiB. Since few healthy workloads need more than 1 GiB, it is capped at 1 GiB or 1/32 of
+/// the memory, whichever is larger.
 pub fn default_limit(memory_bytes: usize) -> usize {
     (memory_bytes / 4).clamp(32 << 20, 1 << 30).max(memory_bytes / 32)
 }
@@ -208,7 +217,8 @@ impl Budget {
         Ok(reservation)
     }
 
-    /// Counts a response until its last slice is dropped, unless it is [negligible](Self::negligible_bytes).
+    /// Charges `response` to this budget until the returned buffer and all its slices have been dropped. [Very
+    /// small](Self::negligible_bytes) responses aren't charged.
     pub fn hold(&self, response: Bytes) -> Bytes {
         if response.len() < self.negligible_bytes() {
             return response;
@@ -217,7 +227,8 @@ impl Budget {
         self.reserve(Purpose::Responses, bytes).attach(response)
     }
 
-    /// Like [`hold`](Self::hold), for a response that can still be refused because its request had no effect.
+    /// Like [`hold`](Self::hold), but fails if the budget has no room for the response. Use it for requests that
+    /// changed nothing, whose response can safely be replaced by an error.
     pub fn try_hold(&self, response: Bytes) -> Result<Bytes, Refused> {
         if response.len() < self.negligible_bytes() {
             return Ok(response);
@@ -226,13 +237,15 @@ impl Budget {
         Ok(self.try_reserve(Purpose::Responses, bytes)?.attach(response))
     }
 
-    /// The size below which responses aren't counted individually. The fixed charge for a stream must cover them.
+    /// Responses smaller than this many bytes aren't charged to the budget individually. The fixed amount that the
+    /// caller reserves for each stream must be large enough to cover them.
     pub fn negligible_bytes(&self) -> usize {
         (self.limit() / 1024).min(4 << 10)
     }
 
-    /// Caps the amount charged for an indivisible message at an eighth of the connection's pool. Without the cap, a
-    /// very large message could never be sent.
+    /// Returns how many bytes to charge for a message of `bytes` bytes that can't be split up. The charge is capped at
+    /// an eighth of the limit that applies to this connection, because a very large message could otherwise never be
+    /// sent.
     pub fn cap(&self, bytes: usize) -> usize {
         bytes.min(self.limit() / if self.is_anonymous() { 32 } else { 8 })
     }
@@ -242,15 +255,17 @@ impl Budget {
         self.allows(0, SHORTAGE, BULK)
     }
 
-    /// Whether the connection is large and has used half of its [room](Self::has_room). The caller should then reset
-    /// the connection's stalled streams, before they cause its other calls to be refused.
+    /// Whether this is a large connection that already holds half the memory it may use before
+    /// [`has_room`](Self::has_room) becomes false. If so, the caller should reset the connection's stalled streams,
+    /// before their memory causes its other calls to be refused.
     pub fn is_crowded(&self) -> bool {
         let own = self.own();
         let is_crowded = |pool: Pool| !pool.is_small(own) && !pool.is_within(3 * own, BULK);
         own > SMALL_CONNECTION_BYTES && (own > CROWDED_BYTES || self.pools().any(is_crowded))
     }
 
-    /// Whether memory is so short that not even a small connection has [room](Self::has_room).
+    /// Whether memory is so short that [`has_room`](Self::has_room) is false even for connections that hold very
+    /// little.
     pub fn is_short(&self) -> bool {
         !self.pools().all(|pool| pool.is_within(0, SHORTAGE))
     }
@@ -320,7 +335,8 @@ impl Budget {
         self.connection().map_or(0, Connection::used)
     }
 
-    /// The pools whose rules apply to this budget, the narrower one first.
+    /// Returns the pools (groups of connections with a shared limit) that this connection belongs to. The pool of
+    /// anonymous connections comes first if it applies, followed by the pool of all connections.
     fn pools(&self) -> impl Iterator<Item = Pool> {
         let anonymous = self.root().filter(|_| self.is_anonymous()).map(|root| Pool {
             limit: root.limit / 4,
@@ -335,8 +351,8 @@ impl Budget {
         anonymous.into_iter().chain(all)
     }
 
-    /// Whether the connection may grow by `more` bytes. `if_small` and `if_large` are the thresholds, in sixteenths,
-    /// that apply if it would then be a small or a large connection.
+    /// Whether the connection may reserve `more` bytes on top of what it holds. The threshold is `if_small` if the
+    /// connection would still count as small afterwards, and `if_large` otherwise. Both are in sixteenths of the limit.
     fn allows(&self, more: usize, if_small: usize, if_large: usize) -> bool {
         let own = self.own() + more;
         self.pools().all(|pool| match pool.is_small(own) {
@@ -376,7 +392,8 @@ impl Root {
         self.used.iter().map(|used| used.load(Relaxed)).sum()
     }
 
-    /// Evicts the largest connections of a pool. The memory of earlier victims counts as free, since they are closing.
+    /// Evicts the connections that hold the most memory in `pool`. Connections that were evicted earlier are already
+    /// closing, so their memory counts as free.
     fn evict(&self, pool: Pool) {
         let connections = lock(&self.connections);
         let mut excess = pool.total.saturating_sub(pool.share(AFTER_EVICTION));
@@ -390,7 +407,8 @@ impl Root {
                 false => candidates.push((connection.used(), connection)),
             }
         }
-        // While earlier victims are still closing, a small excess is no reason to evict further connections.
+        // The connections that were evicted earlier are about to free their memory. If that leaves only a small excess,
+        // don't evict any more.
         if excess <= pool.share(SHORTAGE - AFTER_EVICTION) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Hogs, modest clients and anonymous ones, competing for a budget of 1 GiB.
+//! Tests in which greedy, modest and anonymous clients compete for a memory budget of 1 GiB.
 
 use std::pin::pin;
 use std::task::{Context, Wake, Waker};

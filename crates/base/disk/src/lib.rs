@@ -62,7 +62,7 @@ pub enum Open {
 /// The locks that etcd takes on its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lock {
-    /// A write lock on the whole file by `fcntl(F_OFD_SETLK)`. A member holds it on the segments of its WAL.
+    /// A write lock on the whole file, taken with `fcntl(F_OFD_SETLK)`. A member locks its WAL segments this way.
     Segment,
     /// `flock(LOCK_EX)`. A process that writes a bbolt file holds it.
     Exclusive,
@@ -127,16 +127,17 @@ pub trait Dir: Send + Sync {
 pub trait File: Send + Sync {
     /// Length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether `path` still leads to this file. It doesn't once the file or a directory above it has been deleted,
-    /// renamed, replaced, unmounted or mounted over, although writes and syncs through the handle still succeed.
+    /// Whether `path` still refers to this open file. That stops being true when the file or one of its parent
+    /// directories is deleted, renamed, replaced, unmounted or mounted over. Writes and syncs through the handle still
+    /// succeed in those cases, so they don't reveal the problem.
     fn is_at(&self, path: &Path) -> io::Result<bool>;
     /// Reads until `buf` is full or the file ends. Returns the number of bytes read. May wait for the device.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Like `read_at`, but never waits for the device. Returns `None` if any of the data isn't in the page cache.
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
-    /// Skips a hole in a sparse file, like `SEEK_DATA`. All bytes between `offset` and the returned offset are zero,
-    /// and `None` means that the whole rest of the file is. This avoids reading preallocated space where the file
-    /// system supports it.
+    /// Returns the next offset at or after `offset` that may hold data, like `SEEK_DATA`. All skipped bytes are zero,
+    /// and `None` means that only zeros remain. On file systems with sparse files, this lets callers avoid reading
+    /// preallocated space.
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>>;
     /// Writes all of `buf`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
@@ -152,8 +153,8 @@ pub trait File: Send + Sync {
     fn try_lock(&self, lock: Lock) -> io::Result<bool>;
 }
 
-/// Whether an operation failed because the process or the system has no free file descriptor. If the
-/// operation was a directory sync, the directory could not be opened and no sync was tried.
+/// Whether an operation failed because the process or the system ran out of file descriptors. For a directory sync,
+/// this means that the directory couldn't be opened, so the sync itself was never attempted.
 pub fn lacks_descriptor(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
 }

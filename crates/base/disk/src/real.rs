@@ -74,12 +74,12 @@ impl Disk for RealDisk {
         let mut entries = Vec::new();
         for found in fs::read_dir(dir)? {
             let found = found?;
-            // Neither etcd nor this project writes names that are not UTF-8.
+            // Skip file names that aren't UTF-8, since neither etcd nor Mainstay creates such files.
             let Ok(name) = found.file_name().into_string() else {
                 continue;
             };
-            // Follows symbolic links, because `--wal-dir` may be one. A dangling link counts as a file:
-            // opening it then reports what is wrong.
+            // Follow symbolic links, because `--wal-dir` may be a link. A dangling link is listed as a file, so the
+            // caller gets a useful error when it tries to open it.
             let is_dir = fs::metadata(found.path()).is_ok_and(|meta| meta.is_dir());
             entries.push(Entry { name, is_dir });
         }
@@ -160,7 +160,7 @@ impl File for RealFile {
                 Ok(n) => done += n,
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return Ok(None),
-                // The file system cannot tell whether a read would wait.
+                // This file system can't tell us whether a read would block, so fall back to a normal read.
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => return self.read_at(buf, offset).map(Some),
                 Err(errno) => return Err(errno.into()),
             }

@@ -38,7 +38,8 @@ fn answer(mut stream: &TcpStream) -> io::Result<()> {
     let mut body = String::new();
     input.take(body_len).read_to_string(&mut body)?;
 
-    // The lock is held until the response is sent. Otherwise a panic could end the process before that.
+    // Hold the registry lock until the response has been sent. Otherwise a `panic` failpoint that this request sets
+    // could trigger and end the process before the client gets its response.
     let mut points = points::lock();
     let mut words = first.split(' ');
     let (method, path) = (words.next(), words.next().unwrap_or_default());

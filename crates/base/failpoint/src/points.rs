@@ -65,7 +65,8 @@ enum Action {
     Return(String),
 }
 
-/// The failpoints that are set: the term as a test wrote it, and its meaning.
+/// The active failpoints by name. Each has its action twice: as the text that the test sent, such as `sleep(100)`, and
+/// in parsed form.
 #[derive(Debug, Default)]
 pub(crate) struct Points(BTreeMap<&'static str, (String, Action)>);
 
@@ -100,7 +101,7 @@ fn action(name: &str) -> Option<Action> {
     lock().0.get(name).map(|(_, action)| action.clone())
 }
 
-/// Ends the process. A real panic would end only its thread in a debug build.
+/// Aborts the process. We don't use `panic!`, because in a debug build that would end only the current thread.
 fn panic(name: &str) -> ! {
     eprintln!("failpoint panic: {name}");
     std::process::abort()
@@ -131,7 +132,7 @@ impl Points {
         }
     }
 
-    /// A line `name=term` for each failpoint. The term is empty if the failpoint is not set.
+    /// Lists all failpoints as `name=action` lines. The action is empty for a failpoint that isn't set.
     pub(crate) fn list(&self) -> String {
         let line = |name: &&'static str| {
             let term = self.0.get(name).map_or("", |(term, _)| term);

@@ -5,7 +5,7 @@ use std::panic::Location;
 
 use types::{LogIndex, Revision, Term};
 
-/// The severity of a line, in zap's words.
+/// The severity of a log line. The levels follow those of zap, etcd's logging library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// Details for debugging.
@@ -22,7 +22,7 @@ pub enum Level {
     Fatal,
 }
 
-/// The value of a field, printed as zap prints its type.
+/// The value of a log field. Each type is formatted as etcd's logging library (zap) would format it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LogValue {
     /// Text.
@@ -48,7 +48,7 @@ pub struct LogLine {
     pub msg: Cow<'static, str>,
     /// Names and values, in the order in which they are printed.
     pub fields: Vec<(&'static str, LogValue)>,
-    /// The place in the source.
+    /// The source location that logged the line.
     pub caller: &'static Location<'static>,
 }
 

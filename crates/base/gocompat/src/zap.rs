@@ -11,7 +11,7 @@ use serde_json::ser::{Formatter, Serializer};
 use time::OffsetDateTime;
 use time::format_description::well_known::iso8601::{Config, EncodedConfig, Iso8601, TimePrecision};
 
-/// The form of a line.
+/// The output format of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
     /// One JSON object.
@@ -69,12 +69,14 @@ impl Line {
     }
 
     fn value(&mut self, value: &(impl Serialize + ?Sized)) {
-        // This cannot fail, because fields are texts, numbers and lists of them.
+        // Ignore the result: serialising into memory can't fail for our fields, which are strings, numbers or lists of
+        // those.
         let _ = match self.style {
             Style::Json => serde_json::to_writer(&mut self.out, value),
             Style::Console => value.serialize(&mut Serializer::with_formatter(&mut self.out, Spaced)),
             Style::Short => match serde_json::to_value(value) {
-                // Strings with control characters fall through to be escaped, since they could manipulate the terminal.
+                // Print plain strings as they are. A string with control characters could manipulate the terminal, so
+                // it falls through to be escaped.
                 Ok(Value::String(text)) if !text.contains(char::is_control) => {
                     self.out.extend_from_slice(text.as_bytes());
                     Ok(())

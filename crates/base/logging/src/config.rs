@@ -8,15 +8,15 @@ use gocompat::zap::Style;
 pub struct LogConfig {
     /// The lowest level that is written.
     pub level: Level,
-    /// The form of the lines.
+    /// The output format of the log lines.
     pub style: Style,
     /// `default`, `stderr`, `stdout`, `systemd/journal`, or the path of a file.
     pub outputs: Vec<String>,
-    /// `--enable-log-rotation`, for the file among the outputs.
+    /// How to rotate the log file in `outputs`. This is `None` unless `--enable-log-rotation` is set.
     pub rotation: Option<Rotation>,
 }
 
-/// `--log-rotation-config-json`.
+/// The log rotation settings from `--log-rotation-config-json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rotation {
     /// The size in bytes at which a file is rotated.

@@ -53,7 +53,7 @@ fn message(level: Level, line: &[u8], identifier: &str) -> Vec<u8> {
         Level::Fatal => 2,
     };
     let mut out = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER={identifier}\nMESSAGE\n").into_bytes();
-    // The field has its length in front, so it may contain any bytes.
+    // Prefix the message with its length. In this form, the journal accepts any bytes, including newlines.
     out.extend_from_slice(&(line.len() as u64).to_le_bytes());
     out.extend_from_slice(line);
     out.push(b'\n');

@@ -19,7 +19,7 @@ use crate::sink::Sink;
 /// The length of the queue in lines.
 const LINES_MAX: usize = 8192;
 
-/// The longest that `Log::flush` waits. It needs a limit because an output may be a pipe that nobody reads.
+/// The maximum time that `Log::flush` waits. Without a limit, it would hang if an output is a pipe that nobody reads.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 const FLUSH_RETRY: Duration = Duration::from_millis(5);
 
@@ -73,7 +73,7 @@ impl Log {
         };
         let (style, mut sink) = (config.style, sink);
         thread::Builder::new().name("log".into()).spawn(move || {
-            // This ends when the last handle is dropped.
+            // The loop ends when the last `Log` handle is dropped, which closes the channel.
             while let Ok(message) = lines.recv() {
                 match message {
                     Message::Line(level, line) => sink.write(level, &line),
@@ -88,7 +88,7 @@ impl Log {
         Ok(log)
     }
 
-    /// A server log for the time before the settings are known. It writes JSON to standard error.
+    /// Creates a log for use at startup, before the settings have been parsed. It writes JSON to standard error.
     pub fn early() -> Result<Log, String> {
         Log::start(&LogConfig {
             level: Level::Info,
@@ -157,7 +157,8 @@ impl Log {
     pub fn flush(&self) {
         let (done, wait) = sync_channel(1);
         let start = Instant::now();
-        // `send` would wait without limit if the queue is full, and the process could not exit.
+        // Retry `try_send` until the time limit. A plain `send` could block forever on a full queue, which would keep
+        // the process from exiting.
         while self.shared.queue.try_send(Message::Flush(done.clone())).is_err() {
             if start.elapsed() >= FLUSH_MAX {
                 return;
@@ -230,7 +231,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// The field `error`.
+    /// Adds a field named `error`.
     pub fn error(self, error: impl Display) -> Line<'a> {
         self.show("error", error)
     }

@@ -253,7 +253,7 @@ fn cut(mut out: String) -> String {
 mod tests {
     use super::*;
 
-    /// CVE-2021-28235.
+    /// Regression test for CVE-2021-28235, in which etcd wrote passwords to its debug log.
     #[test]
     fn passwords_are_not_printed() {
         let request = pb::InternalRaftRequest {

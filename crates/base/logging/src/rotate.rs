@@ -32,7 +32,7 @@ pub(super) struct RotatedFile {
 }
 
 impl RotatedFile {
-    /// The file is opened when the first line is written.
+    /// Creates the writer without opening the file, which happens when the first line is written.
     pub(super) fn new(path: &str, rotation: Rotation) -> RotatedFile {
         RotatedFile {
             path: PathBuf::from(path),
@@ -158,7 +158,7 @@ fn tidy(path: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     let oldest = now
         .checked_sub(DAY * u32::try_from(rotation.age_days_max).unwrap_or(u32::MAX))
         .unwrap_or(UNIX_EPOCH)
-        // The format has no negative years.
+        // Clamp the cutoff to 1970, because the timestamp format can't represent negative years.
         .max(UNIX_EPOCH);
     let oldest = clock::for_names(oldest);
     let mut times: Vec<String> = Vec::new();
@@ -263,7 +263,7 @@ mod tests {
             .and_then(|rest| rest.strip_suffix(".log"));
         assert!(time.is_some_and(clock::is_for_names), "{names:?}");
         assert!(file.write(b"longer than the file may be\n").is_err());
-        // An existing file is continued.
+        // A new writer appends to the existing file.
         let mut again = RotatedFile::new(&path.to_string_lossy(), ROTATION);
         again.write(b"x\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"9\nx\n");

@@ -1,10 +1,11 @@
-//! [`lock`], for code that does not need to handle poisoned mutexes.
+//! Provides [`lock`], for code that does not need to handle poisoned mutexes.
 //!
-//! This is a crate of its own so that `cargo xtask threads` can compile it against its scheduled mutexes.
+//! This is a separate crate so that `cargo xtask threads` can compile it against shuttle's mutexes, which let tests
+//! control how threads interleave.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex even if it is poisoned: a panic ends the process anyway.
+/// Locks a mutex and ignores poisoning. There is no need to handle poisoning, because a panic ends the whole process.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -44,7 +44,7 @@ macro_rules! position {
         number!($(#[$doc])* $name($int): Debug, Display, LowerHex);
 
         impl $name {
-            /// The position before the first one.
+            /// Zero, which comes before the first valid position in the sequence.
             pub const ZERO: Self = Self(0);
             /// The largest position, for ranges without an upper bound.
             pub const MAX: Self = Self(<$int>::MAX);
@@ -153,11 +153,12 @@ number! {
 }
 
 impl MemberId {
-    /// No member, for example as the leader during an election.
+    /// The ID that stands for "no member". For example, it is the leader ID while an election is in progress.
     pub const NONE: MemberId = MemberId(0);
 }
 
 impl LeaseId {
-    /// No lease: the key does not expire. In a grant request, it asks the member to choose an ID.
+    /// The ID that stands for "no lease", so a key with this ID never expires. In a request to grant a lease, it asks
+    /// the member to choose an ID.
     pub const NONE: LeaseId = LeaseId(0);
 }

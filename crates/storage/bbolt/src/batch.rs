@@ -18,11 +18,11 @@ pub(crate) type Write = Option<Bytes>;
 /// The changes to one bucket. A commit applies `clear` first, then `create`, and then the writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BucketBatch {
-    /// Removes the bucket with its content first.
+    /// Whether to remove the bucket and its content before the other changes are applied.
     pub(crate) clear: bool,
     /// Creates the bucket if it does not exist.
     pub(crate) create: bool,
-    /// A new sequence number. etcd does not use them.
+    /// A new value for the bucket's sequence counter. This is a bbolt feature that etcd doesn't use.
     pub(crate) sequence: Option<u64>,
     /// Writes whose keys arrived in strictly ascending order.
     ascending: Vec<(Bytes, Write)>,
@@ -128,7 +128,7 @@ impl Batch {
     }
 
     fn bucket(&mut self, name: &[u8]) -> &mut BucketBatch {
-        // This runs for every write, so we accept a second lookup to avoid allocating the name when it already exists.
+        // Look the bucket up twice instead of using `entry`, which would allocate a copy of the name for every write.
         if !self.buckets.contains_key(name) {
             self.buckets
                 .insert(Bytes::copy_from_slice(name), BucketBatch::default());
@@ -185,7 +185,7 @@ impl BucketBatch {
     }
 }
 
-/// Merges both parts of a bucket's writes into one ascending sequence.
+/// An iterator that merges a bucket's `ascending` and `scattered` writes into one sequence in key order.
 struct Merge<'a> {
     ascending: std::slice::Iter<'a, (Bytes, Write)>,
     scattered: std::iter::Peekable<std::collections::btree_map::Range<'a, Bytes, Write>>,

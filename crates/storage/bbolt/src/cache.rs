@@ -14,8 +14,8 @@ use crate::page::Page;
 const SHARDS: usize = 16;
 /// The memory that an entry takes in addition to its page.
 const ENTRY_BYTES: usize = 128;
-/// How many times the clock hand skips a page before it evicts it. Branch pages stay longer, since each of
-/// them leads to many leaves.
+/// How many times the eviction scan (the "clock hand") passes over a page before evicting it. Branch pages get more
+/// lives than leaves, because each branch is needed to reach many leaves.
 const BRANCH_LIVES: u8 = 3;
 const LEAF_LIVES: u8 = 1;
 
@@ -63,7 +63,7 @@ impl Cache {
         lock(self.shard(id)).slot_of.contains_key(&id)
     }
 
-    /// Adds a page and replaces the one with the same number.
+    /// Adds a page to the cache, replacing any cached page with the same number.
     pub(crate) fn insert(&self, id: u64, page: Page) {
         lock(self.shard(id)).insert(id, page);
     }
@@ -101,8 +101,8 @@ impl Shard {
         }
         self.bytes += cost;
         self.slot_of.insert(id, self.slots.len());
-        // A new leaf starts with no lives and earns one only when it is read again, so that a long scan does not flush
-        // the cache.
+        // A new leaf is evicted at the first opportunity unless it is read again. This keeps a long scan, which reads
+        // each leaf only once, from pushing the useful pages out of the cache.
         let lives = if page.is_leaf() { 0 } else { BRANCH_LIVES };
         self.slots.push(Slot { id, lives, page });
     }
@@ -113,7 +113,8 @@ impl Shard {
         }
     }
 
-    /// Evicts one page from a shard that must not be empty. The loop ends because every pass uses up a life.
+    /// Evicts one page from this shard, which must not be empty. The loop terminates because it decrements `lives` on
+    /// each page that it skips, and evicts the first page that has no lives left.
     fn evict_one(&mut self) {
         loop {
             if self.hand >= self.slots.len() {
@@ -137,7 +138,7 @@ impl Shard {
     }
 }
 
-/// Page numbers are small and dense, so one multiplication spreads them well enough.
+/// A cheap hasher for page numbers. They are small and dense, so a single multiplication spreads them well enough.
 #[derive(Default)]
 struct PageHasher(u64);
 

@@ -16,7 +16,7 @@ use crate::{Error, Violation, Wait};
 /// The maximum number of violations to report. A longer list would not tell the user anything more.
 const VIOLATIONS_MAX: usize = 1000;
 
-/// One check of one state.
+/// Runs a consistency check on the file as of one commit, and collects the violations.
 pub(crate) struct Checker<'a> {
     pager: &'a Pager,
     meta: Meta,
@@ -53,9 +53,9 @@ impl<'a> Checker<'a> {
 
     /// Runs the check, either on the whole file or on the subtree at page `start`.
     ///
-    /// `unreached` holds the pages that the writer considers free or about to become free, and `freelist` the pages
-    /// that the stored freelist occupies. If `unreached` is `None`, as for a read-only file, the stored freelist is
-    /// read instead, provided that there is one.
+    /// `unreached` holds the pages that the writer considers free or about to become free. If it is `None`, as for a
+    /// read-only file, we use the freelist stored in the file instead, provided that there is one. `freelist` gives the
+    /// pages that the stored freelist itself occupies.
     pub(crate) fn run(
         mut self,
         start: Option<u64>,
@@ -104,7 +104,7 @@ impl<'a> Checker<'a> {
         self.violations
     }
 
-    /// One of the two meta pages must describe the open state.
+    /// Checks that one of the two meta pages in the file matches the metadata that we have in memory.
     fn stored_meta(&mut self) {
         let mut bytes = [0; crate::meta::META_BYTES];
         let mut stored = Vec::new();
@@ -147,7 +147,7 @@ impl<'a> Checker<'a> {
         (self.progress)(page.byte_len() as u64);
         let pages = (page.byte_len() / self.pager.page_size) as u64;
         if !self.reached.insert_run((id, pages)) {
-            // The subtree was checked when it was reached for the first time.
+            // We have seen this page before and already checked its subtree, so only report the duplicate reference.
             self.report(id, "multiple references");
             return None;
         }

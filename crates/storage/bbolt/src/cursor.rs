@@ -28,8 +28,8 @@ pub struct Cursor {
     ahead: Ahead,
 }
 
-/// Leaves that were read ahead. A long iteration reads many leaves with one system call and does not fill the
-/// cache with them.
+/// The cursor's read-ahead state. A long scan fetches many leaves with one system call, and keeps them here so that
+/// they don't fill the shared cache.
 #[derive(Default)]
 struct Ahead {
     /// The number of leaves that the cursor has moved through since it last jumped or moved backwards.
@@ -132,7 +132,8 @@ impl Cursor {
         if self.has_key() {
             return Ok(self.row());
         }
-        // The leaf is empty, or all its keys are below the wanted one.
+        // The leaf has no suitable key, because it is empty or all its keys are below the key that we seek. Continue in
+        // the neighbouring leaf.
         match self.step(forward) {
             Ok(row) => Ok(row),
             Err(error) => {

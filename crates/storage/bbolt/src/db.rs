@@ -52,8 +52,11 @@ pub struct Options {
     pub sync: bool,
     /// The file grows in steps of this size. etcd uses 16 MiB.
     pub growth_bytes: u64,
-    /// If the file has no stored freelist, postpones the search for free pages until [`Db::find_free_pages`] is called.
-    /// The time to open the file is then independent of its size, but most commits before that call will grow the file.
+    /// Postpones the scan for free pages until [`Db::find_free_pages`] is called. The scan is only needed if the file
+    /// has no stored freelist.
+    ///
+    /// With this option, a large file opens as quickly as a small file. The drawback is that most commits before the
+    /// scan grow the file, since they don't know which pages are free.
     pub find_free_pages_later: bool,
 }
 
@@ -94,11 +97,11 @@ pub(crate) struct Inner {
     current: Mutex<Current>,
     writer: Mutex<Writer>,
     poisoned: AtomicBool,
-    /// See [`Db::is_settled`].
+    /// Whether the commit that we found when opening the file is known to be durable. See [`Db::is_settled`].
     settled: AtomicBool,
 }
 
-/// The newest state, and the states that readers hold.
+/// Tracks the newest committed state of the file, and which states readers are still using.
 struct Current {
     state: Arc<State>,
     /// The number of readers per state, by txid.
@@ -112,7 +115,7 @@ pub(crate) struct State {
     free_pages: Option<u64>,
     /// How many of the free pages cannot be reused yet because a reader of an older state still needs them.
     held_pages: u64,
-    /// The root page of the tree. It is kept here because every look-up begins with it.
+    /// The root page of the tree, cached here because every lookup starts from it.
     pub(crate) root: OnceLock<Page>,
 }
 
@@ -121,13 +124,14 @@ pub(crate) struct Writer {
     pub(crate) file_bytes: u64,
     /// The pages of the stored freelist. The next commit frees them.
     old_freelist: Option<Run>,
-    /// The file has no stored freelist, and its free pages have not been searched yet.
+    /// Whether we still have to scan the file for free pages, which is necessary when it has no stored freelist.
     pub(crate) free_pages_unknown: bool,
-    /// The meta page that was found when the file was opened, for as long as it is not known to be durable.
+    /// The meta page that we found when opening the file, if a full disk has so far kept us from making it durable.
+    /// This becomes `None` once the page is known to be durable.
     unsettled: Option<FoundMeta>,
 }
 
-/// Keeps the pages of a state from being reused.
+/// A reader's hold on one committed state of the file. Commits don't reuse that state's pages while the `Pin` exists.
 pub(crate) struct Pin {
     pub(crate) inner: Arc<Inner>,
     pub(crate) state: Arc<State>,
@@ -188,11 +192,11 @@ impl Db {
         }
     }
 
-    /// Whether the state that was found when the file was opened is known to be durable. This is `false` if the disk
-    /// was too full to make sure of it.
+    /// Whether the newest commit that the file contained when it was opened is known to be durable. Opening the file
+    /// normally makes that commit durable, but a full disk can prevent this.
     ///
-    /// In that case, the caller must keep everything that is needed to rebuild this state, such as WAL entries, until a
-    /// commit succeeds. Committing an empty batch is enough.
+    /// While this returns `false`, the caller must keep everything that is needed to rebuild that commit's state, such
+    /// as WAL entries. It becomes `true` when a commit succeeds, and committing an empty batch is enough.
     ///
     /// With [`Options::read_only`] or without [`Options::sync`], nothing is made durable and this always returns
     /// `true`.
@@ -256,8 +260,9 @@ impl Db {
             }
             (self.snapshot(), writer.space.unused())
         };
-        // A page that is neither reachable from this state nor known to the allocator was freed before the file was
-        // opened. Concurrent commits cannot allocate such a page until we add it below, so the walk needs no lock.
+        // We are looking for pages that were freed before the file was opened, which are those that are neither
+        // reachable from this snapshot nor in `known`. The walk needs no lock, because concurrent commits can't
+        // allocate these pages until we add them to the allocator below.
         let high_water = snapshot.pin.state.meta.high_water;
         let reached = free_pages::reached(&self.inner.pager, &snapshot.pin.state.meta)?;
         let mut writer = lock(&self.inner.writer);
@@ -276,8 +281,8 @@ impl Db {
         Ok(())
     }
 
-    /// The size of the file up to the high-water mark. etcd reports it as the "db size". The file itself can
-    /// be longer.
+    /// The size in bytes of all pages allocated so far, including free pages. etcd reports this as the "db size". The
+    /// file on disk can be longer.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.inner.size(&lock(&self.inner.current).state)
@@ -392,10 +397,11 @@ impl Inner {
         Some((state.meta.high_water - reusable) * self.pager.page_size as u64)
     }
 
-    /// Makes the meta page that was found at open durable, if a full disk has prevented that so far.
+    /// Makes the meta page that we found when opening the file durable, if a full disk has prevented that so far.
     ///
-    /// This must happen before any commit. If the meta page were lost in a crash, the file would fall back to the
-    /// previous state, and a commit may overwrite that state's pages.
+    /// This must happen before any commit, because a commit may overwrite pages of the state before that meta page's
+    /// state. If a crash then lost the meta page, the file would fall back to that older state and find its pages
+    /// overwritten.
     fn settle(&self, writer: &mut Writer) -> Result<(), Error> {
         let Some(found) = &writer.unsettled else {
             return Ok(());
@@ -408,8 +414,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Takes the writer lock, waiting for any commit in progress, and settles the file. Fails if the file is read-only
-    /// or poisoned.
+    /// Takes the writer lock, waiting for any commit in progress, and then calls `settle` to make sure that the current
+    /// state is durable. Fails if the file is read-only or an earlier commit has poisoned it.
     pub(crate) fn writer(&self) -> Result<MutexGuard<'_, Writer>, Error> {
         let file = || self.pager.path.clone();
         if self.options.read_only {
@@ -492,7 +498,8 @@ impl Inner {
     /// `previous` is the state before the newest state.
     pub(crate) fn truncate(&self, writer: &mut Writer, previous: &Meta) {
         let current = lock(&self.current);
-        // A reader of an older state may need pages above both high-water marks.
+        // Don't truncate while a reader holds a state older than `previous`. That state may use pages beyond the end of
+        // both the newest state and `previous`.
         if current.pins.keys().any(|txid| *txid < previous.txid) {
             return;
         }
@@ -502,7 +509,7 @@ impl Inner {
         drop(current);
         let needed = (high_water + 1) * self.pager.page_size as u64;
         let roomy = needed.next_multiple_of(self.options.growth_bytes.max(self.pager.page_size as u64));
-        // A failure is harmless: the file stays longer than necessary.
+        // If truncating fails, we simply stop. The only consequence is that the file stays longer than necessary.
         while roomy < writer.file_bytes {
             let shorter = roomy.max(writer.file_bytes.saturating_sub(TRUNCATE_BYTES_MAX));
             if self.pager.file.set_len(shorter).is_err() {
@@ -557,7 +564,8 @@ impl Inner {
         let mut bytes_written = 0;
         for run in dirty {
             bytes_written += run.bytes.len() as u64;
-            // The cache may still hold old pages with the numbers of this run. No reader needs them any more.
+            // These page numbers may have been used before, so remove their old content from the cache. No reader needs
+            // that content any more.
             for id in run.id..run.id + (run.bytes.len() / self.pager.page_size) as u64 {
                 self.pager.cache.remove(id);
             }
@@ -637,8 +645,8 @@ fn build_tree(
     build_top(edit, before.root, &headers)
 }
 
-/// Writes updated bucket headers into the top-level tree, where a header of `None` removes its bucket. Returns the root
-/// of that tree and all new pages of the commit.
+/// Updates the top-level tree, which maps bucket names to bucket headers. A header of `None` removes its bucket.
+/// Returns the tree's new root page, and all pages that the commit has to write.
 pub(crate) fn build_top(
     mut edit: Edit,
     root: u64,
@@ -657,8 +665,8 @@ pub(crate) fn build_top(
     Ok((root, edit.dirty))
 }
 
-/// Applies the changes to one bucket. Returns the new value of the bucket's element: `None` if it is
-/// unchanged, and `Some(None)` if the bucket is removed.
+/// Applies the changes in `pending` to the bucket `name`. Returns the value to store under that name in the top-level
+/// tree: `Some(Some(header))` for a changed bucket, `Some(None)` for a removed bucket, or `None` if nothing changed.
 fn change_bucket(
     edit: &mut Edit,
     snapshot: &Snapshot,

@@ -97,7 +97,7 @@ pub enum Error {
     /// The page size is not a power of two from 1,024 to 65,536.
     #[error("page size {0} is not a power of two from 1024 to 65536")]
     PageSize(u32),
-    /// A put into a bucket that does not exist and that the batch does not create.
+    /// The batch writes to a bucket that neither exists in the file nor is created by the batch.
     #[error("{}: there is no bucket {}", file.display(), name.escape_ascii())]
     BucketMissing {
         /// The data file.

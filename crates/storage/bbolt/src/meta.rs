@@ -28,7 +28,7 @@ const NO_FREELIST: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub(crate) page_size: u32,
-    /// The root page of the tree of buckets.
+    /// The root page of the top-level tree, which maps bucket names to buckets.
     pub(crate) root: u64,
     pub(crate) sequence: u64,
     /// The first page of the stored freelist.
@@ -88,12 +88,13 @@ impl Meta {
     }
 }
 
-/// Whether this crate supports the page size. bbolt uses the page size of the operating system.
+/// Whether this crate supports files with this page size. Sizes vary because bbolt creates files with the page size of
+/// the operating system.
 pub(crate) fn page_size_is_valid(page_size: u32) -> bool {
     page_size.is_power_of_two() && (1024..=65536).contains(&page_size)
 }
 
-/// The content of a new file, as init in bbolt's db.go writes it.
+/// Returns the content of a new, empty file, exactly as bbolt writes it (bbolt: db.go init).
 pub(crate) fn fresh_file(page_size: u32) -> Vec<u8> {
     let mut file = Vec::with_capacity(FRESH_PAGES as usize * page_size as usize);
     for txid in 0..2 {

@@ -14,11 +14,12 @@ use crate::page::{
 const APPEND_FILL_TENTHS: usize = 9;
 /// The approximate fill, in quarters of a page, when a node is split into equal parts.
 const SPLIT_FILL_QUARTERS: usize = 3;
-/// The maximum length in pages of a run that an oversized element shares with its neighbours. Sharing saves space, but
-/// a change to any neighbour rewrites the whole run.
+/// A key-value pair that is larger than a page is stored in several consecutive pages, which neighbouring pairs may
+/// share up to this many pages in total. Sharing saves space, but a change to any of the pairs rewrites all the shared
+/// pages.
 const SHARED_RUN_PAGES_MAX: usize = 4;
 
-/// One write to a tree. The value of a bucket is its header.
+/// One write to a B+ tree. If the key names a bucket, the value is that bucket's header.
 pub(crate) struct Op<'a> {
     pub(crate) key: &'a Bytes,
     /// `None` removes the key.
@@ -31,7 +32,7 @@ pub(crate) struct Op<'a> {
 }
 
 impl<'a> Op<'a> {
-    /// An operation that rewrites the leaf in the range of this key.
+    /// Creates an operation that moves the leaf covering `key` to a new page, without changing its content.
     pub(crate) fn rewrite(key: &'a Bytes) -> Op<'a> {
         Op {
             key,
@@ -45,7 +46,8 @@ impl<'a> Op<'a> {
 /// A reference to a leaf element.
 #[derive(Clone, Copy)]
 struct Element {
-    /// An index into [`Leaf::pages`], or [`FROM_OPS`].
+    /// Where the element's data is: an index into [`Leaf::pages`] if it comes from an existing page, or [`FROM_OPS`] if
+    /// it comes from the commit's writes.
     source: u32,
     at: u32,
     /// The size including the element header.
@@ -83,7 +85,7 @@ pub(crate) struct Branch {
     pub(crate) append: bool,
 }
 
-/// Content that has no page yet.
+/// A leaf or branch that a commit has built in memory but not yet assigned to a page.
 pub(crate) enum Node {
     Leaf(Leaf),
     Branch(Branch),
@@ -177,8 +179,7 @@ impl Leaf {
         self.pack |= right.pack;
     }
 
-    /// Whether the bucket is small enough to be stored inline, within its parent's leaf: inlineable in
-    /// bbolt's bucket.go.
+    /// Whether the bucket is small enough to be stored inline, within its parent's leaf (bbolt: bucket.go inlineable).
     pub(crate) fn is_inlineable(&self, ops: &[Op], page_size: usize) -> bool {
         HEADER_BYTES + self.bytes <= page_size / 4
             && self
@@ -187,7 +188,7 @@ impl Leaf {
                 .all(|element| self.flags(element, ops) & BUCKET == 0)
     }
 
-    /// The value of an inline bucket.
+    /// Encodes this leaf as an inline bucket, whose keys are stored in the value of the bucket's entry in its parent.
     pub(crate) fn encode_inline(&self, ops: &[Op], sequence: u64) -> Bytes {
         let mut value = vec![0; BUCKET_BYTES + HEADER_BYTES + self.bytes];
         value[8..16].copy_from_slice(&sequence.to_le_bytes());
@@ -291,9 +292,11 @@ impl Node {
         }
     }
 
-    /// Whether the node should be merged with a neighbour because it fills at most a quarter of a page (bbolt: node.go
-    /// rebalance) or is a branch with fewer than two children. The size rule applies only to nodes that have shrunk,
-    /// because appending naturally starts with a small node.
+    /// Whether the node is so small that it should be merged with a neighbour.
+    ///
+    /// That is the case for a branch with fewer than two children, and for a node that has shrunk to a quarter of a
+    /// page or less (bbolt: node.go rebalance). A small node that hasn't shrunk is left alone, because appending keys
+    /// naturally starts with a small node.
     pub(crate) fn is_underfull(&self, page_size: usize) -> bool {
         match self {
             Node::Leaf(leaf) => leaf.shrunk && HEADER_BYTES + leaf.bytes <= page_size / 4,
@@ -384,7 +387,7 @@ impl Node {
 /// How full the pages of a split node become.
 #[derive(Clone, Copy)]
 enum Fill {
-    /// Equal parts, with room for keys between the existing ones.
+    /// Pages of about equal size, each with room for new keys to be inserted later.
     Split,
     /// Nearly full pages, because further keys are expected at the end.
     Append,
@@ -434,7 +437,8 @@ fn cuts(
     ends
 }
 
-/// Whether an element larger than a page and its neighbour take fewer pages together than alone.
+/// Whether to store the next element (`next` bytes) together with the preceding content (`bytes` bytes) when one of
+/// them is larger than a page. We do so if they need fewer pages together than apart, up to `SHARED_RUN_PAGES_MAX`.
 fn shares_run(bytes: usize, next: usize, page_size: usize) -> bool {
     let alone = HEADER_BYTES + next;
     if bytes <= page_size && alone <= page_size {
@@ -470,7 +474,8 @@ mod tests {
         check(&[100; 11], 1, false, &[6, 11]);
         check(&[100; 11], 1, true, &[9, 11]);
         check(&[100; 20], 1, true, &[9, 18, 20]);
-        // An element larger than a page gets its own pages unless sharing saves some.
+        // An element that is larger than a page is stored by itself, unless storing it with its neighbours takes fewer
+        // pages.
         check(&[100, 5000, 100], 1, false, &[1, 2, 3]);
         check(&[1300, 1300, 100], 1, false, &[3]);
         check(&[100, 1100, 100], 1, true, &[3]);

@@ -113,17 +113,17 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
     Ok(opened)
 }
 
-/// Makes the chosen meta page durable by rewriting and syncing it. The pages that it refers to need no such care,
-/// because they were synced before it was written.
+/// Makes the chosen meta page durable by rewriting and syncing it. The pages that it refers to are already durable,
+/// because they were synced before the meta page was written.
 ///
-/// The previous process may have been killed before its sync, or that sync may have failed. After a failed sync, the
-/// page can exist only in the kernel's page cache and yet be marked as clean, so syncing without the rewrite would not
-/// be enough.
+/// This is necessary because the previous process may have been killed before it synced the meta page, or its sync may
+/// have failed. After a failed sync, the kernel can mark the page as clean although it never reached the disk, so
+/// syncing without the rewrite would not be enough.
 ///
-/// On a full copy-on-write file system the rewrite fails. In that case we still sync, which covers a killed process,
-/// and return the meta page so that the next commit can rewrite it first. The file can be read meanwhile. But until the
-/// page is durable, no commit may build on this state, and the caller must keep everything that is needed to rebuild
-/// it.
+/// On a full copy-on-write file system the rewrite fails. In that case we still sync, which is enough if the previous
+/// process was merely killed, and return the meta page so that the next commit can rewrite it first. The file can be
+/// read meanwhile. But until the page is durable, no commit may build on this state, and the caller must keep
+/// everything that is needed to rebuild the state.
 fn make_durable(file: &dyn File, at: u64) -> std::io::Result<Option<FoundMeta>> {
     let found = FoundMeta::read(file, at)?;
     let unsettled = match found.rewrite(file) {
@@ -135,8 +135,9 @@ fn make_durable(file: &dyn File, at: u64) -> std::io::Result<Option<FoundMeta>> 
     Ok(unsettled)
 }
 
-/// Initialises the file if it is empty or if a crash interrupted its initialisation, which we recognise by every sector
-/// holding either its initial content or zeros. Returns whether the file was initialised.
+/// Initialises the file if it is empty or if a crash interrupted its initialisation, and returns whether it did so. We
+/// recognise an interrupted initialisation by the sectors: each holds either zeros or exactly what a new file has
+/// there.
 fn initialise_if_new(disk: &dyn Disk, file: &dyn File, path: &Path, page_size: u32) -> std::io::Result<bool> {
     const SECTOR_BYTES: usize = 512;
     let fresh = fresh_file(page_size);
@@ -213,7 +214,7 @@ fn choose_meta(file: &dyn File, path: &Path, file_bytes: u64) -> Result<(u64, Me
     }
 }
 
-/// Checks the meta page against the file. All later bounds checks rely on it.
+/// Checks that the values in the meta page are plausible for this file. All later bounds checks rely on these values.
 fn check_meta(opened: &Opened) -> Result<(), Error> {
     let Opened {
         pager,

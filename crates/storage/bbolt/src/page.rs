@@ -42,8 +42,8 @@ impl Page {
         }
         let overflow = read_u32(&bytes, 12) as usize;
         let page = Page::parse_body(bytes)?;
-        // Reject overflow pages that the content doesn't need. We tolerate one unused page when the content ends
-        // exactly at a page boundary, because older bbolt releases wrote such pages.
+        // Reject a page that claims more overflow (continuation) pages than its content needs. We tolerate one unused
+        // page when the content ends exactly at a page boundary, because older bbolt releases wrote such pages.
         if overflow > 0 && page.used() < overflow * (page.bytes.len() / (overflow + 1)) {
             return Err("more overflow than it needs");
         }
@@ -95,7 +95,8 @@ impl Page {
             return Err("more elements than fit");
         }
         let mut before: &[u8] = &[];
-        // bbolt writes keys and values without gaps: internal/common/page.go.
+        // bbolt writes keys and values without gaps (internal/common/page.go), so each element must begin where the
+        // previous element ends.
         let mut expected = data_from;
         for at in 0..page.count {
             let (pos, key_bytes, value_bytes) = page.bounds(at);
@@ -113,7 +114,8 @@ impl Page {
             }
             expected = end;
             let key = &page.bytes[pos..pos + key_bytes];
-            // The first key must be above the empty key, so this also rejects an empty key.
+            // Keys must be in ascending order. `before` starts out empty, so this check also rejects an empty first
+            // key.
             if key <= before {
                 return Err("keys that are empty or not ascending");
             }
@@ -127,8 +129,8 @@ impl Page {
                 }
             }
         }
-        // Detect a count that was corrupted to zero and would hide the elements. In a page that is really empty, the
-        // space for the first element header is all zeros.
+        // Damage that sets the element count to zero would silently hide the page's elements. We can detect this,
+        // because a page that is really empty has only zeros where the first element header would be.
         let hidden = data_from..page.bytes.len().min(data_from + ELEMENT_BYTES);
         if page.count == 0 && page.bytes[hidden].iter().any(|byte| *byte != 0) {
             return Err("elements that its count does not tell of");
@@ -205,7 +207,8 @@ impl Page {
         read_u64(&self.bytes, HEADER_BYTES + ELEMENT_BYTES * at + 8)
     }
 
-    /// Searches a key from element `from` on. Returns its index, or the index where it would be inserted.
+    /// Searches for `key`, starting at element `from`. Returns `Ok` with its index, or `Err` with the index where it
+    /// would be inserted.
     pub(crate) fn search(&self, from: usize, key: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (from, self.count);
         while low < high {
@@ -245,7 +248,7 @@ impl Page {
 pub(crate) enum BucketRoot {
     /// In a tree with this root page.
     Tree(u64),
-    /// In the value of the bucket's element.
+    /// Directly in the value of the bucket's entry in its parent, which is how small buckets are stored.
     Inline(Page),
 }
 
@@ -296,7 +299,8 @@ pub(crate) fn read_u64(bytes: &[u8], at: usize) -> u64 {
 mod tests {
     use super::*;
 
-    /// Encodes page 7 with these elements. A branch element gets the length of its value as its child.
+    /// Builds a test page with the number 7 and the elements in `rows`. In a branch page, the length of each row's
+    /// value is used as the child's page number.
     fn build(flags: u16, rows: &[(&str, &str)]) -> Vec<u8> {
         let mut page = vec![0; 1024];
         write_header(&mut page, 7, flags, rows.len(), 0);
@@ -320,7 +324,8 @@ mod tests {
         page
     }
 
-    /// Writes the bytes of `change` at their offset, and expects `want` as the error.
+    /// Builds a page and corrupts it with `change`, which is an offset and the bytes to write there. Parsing the page
+    /// must then give the error `want`.
     fn check(flags: u16, rows: &[(&str, &str)], change: (usize, &[u8]), want: &str) {
         let mut page = build(flags, rows);
         page[change.0..change.0 + change.1.len()].copy_from_slice(change.1);

@@ -13,10 +13,10 @@ use crate::cache::Cache;
 use crate::page::{HEADER_BYTES, Page, read_u32};
 use crate::{Error, Wait};
 
-/// Adjacent runs are written together, up to this size.
+/// The maximum number of bytes in a write that combines adjacent pages.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
-/// An open file, its page size, its cached pages.
+/// Reads and writes the pages of an open file, and caches them.
 pub(crate) struct Pager {
     pub(crate) file: Arc<dyn File>,
     pub(crate) path: PathBuf,
@@ -50,18 +50,19 @@ impl Pager {
         }
     }
 
-    /// Reads a child of a branch, and checks that its keys fit the branch.
+    /// Reads child `at` of `branch`, and checks that its keys lie in the range that the branch assigns to it.
     pub(crate) fn child(&self, branch: &Page, at: usize, high_water: u64, wait: Wait) -> Result<Page, Error> {
         let page = self.page(branch.child(at), high_water, wait)?;
         self.check_child(branch, at, &page, high_water, wait)?;
         Ok(page)
     }
 
-    /// Checks that the keys in `page`, which is child `at` of `branch`, are at or above its branch key and below the
-    /// next branch key.
+    /// Checks that the keys in `page`, which is child `at` of `branch`, lie in the range
+    /// `branch.key(at)..branch.key(at + 1)`.
     ///
-    /// bbolt uses a child's first key as its branch key (node.go spill), but accepts any key that separates the
-    /// children. If the two differ, the branch key may be damaged, so we check the previous child against it as well.
+    /// Normally `branch.key(at)` equals the child's first key (bbolt: node.go spill), although bbolt accepts any key
+    /// that separates the children. If the two keys differ, the key in the branch may be damaged, so we also check that
+    /// it is above all keys of the previous child.
     pub(crate) fn check_child(
         &self,
         branch: &Page,

@@ -48,7 +48,7 @@ pub enum PageError {
         /// The number of pages in the file.
         pages: u64,
     },
-    /// A part of the page is not where its header says.
+    /// The page's header or offsets refer to data that lies outside the page.
     #[error("{0} is outside of the page")]
     Outside(String),
     /// Elements can only be cleared from branch and leaf pages.
@@ -67,7 +67,7 @@ pub enum PageKind {
     Meta,
     /// The stored list of free pages.
     Freelist,
-    /// None of these.
+    /// A page whose type flags we don't recognise.
     Unknown(u16),
 }
 
@@ -118,7 +118,7 @@ impl PageHeader {
 pub struct Element<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its value, bucket or child.
+    /// What the key refers to: a value, a bucket or a child page.
     pub content: Content<'a>,
 }
 
@@ -236,7 +236,7 @@ impl RawPage {
                 HEADER_BYTES + ELEMENT_BYTES * to,
             );
             let position = (bytes.len() - to) as u32;
-            // The flags, sizes and the child stay the same. Only the position changes.
+            // Copy the element header as it is, and then update only the offset of the element's data.
             bytes[to..to + ELEMENT_BYTES].copy_from_slice(&self.bytes[from..from + ELEMENT_BYTES]);
             let position_at = if flags == BRANCH { to } else { to + 4 };
             bytes[position_at..position_at + 4].copy_from_slice(&position.to_le_bytes());
@@ -244,7 +244,8 @@ impl RawPage {
             if let Content::Value(value) | Content::Bucket { value, .. } = element.content {
                 bytes.extend_from_slice(value);
             }
-            // The elements of a damaged page may overlap.
+            // In a damaged page, elements may overlap, so copying them one by one can produce more bytes than the page
+            // had.
             if bytes.len() > self.bytes.len() {
                 return Err(PageError::Outside(format!("element {at}")));
             }
@@ -267,7 +268,7 @@ pub struct RawMeta {
     pub page_size: u32,
     /// Unused. bbolt's `surgery meta update` writes 4.
     pub flags: u32,
-    /// The root page of the tree of buckets.
+    /// The root page of the top-level tree, which maps bucket names to buckets.
     pub root: u64,
     /// Unused.
     pub sequence: u64,
@@ -380,7 +381,8 @@ impl RawFile {
                 page_size = Some(candidate);
             }
         }
-        // If neither meta page is valid, fall back on the first as long as its magic number is right.
+        // If neither meta page is valid, use the page size from the first meta page anyway, provided that its magic
+        // number is right.
         let begun = first.filter(|meta| meta.magic == RawMeta::MAGIC);
         let page_size = page_size.or(begun.map(|meta| meta.page_size));
         let page_size = page_size.filter(|size| page_size_is_valid(*size));

@@ -21,14 +21,17 @@ use crate::snapshot::{Snapshot, Wait};
 use crate::space::Space;
 use crate::tree::{DEPTH_MAX, Edit};
 
-/// Leaves are merged only if that frees at least one in this many of their pages.
+/// Adjacent leaves are merged only if that saves at least `1 / MERGE_FREES_ONE_OF` of the pages that they occupy.
 const MERGE_FREES_ONE_OF: usize = 10;
-/// Another pass follows if the previous pass freed more than the file size divided by this number.
+/// We make another pass over the file if the previous pass freed more than `1 / PASS_FREES_ONE_OF` of its size.
 const PASS_FREES_ONE_OF: u64 = 50;
 /// How many pages a step may read for each page that it may write.
 const READS_PER_WRITE: u64 = 4;
-/// The number of extra commits after a pass. They are needed because a replaced page becomes free only in a later
-/// commit that finds no reader of it, and the file can be truncated only when neither meta page needs its end.
+/// The number of extra commits that we make after each pass over the file, so that its end can be truncated.
+///
+/// The pages that a pass has replaced become free only in a later commit, and only if no reader uses them any more. In
+/// addition, neither of the two meta pages may still refer to the end of the file, and each commit replaces just one
+/// meta page.
 const LAST_COMMITS: u32 = 4;
 
 /// An online defragmentation in progress. Call [`Shrink::step`] until [`Shrink::is_done`] returns `true`.
@@ -38,8 +41,8 @@ pub struct Shrink {
     has_begun: bool,
     /// The size of the file when the current pass began.
     size_before: u64,
-    /// The newest txid at the start of the work or at the end of the latest pass. Readers of older states hold on to
-    /// pages that the next steps should free and erase.
+    /// The txid of the newest commit when the defragmentation started, or when its latest pass ended. A reader of an
+    /// earlier commit keeps us from freeing and erasing pages in the next steps.
     barrier: u64,
 }
 
@@ -173,20 +176,22 @@ impl Stage {
     }
 }
 
-/// The leaves that one step rewrites: for each bucket, a key in the range of each leaf.
+/// The leaves that one defragmentation step will rewrite, grouped by bucket name. Each leaf is identified by a key that
+/// falls into it.
 type Plan = Vec<(Bytes, Vec<Bytes>)>;
 
 /// Plans and builds the commit for one step.
 struct Step<'a> {
     snapshot: &'a Snapshot,
     space: &'a mut Space,
-    /// The high-water mark that the file would have without any free pages. We try to move all pages below it.
+    /// The number of pages that the file would have if none were free. We try to move all data to page numbers below
+    /// this limit.
     limit: u64,
     /// The number of free pages below `limit` that remain after the writes planned so far.
     room: u64,
     writes_left: u64,
     reads_left: u64,
-    /// The branches above the limit that the step replaces.
+    /// The branch pages that lie beyond `limit` and that this step will move.
     branches: HashSet<u64>,
 }
 
@@ -333,7 +338,8 @@ impl<'a> Step<'a> {
                 keys.push(leaf.key.clone());
             }
         }
-        // A branch moves only when a leaf below it is rewritten, so pick a leaf if a branch is above the limit.
+        // We also want to move the branch pages that lie beyond `limit`. A branch only moves when one of its leaves is
+        // rewritten, so make sure that we pick at least one leaf under such a branch.
         let high = group.path.iter().filter(|(_, end)| *end > self.limit);
         let mut is_new = false;
         for (id, _) in high {

@@ -50,8 +50,9 @@ impl Snapshot {
 
     /// Looks up many keys in one pass, which is fastest if they are in ascending order.
     ///
-    /// For each key that exists, calls `found` with its index in `keys` and its value, in the order of `keys`, and
-    /// stops if `found` returns `false`. If an error occurs, `found` may already have been called for earlier keys.
+    /// Calls `found` for each key that exists, in the order of `keys`, passing the key's index in `keys` and its value.
+    /// The lookup stops if `found` returns `false`. If an error occurs, `found` may already have been called for
+    /// earlier keys.
     pub fn get_many<K: AsRef<[u8]>>(
         &self,
         bucket: &[u8],
@@ -133,7 +134,7 @@ impl Snapshot {
         self.pin.inner.size_in_use(&self.pin.state)
     }
 
-    /// [`Db::size_occupied`](crate::Db::size_occupied) when this state was created.
+    /// The value that [`Db::size_occupied`](crate::Db::size_occupied) had when this snapshot's state was committed.
     #[must_use]
     pub fn size_occupied(&self) -> Option<u64> {
         self.pin.inner.size_occupied(&self.pin.state)
@@ -246,8 +247,9 @@ struct Path<'a> {
 impl Path<'_> {
     /// Moves to the leaf that can contain the key. The key must not be below the previous one.
     fn advance(&mut self, key: &[u8]) -> Result<(), Error> {
-        // Most keys are in the same leaf as the previous key, so climb only as far as necessary. We can stop at a
-        // branch whose next child begins above the key.
+        // Most keys are in the same leaf as the previous key, so climb towards the root only as far as necessary. We
+        // can stop at the first branch whose next child starts after `key`, because `key` then belongs to the child
+        // that we are already in.
         let mut keep = self.branches.len();
         while let Some((page, at)) = keep.checked_sub(1).map(|level| &self.branches[level]) {
             if at + 1 < page.len() && *key < *page.key(at + 1) {

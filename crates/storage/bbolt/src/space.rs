@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 /// A run of adjacent pages, as `(first page, number of pages)`.
 pub(crate) type Run = (u64, u64);
 
-/// Runs up to this length have their own search hint.
+/// We remember where to start searching for `n` consecutive free pages, separately for each `n` up to this value.
 const HINTED_MAX: usize = 32;
 
 /// A set of page numbers.
@@ -17,7 +17,8 @@ const HINTED_MAX: usize = 32;
 pub(crate) struct PageSet {
     words: Vec<u64>,
     count: u64,
-    /// Where to start searching: no run of `n` pages begins below `hints[n]`. The last entry also serves longer runs.
+    /// Where to start a search for consecutive pages: the set has no `n` consecutive pages that begin below `hints[n]`.
+    /// The last entry is also used for all larger `n`.
     hints: [u64; HINTED_MAX + 1],
 }
 
@@ -54,7 +55,8 @@ impl PageSet {
         }
         self.words[word] |= bit;
         self.count += 1;
-        // The new page may complete a run that starts up to `length - 1` pages earlier, so lower the hints to match.
+        // The new page may complete a sequence of `length` consecutive pages that starts up to `length - 1` pages
+        // earlier. Lower each search hint so that the next search doesn't miss that sequence.
         for (length, hint) in self.hints.iter_mut().enumerate() {
             *hint = (*hint).min((id + 1).saturating_sub(length.max(1) as u64));
         }
@@ -68,7 +70,7 @@ impl PageSet {
         }
     }
 
-    /// Adds a run. Returns `false` if the set already has a part of it.
+    /// Adds a range of consecutive pages. Returns `false` if any of them was already in the set.
     pub(crate) fn insert_run(&mut self, run: Run) -> bool {
         let mut fresh = true;
         for id in run.0..run.0 + run.1 {
@@ -77,7 +79,8 @@ impl PageSet {
         fresh
     }
 
-    /// The lowest run of `length` pages that ends at or below `limit`.
+    /// Finds the first `length` consecutive pages in the set that are all below page `limit`, and returns the first
+    /// page number.
     fn find(&mut self, length: u64, limit: u64) -> Option<u64> {
         let hint = (length as usize).min(HINTED_MAX);
         let mut from = self.hints[1..=hint].iter().copied().max().unwrap_or(0);
@@ -98,7 +101,8 @@ impl PageSet {
         }
     }
 
-    /// The lowest page at or above `from` that is in the set (if `present`) or missing from it (if not).
+    /// Finds the first page at or after `from` that is in the set. If `present` is `false`, finds the first page that
+    /// is missing from the set instead.
     fn next(&self, from: u64, present: bool) -> Option<u64> {
         let mut word = (from / 64) as usize;
         let mut mask = u64::MAX << (from % 64);
@@ -124,25 +128,30 @@ impl PageSet {
 pub(crate) struct Space {
     /// Pages that can be allocated now.
     free: PageSet,
-    /// All pages that the newest state does not use, which are those in `free` and those still pending. During a
-    /// commit, this refers to the state being built.
+    /// All pages that the newest state does not use. These are the pages in `free`, plus the pages in `pending` that
+    /// readers may still need. During a commit, the newest state is the state being built.
     unused: PageSet,
     /// The number of pages that readers of older states still needed when the last commit began.
     held: u64,
     /// The first page that was never allocated.
     high_water: u64,
-    /// Freed pages that are not reusable yet, keyed by the txids `(freed, born)` of the commits that freed and wrote
-    /// them. A reader needs them if its state is in `born..freed`.
+    /// Pages that have been freed but can't be reused yet. The key is `(freed, born)`, where `freed` is the txid of the
+    /// commit that freed the pages and `born` is the txid of the commit that wrote them. A reader still needs the pages
+    /// if its snapshot's txid is in `born..freed`.
     pending: BTreeMap<(u64, u64), Vec<Run>>,
-    /// The txid that wrote each run, keyed by its first page. This is tracked only while there is a reader of an older
-    /// state, and a missing run counts as written by txid 0. The map is never iterated, so its order does not matter.
+    /// Maps the first page of each allocation to the txid of the commit that wrote it, which tells us that readers of
+    /// earlier commits don't need those pages.
+    ///
+    /// We only track this while some reader holds an old state, and treat a missing entry as txid 0. The map is never
+    /// iterated, so its random order does not matter.
     born: HashMap<u64, u64>,
-    /// Whether the current commit records its runs in `born`.
+    /// Whether the current commit records the pages that it writes in `born`.
     note_born: bool,
     taken: Vec<Run>,
     freed: Vec<Run>,
     high_water_before: u64,
-    /// The high-water mark after [`Space::trim`]. The same as `high_water_before` without a trim.
+    /// The high-water mark after [`Space::trim`] lowered it. If the current commit hasn't called `trim`, this equals
+    /// `high_water_before`.
     trimmed_to: u64,
 }
 
@@ -248,8 +257,8 @@ impl Space {
         id
     }
 
-    /// Frees a run that the new state does not use. Returns `false` if a part of it was free already: then the tree
-    /// or the stored freelist is damaged, and the commit must be rolled back.
+    /// Frees consecutive pages that the new state no longer uses. Returns `false` if any of them was already free,
+    /// which means that the tree or the stored freelist is damaged and the commit must be rolled back.
     #[must_use]
     pub(crate) fn free_run(&mut self, run: Run) -> bool {
         if (run.0..run.0 + run.1).any(|id| self.unused.contains(id)) {
@@ -300,8 +309,10 @@ impl Space {
         id >= self.high_water || self.free.contains(id)
     }
 
-    /// The number of pages that the newest state does not use. bbolt counts a page as free only once the next commit
-    /// may use it, so the size in use that bbolt reports drops one write later than ours.
+    /// The number of pages that the newest state does not use.
+    ///
+    /// bbolt counts a page as free only once the next commit may reuse it. After a deletion, the "size in use"
+    /// therefore drops one write later in bbolt than it does here.
     pub(crate) fn free_pages(&self) -> u64 {
         self.unused.len()
     }
@@ -311,7 +322,8 @@ impl Space {
         self.held
     }
 
-    /// The number of free pages that readers of these states need. `pins` are in ascending order.
+    /// The number of freed pages that readers still need. `pins` lists the txids of the readers' snapshots in ascending
+    /// order.
     pub(crate) fn held_by(&self, pins: &[u64]) -> u64 {
         let held = self
             .pending
@@ -326,7 +338,8 @@ impl Space {
     }
 }
 
-/// Whether a reader of one of the states `pins` needs the pages that commit `born` wrote and commit `freed` freed.
+/// Whether any reader still needs the pages that were written by the commit with txid `born` and freed by the commit
+/// with txid `freed`. `pins` lists the txids of the readers' snapshots in ascending order.
 fn is_needed(pins: &[u64], freed: u64, born: u64) -> bool {
     let at = pins.partition_point(|pin| *pin < born);
     pins.get(at).is_some_and(|pin| *pin < freed)

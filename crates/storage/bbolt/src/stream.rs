@@ -9,13 +9,15 @@ use crate::snapshot::{Snapshot, Wait};
 
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// The bytes of a snapshot in chunks. Reads wait for the device. As in `Tx.WriteTo` of bbolt, both meta pages
-/// describe the same state, and the second one has the previous txid.
+/// Produces a copy of the file as of one snapshot, in chunks. Reading a chunk may wait for the disk.
+///
+/// As with bbolt's `Tx.WriteTo`, both meta pages in the copy describe the snapshot's state, but the txid in the second
+/// meta page is lower by one.
 #[derive(Clone)]
 pub struct Stream {
     snapshot: Snapshot,
     meta: Meta,
-    /// Pages that are not in the file. They follow the pages of the file.
+    /// The pages of a commit that exists only in memory. They are streamed after the pages from the file.
     unwritten: Bytes,
     offset: u64,
 }

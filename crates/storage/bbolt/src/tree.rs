@@ -12,7 +12,7 @@ use crate::pager::{Dirty, Pager};
 use crate::space::Space;
 use crate::{Error, Wait};
 
-/// No valid tree is deeper: with two children per branch it would have 2^64 pages.
+/// The maximum depth of a valid tree. Even with only two children per branch, a deeper tree would need 2^64 pages.
 pub(crate) const DEPTH_MAX: usize = 64;
 
 /// The changes of one commit: allocated pages, freed pages and the content of new pages.
@@ -24,7 +24,8 @@ pub(crate) struct Edit<'a> {
     pub(crate) dirty: Vec<Dirty>,
 }
 
-/// A child of a branch: unchanged, or with new content.
+/// A child of a branch during a commit: either an existing page that stays as it is, or a changed node that still needs
+/// a page.
 enum Piece {
     Kept(Child),
     New(Node),
@@ -37,8 +38,8 @@ impl Piece {
 }
 
 impl Edit<'_> {
-    /// Changes a bucket and returns the new value of its element, or `None` if nothing changed. `root` is
-    /// `None` for a new bucket.
+    /// Applies `ops` to a bucket. Returns the new value for the bucket's entry in the top-level tree, or `None` if
+    /// nothing changed. `root` is `None` for a new bucket.
     pub(crate) fn bucket(
         &mut self,
         root: Option<&BucketRoot>,
@@ -66,7 +67,8 @@ impl Edit<'_> {
         Ok(Some(tree_header(id, sequence)))
     }
 
-    /// Changes the tree of buckets and returns its root page.
+    /// Applies `ops` to the top-level tree, which maps bucket names to buckets. Returns the tree's root page
+    /// afterwards.
     pub(crate) fn top(&mut self, root: u64, ops: &[Op]) -> Result<u64, Error> {
         match self.root_node(root, ops)? {
             Changed::Unchanged => Ok(root),
@@ -80,7 +82,8 @@ impl Edit<'_> {
         let mut pages = vec![root];
         while let Some(id) = pages.pop() {
             let page = self.pager.page_from_file(id, self.high_water, Wait::Block)?;
-            // This fails for a page that was already freed, so a cycle in a damaged tree cannot cause an endless loop.
+            // `free` fails for a page that was already freed, so a cycle in a damaged tree cannot make this loop run
+            // forever.
             self.free(id, &page)?;
             for at in 0..page.len() {
                 if !page.is_leaf() {
@@ -124,15 +127,16 @@ impl Edit<'_> {
                 if !page.is_leaf() {
                     return Ok(Changed::Page(child.id));
                 }
-                // The leaf may now be small enough for an inline bucket.
+                // Only this leaf is left. Return its content instead of its page number, so that the caller can store
+                // the bucket inline if it is now small enough.
                 self.free(child.id, &page)?;
                 Ok(Changed::New(Node::Leaf(Leaf::from_page(&page))))
             }
         }
     }
 
-    /// Applies `ops[from..to]` to the children of a branch. Returns `None` if nothing changed. Otherwise the
-    /// branch is freed, and the result has no empty and no underfull children.
+    /// Applies `ops[from..to]` to the children of a branch, and returns `None` if nothing changed. Otherwise, frees the
+    /// branch's page and returns its children, after dropping empty children and merging those that are too small.
     fn children(
         &mut self,
         id: u64,
@@ -172,9 +176,9 @@ impl Edit<'_> {
         self.balance(id, pieces).map(Some)
     }
 
-    /// Reads child `at` and verifies that `key` belongs in it, checking the next child too if `key` is past this
-    /// child's last key. Without the check, a commit to a damaged file could rewrite misplaced keys into pages that
-    /// look valid.
+    /// Reads child `at` of `branch`, and verifies that `key` belongs in that child. If `key` is past the child's last
+    /// key, the next child is checked too. Without these checks, a commit to a damaged file could copy misplaced keys
+    /// into new pages that look valid.
     fn child_at(&self, branch: &Page, at: usize, key: &[u8]) -> Result<Page, Error> {
         let child = self.load(branch.child(at))?;
         self.pager
@@ -215,7 +219,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Removes empty pieces and merges each underfull piece with a neighbour, preferring the left neighbour.
+    /// Removes the empty children from `pieces`, and merges each child that has become too small with a neighbour,
+    /// preferably the left neighbour.
     fn balance(&mut self, parent: u64, pieces: Vec<Piece>) -> Result<Vec<Piece>, Error> {
         let mut out: Vec<Piece> = Vec::with_capacity(pieces.len());
         for piece in pieces {
@@ -244,7 +249,8 @@ impl Edit<'_> {
         matches!(piece, Piece::New(node) if node.is_underfull(self.pager.page_size))
     }
 
-    /// The content of a piece. An unchanged page is freed, because its content moves to a new page.
+    /// Converts a child into a `Node` that can be modified. If the child was still unchanged, its page is freed,
+    /// because the node will be written to a new page.
     fn node_of(&mut self, piece: Piece) -> Result<Node, Error> {
         match piece {
             Piece::New(node) => Ok(node),
@@ -260,14 +266,15 @@ impl Edit<'_> {
         }
     }
 
-    /// Encodes new content into new pages. Returns the new content of the branch `parent`.
+    /// Encodes the changed children in `pieces` into new pages, and keeps the unchanged children as they are. Returns
+    /// the branch that replaces `parent`.
     fn write_pieces(&mut self, pieces: Vec<Piece>, ops: &[Op], parent: &Page) -> Result<Branch, Error> {
         let mut branch = Branch {
             children: Vec::with_capacity(pieces.len() + 2),
             ..Branch::default()
         };
         for piece in pieces {
-            // Growth only at the right edge means that keys arrive in ascending order.
+            // If the branch only gains children at its right end, we assume that keys arrive in ascending order.
             branch.append = branch.children.len() < parent.len();
             match piece {
                 Piece::Kept(child) => branch.children.push(child),
@@ -348,7 +355,8 @@ fn kept(page: &Page, at: usize) -> Piece {
     })
 }
 
-/// The value of a bucket element whose keys are in a tree.
+/// Encodes the header of a bucket that has its own tree (as opposed to an inline bucket): the root page and the
+/// sequence number.
 fn tree_header(root: u64, sequence: u64) -> Bytes {
     let mut value = vec![0; BUCKET_BYTES];
     value[..8].copy_from_slice(&root.to_le_bytes());
@@ -371,8 +379,8 @@ mod tests {
     use super::*;
     use crate::{Batch, Db, Options};
 
-    /// bbolt stores a bucket inline if it takes at most a quarter of a page: 16 bytes for the page header,
-    /// and for each key 16 bytes and its content (inlineable in bucket.go).
+    /// bbolt stores a bucket inline if it takes at most a quarter of a page (bucket.go inlineable). The size counts 16
+    /// bytes for the page header, and 16 bytes per entry in addition to its key and value.
     #[test]
     fn buckets_up_to_a_quarter_of_a_page_are_stored_inline() {
         for page_size in [1024, 4096, 65536] {

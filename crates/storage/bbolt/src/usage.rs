@@ -8,7 +8,8 @@ use crate::pager::Pager;
 use crate::space::PageSet;
 use crate::{Error, Wait};
 
-/// A damaged file can nest buckets as deep as it has pages. Real ones have a few levels.
+/// The maximum nesting depth of buckets. Real files have only a few levels, but a damaged file could have as many
+/// levels as it has pages.
 const NESTING_MAX: usize = 100;
 
 /// Statistics for one bucket, excluding the pages of its nested buckets.
@@ -32,7 +33,7 @@ pub struct BucketUsage {
     pub inline_bytes: Option<u64>,
 }
 
-/// The number and size of some pages.
+/// Page and byte counts for either the branch pages or the leaf pages of a bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PageUsage {
     /// The number of pages, excluding overflow pages.

@@ -57,7 +57,7 @@ fn workload() -> (Vec<Batch>, Vec<Model>) {
                 rows.insert(key, value);
             }
         }
-        // The index is written in the same commit as the keys that it covers.
+        // As a member does, write the index of the last applied entry in the same commit as the keys.
         let index = vec![commit as u8; 8];
         batch.put(
             b"meta",
@@ -110,8 +110,8 @@ fn shrink(db: &Db) -> Result<(), Error> {
     Ok(())
 }
 
-/// Opens the disk after a crash. The file must be sound, equal one of the expected models, and accept a
-/// commit.
+/// Opens the file after a crash. It must pass the consistency check, match one of the `models` in the range `expected`,
+/// and accept another commit.
 fn check_image(disk: &MemDisk, expected: RangeInclusive<usize>, models: &[Model]) -> Result<(), String> {
     let db = Db::open(&disk.shared(), Path::new(PATH), options()).map_err(|error| error.to_string())?;
     let violations = db.check();
@@ -191,7 +191,8 @@ fn leaving_out_any_sync_loses_data() {
     }
 }
 
-/// Makes every step fail once. A batch that fails before its meta page is written can be committed again.
+/// Runs the workload repeatedly, failing a different disk operation with `errno` each time. If a commit fails before
+/// its meta page is written, retrying it must succeed.
 fn fail_everywhere(errno: i32) {
     let (batches, models) = workload();
     let whole = new_disk();
@@ -248,8 +249,8 @@ fn errors_before_the_meta_page_can_be_retried_and_a_failed_sync_is_final() {
     fail_everywhere(ENOSPC);
 }
 
-/// Once reopening the file has exposed a state, a later crash must not lose that state, even if its commit originally
-/// failed to sync.
+/// A commit whose sync failed can still be visible after the file is reopened. Readers may then rely on that commit, so
+/// a later crash must not lose it.
 #[test]
 fn a_state_found_after_a_failed_sync_survives_a_crash() {
     let (batches, models) = workload();
@@ -274,8 +275,8 @@ fn a_state_found_after_a_failed_sync_survives_a_crash() {
     assert!(shown_after_a_failure > 0);
 }
 
-/// Runs the workload with one failing sync. Then opens the file on a full copy-on-write disk, which cannot
-/// make the state durable yet. Also returns the number of acknowledged commits.
+/// Runs the workload with one failing sync, and then reopens the file on a full copy-on-write disk, where the newest
+/// commit can't be made durable yet. Returns the disk, the reopened file and the number of acknowledged commits.
 fn open_on_full_disk(sync: u64, batches: &[Batch]) -> (MemDisk, Db, usize) {
     let disk = new_disk();
     disk.fail_sync(sync, 5);
@@ -364,7 +365,7 @@ fn a_commit_refused_by_a_full_disk_succeeds_later() {
     );
 }
 
-/// The file after these commits.
+/// Opens the file and commits all `batches` to it.
 fn db_with_commits(disk: &MemDisk, batches: &[Batch]) -> Db {
     let db = Db::open(&disk.shared(), Path::new(PATH), options()).unwrap();
     for batch in batches {
@@ -380,8 +381,8 @@ fn meta_step(batches: &[Batch]) -> u64 {
     disk.steps() - 1
 }
 
-/// After any single failure, a crash loses no acknowledged commit and leaves no partial one. The file accepts
-/// further commits, if necessary after it was opened again.
+/// Fails a single disk operation and then crashes. No acknowledged commit may be lost, and no commit may be partly
+/// visible. The file must also accept further commits, though it may have to be reopened first.
 #[test]
 fn a_crash_after_any_single_failure_loses_no_acknowledged_commit() {
     let (batches, models) = workload();

@@ -243,14 +243,15 @@ fn branches_that_point_to_the_wrong_page_are_detected() {
                     },
                 )
             };
-            // Skips branches that are not in use any more.
+            // Skip pages that aren't branches. Also skip branches that are no longer in use, which we recognise because
+            // an invalid child pointer in them goes unnoticed.
             if !is_branch || !point_to(u64::MAX, false) {
                 continue;
             }
             for target in 2..(bytes.len() / page_size) as u64 {
                 changes += 1;
-                // Some replacements cannot be detected: the target is an intact page that was freed, and its
-                // keys fit.
+                // Count the detections instead of asserting each. A wrong pointer is undetectable if it leads to a
+                // freed but intact page whose keys happen to be in the right range.
                 found_wrong += u64::from(point_to(target, false));
                 point_to(target, true);
             }
@@ -364,8 +365,8 @@ fn a_commit_never_frees_a_page_twice() {
     {
         let mut bytes = file.0.lock().unwrap();
         let root = u64::from_le_bytes(bytes[32..40].try_into().unwrap()) as usize * PAGE;
-        // The root page holds its header, two element headers, and then each one-byte name followed by its bucket
-        // header.
+        // Find the two bucket headers in the root page. The first 48 bytes are the page header and two element headers.
+        // After them, each bucket has a one-byte name and a 16-byte bucket header.
         let (header_of_a, header_of_b) = (root + 48 + 1, root + 48 + 1 + 16 + 1);
         bytes.copy_within(header_of_a..header_of_a + 8, header_of_b);
     }

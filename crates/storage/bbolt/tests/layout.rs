@@ -307,7 +307,7 @@ fn an_io_error_is_never_taken_for_a_full_disk() {
     let disk = file("leaf a");
     let before = disk.steps();
     assert_eq!(run(&disk).unwrap().bytes_written, 1024);
-    // bbolt needs one more page than the high-water mark.
+    // The file has one page more than it uses, because bbolt requires a spare page at the end.
     assert_eq!(raw(&disk).pages(), 6);
     for step in before + 1..=disk.steps() {
         let disk = file("leaf a");
@@ -345,7 +345,7 @@ fn appends_fill_pages_and_deletions_merge_them() {
     let db = open(&MemDisk::new()).unwrap();
     let shape = |usage: BucketUsage| (usage.levels, usage.leaves.pages, usage.branches.overflow);
     write(&db, 0..350, Some(0));
-    // Seven elements fill nine tenths of a page.
+    // Appending fills each leaf to 90%, which is seven keys here, so 700 keys take 100 leaves.
     assert_eq!(shape(write(&db, 350..700, Some(0))), (4, 100, 0));
     let (_, leaves, _) = shape(write(&db, (0..700).filter(|key| key % 7 != 0), None));
     assert!(leaves <= 34, "{leaves} leaves for 100 keys");

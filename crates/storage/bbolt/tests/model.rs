@@ -296,7 +296,7 @@ fn deletes_free_pages() {
         }
         db.commit(&batch).unwrap();
         let full = db.size_in_use();
-        // A page is nine tenths full with ten or eleven rows.
+        // Each leaf is filled to 90%, which is ten or eleven rows, so expect at most about one page per ten rows.
         assert!(full < ROWS / 10 * 4096 * 102 / 100, "{full}");
         let gone: Vec<u64> = (0..ROWS)
             .map(|n| n * stride % ROWS)
@@ -335,7 +335,8 @@ fn batch_of_one() -> Batch {
     batch
 }
 
-/// While one snapshot is held for long, commits still reuse the pages of later states.
+/// A long-lived snapshot only holds on to its own pages. Pages that are written and freed after it was taken must still
+/// be reused.
 #[test]
 fn one_long_snapshot_does_not_stop_the_reuse_of_pages() {
     let dir = tempfile::tempdir().unwrap();
@@ -408,8 +409,8 @@ fn a_late_search_for_free_pages_keeps_the_pages_of_readers() {
     common::assert_sound(&db, "at the end");
 }
 
-/// Pages that only an old reader needs don't count as in use, but do count as occupied, since commits cannot reuse them
-/// yet.
+/// Pages that only an old reader still needs are excluded from `size_in_use`. They are included in `size_occupied`,
+/// because commits cannot reuse them yet.
 #[test]
 fn pages_held_by_a_reader_count_as_occupied() {
     let dir = tempfile::tempdir().unwrap();

@@ -115,7 +115,7 @@ fn a_refused_read_can_be_repeated_with_waiting() {
     refused(snapshot.get(b"key", &common::key(3), Wait::Refuse).map(drop));
     let mut cursor = snapshot.cursor(b"key", Wait::Refuse).unwrap();
     let mut next = cursor.seek(&key);
-    // After each refusal the cursor is still at its position.
+    // A `WouldBlock` error must leave the cursor where it was, so retrying with `Wait::Block` returns the next key.
     for at in 1000..2000 {
         if matches!(next, Err(Error::WouldBlock)) {
             cursor.set_wait(Wait::Block);

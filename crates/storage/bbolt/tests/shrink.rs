@@ -25,7 +25,7 @@ fn fragmented(disk: &MemDisk) -> Db {
     db
 }
 
-/// Commits wait for a step, so a step must be short (etcd issues 9222 and 22425).
+/// A defragmentation step blocks commits while it runs, so it must be short (etcd issues 9222 and 22425).
 #[test]
 fn a_step_moves_a_limited_number_of_pages() {
     let steps = |pages_max| {
@@ -52,8 +52,8 @@ fn both_meta_pages_lead_to_all_data_after_each_step() {
     }
 }
 
-/// Streaming a snapshot reads every page below its high-water mark, including free pages, so truncation must spare
-/// them.
+/// Streaming a snapshot reads every page that the file had when the snapshot was taken, including free pages.
+/// Defragmentation must therefore not truncate any of those pages while the snapshot exists.
 #[test]
 fn a_snapshot_from_between_two_steps_can_be_copied_after_the_last_step() {
     for steps_before in 0..4 {

@@ -140,7 +140,7 @@ mod tests {
 
     use super::*;
 
-    /// A row written through the backend would bypass the key index.
+    /// Writing to the `key` bucket through `Backend` must panic, because the row would be missing from the key index.
     #[test]
     #[should_panic(expected = "only a transaction writes to the bucket `key`")]
     fn writing_to_the_bucket_of_the_keys_is_a_bug() {

@@ -55,8 +55,8 @@ impl CommitJob {
         }
     }
 
-    /// Asks for a fallback if the disk is too full for the commit: a stream of the data file as the commit would have
-    /// left it, available from [`CommitDone::take_copy`].
+    /// Makes the job produce a fallback copy if the disk is too full for the commit. The copy is a stream of the data
+    /// file as it would look after the commit, and is available from [`CommitDone::take_copy`].
     #[must_use]
     pub fn copying_if_full(self) -> CommitJob {
         CommitJob {
@@ -65,7 +65,7 @@ impl CommitJob {
         }
     }
 
-    /// The consistent index of the data file after the commit.
+    /// The index of the last raft entry that this commit includes (etcd's "consistent index").
     pub fn index(&self) -> LogIndex {
         self.consistent.0
     }
@@ -110,7 +110,7 @@ impl CommitJob {
         failpoint!("commitBeforePreCommitHook");
         let (index, term) = self.consistent;
         for (key, number) in [(schema::CONSISTENT_INDEX, index.0), (schema::TERM, term.0)] {
-            // 0 means "unknown" and is never written (etcd: server/storage/schema/cindex.go).
+            // An index or term of 0 means "unknown", so we never write it (etcd: server/storage/schema/cindex.go).
             if index > LogIndex::ZERO && number > 0 {
                 let value = Bytes::copy_from_slice(&number.to_be_bytes());
                 batch.put(META.as_bytes(), Bytes::from_static(key), value);

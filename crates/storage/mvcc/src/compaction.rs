@@ -50,8 +50,8 @@ pub struct CompactionDone {
     pub revision: Revision,
     /// The hash of the scanned rows.
     pub hash: KeyValueHash,
-    /// Whether the hash covers all rows. This is `false` if an earlier compaction was still unfinished, since it may
-    /// have deleted some of them.
+    /// Whether `hash` covers all the rows that it should. This is `false` if an earlier compaction was unfinished when
+    /// this compaction was scheduled, because the earlier compaction may have deleted some of those rows.
     pub covers_all: bool,
     /// The number of deleted rows.
     pub deleted: u64,
@@ -63,7 +63,7 @@ struct ScanProgress {
     at: Revision,
     batch_rows: usize,
     covers_all: bool,
-    /// The compacted index, which the first scan consumes to fill `kept`.
+    /// The key index after compaction. The first scan takes it and uses it to fill `kept`.
     index: Option<KeyIndex>,
     /// The revisions up to `at` that are kept, in ascending order.
     kept: Vec<Rev>,
@@ -157,7 +157,8 @@ impl Compactor {
     }
 
     pub(crate) fn schedule(&mut self, at: Revision, previous: Revision, backend: &mut Backend) {
-        // An unfinished compaction before this one may have deleted rows that the hash would have to cover.
+        // The hash of this compaction is only complete if all earlier compactions have finished. An unfinished
+        // compaction may have deleted rows that the hash should include.
         let covers_all = self.newest.scheduled == self.newest.finished;
         self.newest.scheduled = Some(at);
         backend.put(META, SCHEDULED_COMPACT, &Rev::new(at, 0).to_bytes());

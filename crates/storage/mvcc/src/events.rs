@@ -37,8 +37,8 @@ impl Previous {
     pub(crate) fn of(info: Option<KeyInfo>, rev: Rev) -> Previous {
         match info {
             None => Previous::None,
-            // `prev_kv` is the value from before the transaction, so an earlier write in the same transaction doesn't
-            // count.
+            // The key was already written earlier in this transaction. `prev_kv` must be the value from before the
+            // transaction, so we have to look it up later.
             Some(info) if info.modified.main == rev.main => Previous::Unknown,
             Some(info) => Previous::At(info.modified),
         }
@@ -124,7 +124,7 @@ impl Event {
     }
 }
 
-/// The events between two publications, in revision order.
+/// The events that occurred between two calls of [`crate::Store::publish`], in revision order.
 #[derive(Debug, Default)]
 pub struct EventBatch {
     /// The events. All events of one main revision are in the same batch.
@@ -156,8 +156,8 @@ pub struct HistoryLimits {
 pub struct History {
     /// The events of the requested keys, in revision order.
     pub events: Vec<Event>,
-    /// The first revision that was not read, where the next call should start. It is above the requested range once
-    /// everything has been read.
+    /// The first revision that was not read, which is where the next call should start. If the whole requested range
+    /// has been read, this is beyond the end of that range.
     pub next: Revision,
 }
 
@@ -251,8 +251,8 @@ pub(crate) fn rows(
     mut found: impl FnMut(RevKey, &Bytes) -> Result<bool, Error>,
 ) -> Result<(), Error> {
     let mut in_memory = start;
-    // Start with the data file unless memory reaches back to before `start`. The comparison includes the sub revision,
-    // because the oldest revision in memory may be in the middle of a transaction.
+    // Read from the data file first, unless the in-memory cache of recent revisions begins before `start`. We compare
+    // sub revisions too, because that cache may begin in the middle of a transaction.
     if view.recent.oldest().is_none_or(|oldest| oldest >= start) {
         in_memory = start.max(Rev::new(view.committed_revision.saturating_add(1), 0));
         let mut cursor = view.db.cursor(KEY.as_bytes(), wait)?;

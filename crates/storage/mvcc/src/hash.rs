@@ -38,7 +38,8 @@ pub(crate) struct KvHasher {
     crc: u32,
     compact_revision: Revision,
     revision: Revision,
-    /// Whether the compaction keeps any revision. If it keeps none, etcd hashes the compacted rows as well.
+    /// Whether we have found any revision that a compaction would keep. If there is none, etcd includes the compacted
+    /// rows in the hash, so we have to do the same.
     pub(crate) keeps_any: bool,
 }
 
@@ -59,7 +60,8 @@ impl KvHasher {
         if main > self.revision || main <= self.compact_revision && self.keeps_any && !is_kept {
             return;
         }
-        // Skip a tombstone at exactly the compact revision, because etcd releases before 3.5.16 delete it.
+        // Leave a tombstone at exactly the compact revision out of the hash. etcd releases before 3.5.16 delete that
+        // row, so including it would make members disagree.
         if main == self.compact_revision && at.tombstone {
             return;
         }
@@ -83,8 +85,8 @@ pub struct HashKv {
     committed: Revision,
     current: Revision,
     hasher: KvHasher,
-    /// The revisions at or below the compact revision that survive compaction. After the first stage they are sorted in
-    /// descending order, so that they can be popped as the scan advances.
+    /// The revisions at or below the compact revision that survive compaction. Once they have all been collected, they
+    /// are sorted in descending order so that the scan can pop them as it advances.
     kept: Vec<Rev>,
     stage: Stage,
 }
@@ -101,8 +103,9 @@ enum Stage {
 
 impl HashKv {
     pub(crate) fn new(view: &View, revision: Revision) -> Result<HashKv, Error> {
-        // If a compaction ran at this revision, HashKV must return the hash that it stored. That hash leaves out only
-        // the rows deleted by the compaction before it.
+        // Each compaction stores a hash, and a request for exactly that compaction's revision must return the stored
+        // hash. It was computed before the compaction deleted anything, so it omits only the rows that the previous
+        // compaction deleted.
         let cached = view.hashes.iter().find(|hash| hash.revision == revision);
         if cached.is_none() && revision > Revision::ZERO && revision < view.compact_revision {
             return Err(Error::Compacted);
@@ -164,8 +167,8 @@ impl HashKv {
         let next = self
             .index
             .visit_kept(from, self.hasher.revision, keys_max, |rev, tombstone| {
-                // A compaction keeps some tombstones, but the hash does not count them (etcd: mvcc/key_index.go
-                // Keep).
+                // Ignore tombstones here. A compaction keeps some of them, but etcd doesn't treat them as kept when it
+                // computes the hash (etcd: mvcc/key_index.go Keep).
                 if !tombstone {
                     self.hasher.keeps_any = true;
                     // Revisions above the compact revision are always hashed, so we needn't remember them.
@@ -198,7 +201,7 @@ impl HashKv {
             from = Rev::new(at.rev.main, at.rev.sub.saturating_add(1));
             next = match cursor.next() {
                 Ok(next) => next,
-                // The next call continues after the rows that are hashed already.
+                // Save our position, so that the next call doesn't hash the same rows again.
                 Err(bbolt::Error::WouldBlock) => {
                     self.stage = Stage::File(from);
                     return Err(Error::WouldBlock);
@@ -265,7 +268,8 @@ impl Hash {
         }
     }
 
-    /// The last revision in the data file. The view may have later ones in memory.
+    /// The newest revision that the hash covers, which is the last revision in the data file. The store may have later
+    /// revisions in memory.
     pub fn revision(&self) -> Revision {
         self.revision
     }
@@ -317,8 +321,8 @@ impl Hash {
     }
 }
 
-/// Whether the row may differ between members with the same store (etcd: server/storage/schema/bucket.go
-/// DefaultIgnores).
+/// Whether this row may differ between members that hold the same data, and so has to be left out of the hash (etcd:
+/// server/storage/schema/bucket.go DefaultIgnores).
 fn is_local(bucket: &[u8], key: &[u8]) -> bool {
     let local: [&[u8]; 3] = [schema::CONSISTENT_INDEX, schema::TERM, schema::STORAGE_VERSION];
     bucket == META.as_bytes() && local.contains(&key)

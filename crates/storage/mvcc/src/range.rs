@@ -68,8 +68,10 @@ pub struct RangeOptions<'a> {
     pub count_only: bool,
     /// Stops counting at the limit instead of counting the whole range. This is used for the chunks of a range stream.
     pub skip_total: bool,
-    /// If the result is estimated to exceed this many bytes, only its revisions are returned, in
-    /// [`RangeResult::unread`]. A single full pair is always read, unless the limit is 0.
+    /// A size limit for the result. If we estimate that the key-value pairs exceed it, we return only their revisions,
+    /// in [`RangeResult::unread`].
+    ///
+    /// A result that consists of one key with its value is returned whatever its size, unless `bytes_max` is 0.
     pub bytes_max: Option<usize>,
 }
 
@@ -93,8 +95,8 @@ impl RangeOptions<'_> {
     /// How many keys to fetch from the index. Where the limit can be applied early, we fetch one extra key to find out
     /// whether there are more.
     fn fetch_max(&self) -> usize {
-        // A sort target without a sort order counts as the default order here, because etcd applies the limit before
-        // sorting in that case.
+        // We can only stop early if the results stay in key order and aren't filtered. A request with a sort target but
+        // no sort order can stop early too, because etcd applies its limit before sorting.
         if self.limit <= 0 || !self.is_default_order() || self.has_filters() {
             return usize::MAX;
         }
@@ -211,8 +213,8 @@ fn read(
     options: &RangeOptions<'_>,
     wait: Wait,
 ) -> Result<Option<Vec<Bytes>>, Error> {
-    /// We start extrapolating the total size after reading `bytes_max` divided by this number, so that little reading
-    /// is wasted on a result that turns out to be too large.
+    /// Once we have read `bytes_max / SAMPLE_DIVISOR` bytes, we start estimating the total size from the values read so
+    /// far. This lets us give up early on a result that will be too large.
     const SAMPLE_DIVISOR: usize = 16;
     let bytes_max = options.bytes_max.unwrap_or(usize::MAX);
     if let ([one], false, 1..) = (found, options.keys_only, bytes_max) {

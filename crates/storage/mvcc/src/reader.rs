@@ -21,7 +21,7 @@ pub struct Reader<'a> {
     pub(crate) db: &'a bbolt::Snapshot,
     pub(crate) revision: Revision,
     pub(crate) compact_revision: Revision,
-    /// The bytes of pairs that may still be read from the data file. `None` means no limit.
+    /// How many more bytes of key-value pairs this reader may fetch from the data file. `None` means no limit.
     pub(crate) file_budget: Cell<Option<usize>>,
 }
 
@@ -75,14 +75,15 @@ impl Reader<'_> {
         range::execute(self, options, wait)
     }
 
-    /// The entry of a key in the index at revision `at`, which must not be compacted. Needs no file access.
+    /// Looks up a key's metadata as of revision `at`, which must not be compacted. This only uses the in-memory index.
     pub fn info(&self, key: &[u8], at: Revision) -> Option<KeyInfo> {
         self.index.get(key, at)
     }
 
     /// The newest put or deletion of a key up to revision `at`, which must not be compacted. Needs no file access.
     pub fn last_change(&self, key: &[u8], at: Revision) -> Option<RevKey> {
-        // Hide compacted tombstones, which remain in the index until a running compaction reaches them.
+        // Hide tombstones that have already been compacted. They stay in the index until the running compaction gets to
+        // their key.
         let is_kept = |found: &RevKey| !found.tombstone || found.rev.main >= self.compact_revision;
         self.index.last_change(key, at).filter(is_kept)
     }

@@ -16,10 +16,10 @@ use crate::{Rev, RevKey};
 /// The most revisions in a block.
 const BLOCK_LEN: usize = 256;
 
-/// A block is closed once it reaches this many bytes. The last block is never dropped, so without a limit a few large
-/// values could pin a lot of memory.
+/// We start a new block once the current block holds this many bytes. The newest block is never evicted, so without
+/// this limit a few large values could keep a lot of memory in use.
 const BLOCK_BYTES_MAX: usize = 2 << 20;
-/// The minimum capacity of a directory, in blocks.
+/// The minimum number of blocks that a `Directory` (the list of blocks shared with readers) has room for.
 const DIRECTORY_LEN_MIN: usize = 128;
 
 /// A row of the bucket `key`.
@@ -45,10 +45,11 @@ impl Block {
         })
     }
 
-    /// The first revision that is not below `rev`.
+    /// Returns the first revision in this block that is at or after `rev`.
     fn first_from(&self, rev: Rev) -> Option<&RecentRevision> {
         let at = |position: usize| self.slots.get(position)?.get();
-        // Most transactions change a single key, so try the position implied by the main revision before searching.
+        // Most transactions change a single key, so the distance from the block's first main revision is usually the
+        // right position. Try that position before searching.
         let guess = at((rev.main - self.first.main) as usize).filter(|recent| recent.key.rev == rev);
         guess.or_else(|| at(self.count_below(rev)))
     }
@@ -84,7 +85,7 @@ pub(crate) struct RecentRevisions {
 }
 
 impl RecentRevisions {
-    /// No revisions.
+    /// Returns a handle that contains no revisions.
     pub(crate) fn empty() -> RecentRevisions {
         RecentRevisions {
             directory: Directory::new([].into_iter()),
@@ -139,7 +140,7 @@ pub(crate) struct RecentWriter {
 }
 
 impl RecentWriter {
-    /// `revision` is the main revision of the data file.
+    /// Creates an empty writer. `revision` is the newest main revision that the data file already contains.
     pub(crate) fn new(revision: Revision) -> RecentWriter {
         RecentWriter {
             shared: RecentRevisions::empty(),
@@ -186,8 +187,8 @@ impl RecentWriter {
     pub(crate) fn trim(&mut self, committed: Revision, bytes_max: usize) {
         let mut bytes: usize = self.blocks.iter().map(|block| block.1).sum();
         let mut dropped = 0;
-        // We know that a block is fully committed only from the first revision of the next block, so the last block is
-        // never dropped.
+        // Only drop a block if all its revisions are in the data file. We check that by looking at the first revision
+        // of the following block, which means that the last block is never dropped.
         while bytes > bytes_max
             && self
                 .blocks

@@ -64,7 +64,8 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
         .map(|(lease, _, key)| (lease, key))
         .collect();
     attached.sort_unstable();
-    // A compaction, even an unfinished one, may have deleted the rows of the last revisions.
+    // A compaction, even an unfinished one, may have deleted the newest rows. The last remaining row can therefore be
+    // older than the store's revision, so take the compaction revisions into account too.
     let revision = last
         .max(compact_revision)
         .max(compactions.scheduled.unwrap_or(Revision::ZERO));
@@ -85,8 +86,9 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
 fn decode<'a>(row_key: &[u8], at: RevKey, value: &'a [u8]) -> Result<Record<'a>, Error> {
     let corrupt = |why: &str| Error::corrupt(KEY, row_key, why);
     if value.is_empty() && !at.tombstone {
-        // `etcdutl snapshot restore --bump-revision` writes such a row to store the new revision. Its key is empty,
-        // so no client can read it, but hashes and compactions include it.
+        // This is the row without a value that `etcdutl snapshot restore --bump-revision` writes to record the new
+        // revision. We treat it as having an empty key, so no client can read it, but hashes and compactions still
+        // include it.
         let main = at.rev.main;
         return Ok(Record {
             create: main,

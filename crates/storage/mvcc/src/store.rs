@@ -57,7 +57,8 @@ pub struct Pending {
     pub urgent: bool,
 }
 
-/// What the commit in progress is writing, so that we can record it on success or make it pending again on failure.
+/// Describes the commit that is in progress. If the commit succeeds, we use this to record what the data file now
+/// contains. If it fails, we use it to mark the changes as pending again.
 struct InFlight {
     revision: Revision,
     consistent: (LogIndex, Term),
@@ -89,7 +90,7 @@ pub struct Store {
     durable_schedule: Option<Revision>,
     hashes: Arc<Vec<KeyValueHash>>,
     pub(crate) events: Vec<Event>,
-    /// The buffer in which records are encoded. Small ones share an allocation.
+    /// A buffer in which key-value pairs are encoded, so that many small pairs can share one allocation.
     pub(crate) arena: BytesMut,
     extra: Extra,
     attached: Vec<(LeaseId, Bytes)>,
@@ -213,8 +214,8 @@ impl Store {
         self.consistent
     }
 
-    /// The raft index and term of the last entry committed to the data file. After a crash, the member resumes from
-    /// this entry, or possibly from an earlier entry if the file is not yet known to be durable
+    /// The raft index and term of the last entry that has been committed to the data file. After a crash, the member
+    /// resumes from this entry. It may resume from an earlier entry if the file is not yet known to be durable
     /// ([`bbolt::Db::is_settled`]).
     pub fn committed_consistent(&self) -> (LogIndex, Term) {
         self.committed_consistent
@@ -256,7 +257,7 @@ impl Store {
     /// Sets the raft index and term of the last applied entry. The next commit writes them together with all changes
     /// of the applied entries.
     pub fn set_consistent(&mut self, index: LogIndex, term: Term) {
-        // With a lower index, a restart would apply some entries twice.
+        // The index must never go backwards, or a restart would apply some entries twice.
         let current = self.consistent.0;
         assert!(index >= current, "consistent index {index} is below {current}");
         self.consistent = (index, term);
@@ -303,9 +304,9 @@ impl Store {
     /// Returns a job that writes all pending changes to the data file. Call this only between raft entries, never while
     /// an entry is partly applied.
     ///
-    /// Returns `None` if another commit is in progress or nothing is pending. With `force`, a job is returned even
-    /// without pending changes if the consistent index has advanced or the data file is not yet known to be durable
-    /// ([`bbolt::Db::is_settled`]).
+    /// Returns `None` if another commit is in progress or nothing is pending. With `force`, a job is returned without
+    /// pending changes in two cases: if the index of the last applied entry has advanced, or if the data file is not
+    /// yet known to be durable ([`bbolt::Db::is_settled`]).
     pub fn take_commit(&mut self, force: bool) -> Option<CommitJob> {
         if self.in_flight.is_some() {
             return None;
@@ -382,8 +383,10 @@ impl Store {
         &self.db
     }
 
-    /// Schedules a compaction at revision `at`. Reads of older revisions fail from now on. [`Store::compaction_next`]
-    /// deletes the rows in steps, but only after a commit ([`Pending::urgent`]).
+    /// Schedules a compaction at revision `at`, after which reads of older revisions fail.
+    ///
+    /// The rows are deleted later, in steps driven by [`Store::compaction_next`]. Deletion only starts once a commit
+    /// has recorded the compaction, and [`Pending::urgent`] asks the caller for that commit.
     pub fn schedule_compaction(&mut self, at: Revision) -> Result<(), Error> {
         if at <= self.compact_revision {
             return Err(Error::Compacted);
@@ -413,8 +416,8 @@ impl Store {
     /// Takes the result of a scan and queues its deletions for the next commit. Returns a summary if this scan finished
     /// the compaction.
     pub fn compaction_scanned(&mut self, scan: CompactionScan) -> Result<Option<CompactionDone>, Error> {
-        // Ask for a commit after each scan, as etcd does, because a commit holds all the pages that it changes in
-        // memory.
+        // Like etcd, ask for a commit after each scan that deleted rows. A commit keeps all its changed pages in
+        // memory, so letting the deletions pile up would make it use a lot of memory.
         self.pending.urgent |= scan.has_deletions();
         let done = self.compactor.scanned(scan, &mut self.backend);
         if let Some(hash) = done.filter(|done| done.covers_all).map(|done| done.hash) {

@@ -33,7 +33,7 @@ pub struct WriteTxn<'a> {
 /// Operation counts for metrics. As in etcd, they count calls rather than keys (server/storage/mvcc/metrics_txn.go).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpCounts {
-    /// Read ranges.
+    /// The number of range reads.
     pub ranges: u64,
     /// Puts.
     pub puts: u64,
@@ -159,8 +159,8 @@ impl<'a> WriteTxn<'a> {
         let rev = Rev::new(self.begin + 1, self.changes as i64);
         let previous = self.store.index.delete(key, index_rev(rev))?;
         self.next_rev();
-        // The stored tombstone contains only the key, while the event also needs the mod revision. Since the first is a
-        // prefix of the second, they can share one buffer.
+        // A deletion needs two encodings: the stored tombstone has only the key, and the watch event has the key
+        // followed by the mod revision. The tombstone is a prefix of the event's encoding, so they share one buffer.
         let arena = reserve(
             &mut self.store.arena,
             key.len() + 2 * (1 + encoded_len_varint(u64::MAX)),
@@ -197,7 +197,7 @@ impl<'a> WriteTxn<'a> {
         self.reader().range(options, Wait::Block)
     }
 
-    /// Counts a range that was read with [`WriteTxn::reader`].
+    /// Adds one range read to the operation counts. Call this after reading a range through [`WriteTxn::reader`].
     pub fn count_range(&self) {
         self.ranges.set(self.ranges.get() + 1);
     }

@@ -29,7 +29,7 @@ pub struct View {
     pub compact_revision: Revision,
     /// The raft index of the last applied entry.
     pub applied_index: LogIndex,
-    /// The raft term of that entry.
+    /// The raft term of the last applied entry.
     pub applied_term: Term,
     /// The data file after the last commit. Later revisions are in memory.
     pub db: bbolt::Snapshot,
@@ -39,7 +39,7 @@ pub struct View {
     pub hashes: Arc<Vec<KeyValueHash>>,
     pub(crate) index: KeyIndex,
     pub(crate) recent: RecentRevisions,
-    /// `db` has all revisions up to this one.
+    /// The newest revision that is in the data file snapshot `db`.
     pub(crate) committed_revision: Revision,
 }
 

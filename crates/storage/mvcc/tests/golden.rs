@@ -50,7 +50,8 @@ fn bytes(hex: &str) -> Vec<u8> {
         .collect()
 }
 
-/// Selects the recorded responses of one `kind` for one `state` of the data file, each with its revision.
+/// Returns etcd's recorded responses for requests of type `kind` against the data file in the given `state`. Each
+/// response comes with its revision.
 fn lines<'a>(golden: &'a Golden, kind: &str, state: &str) -> Vec<(i64, Vec<&'a str>)> {
     let words = golden
         .responses

@@ -80,8 +80,8 @@ fn keys(source: &ViewSource, revision: i64) -> Vec<(i64, i64, i64)> {
         .collect()
 }
 
-/// Runs all compactions. Returns the revision of each, the number of deleted rows, and whether the hash covers all
-/// rows.
+/// Runs all scheduled compactions. For each compaction, returns its revision, the number of rows that it deleted, and
+/// whether its hash covers all rows.
 fn compact(store: &mut Store) -> Vec<(i64, u64, bool)> {
     let mut all = Vec::new();
     loop {
@@ -183,12 +183,14 @@ fn a_key_with_only_a_tombstone_does_not_exist() {
     assert_eq!(keys(&source, 0), [(12, 12, 1)]);
 }
 
-/// A compaction may delete the row of the last revision. The store must not use that revision again.
+/// A compaction may delete the row that has the newest revision. After a restart, the store must still not assign that
+/// revision number again.
 #[test]
 fn etcd_17780_the_revision_does_not_fall_after_a_compaction() {
     for (rows, scheduled, finished, revision) in [
         (vec![put(3, 0, "a", 3, 1, 0)], Some(7), Some(7), 7),
-        // etcd 3.5.15 deleted the tombstone at the compact revision, and crashed before the compaction was finished.
+        // The file that etcd 3.5.15 leaves if it deletes the tombstone at the compact revision and then crashes before
+        // finishing the compaction.
         (vec![put(3, 0, "a", 3, 1, 0)], Some(8), Some(2), 8),
         (vec![], Some(9), None, 9),
         (vec![put(12, 3, "a", 3, 1, 0)], Some(7), Some(7), 12),
@@ -218,8 +220,8 @@ fn an_interrupted_compaction_continues() {
         Err(Error::Compacted)
     ));
     store.schedule_compaction(Revision(5)).unwrap();
-    // The first hash does not cover all rows, because some may be deleted already. Neither does the second, because
-    // that compaction was scheduled before the first one was finished.
+    // Neither compaction reports a complete hash (`false`). The first was resumed after a restart, so some of its rows
+    // may already be gone. The second was scheduled before the first had finished.
     assert_eq!(compact(&mut store), [(4, 2, false), (5, 1, false)]);
     let done = store.take_commit(false).unwrap().run();
     store.committed(done).unwrap();
@@ -277,7 +279,7 @@ fn a_row_without_a_value_sets_the_revision() {
         (found.kvs.len(), found.count, source.load().revision),
         (2, 2, Revision(1003))
     );
-    // The row stays, because hashes include it.
+    // The row that `--bump-revision` wrote must remain in the file, because hashes include it.
     let job = store.take_commit(true).unwrap();
     store.committed(job.run()).unwrap();
     store.publish();
@@ -382,7 +384,7 @@ fn a_read_that_refuses_to_wait_fails_if_a_page_is_not_in_memory() {
         ..RangeOptions::default()
     };
     assert_eq!(view.range(&newest, Wait::Refuse).unwrap().kvs.len(), 1);
-    // After a refusal, the hash continues at the same row.
+    // After a `WouldBlock` error, hashing must resume at the row where it stopped.
     let mut hash = view.hash_kv(Revision::ZERO).unwrap();
     let mut refused = 0;
     let hash = loop {

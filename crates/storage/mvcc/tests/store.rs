@@ -247,7 +247,8 @@ fn hashes_name_the_revisions_of_the_store_and_of_the_file() {
 
 #[test]
 fn keys_stay_intact_when_leaves_split_and_merge() {
-    // The last case has keys so long that each fills a leaf, and their separators force branches to split.
+    // In the last case, each key is long enough to fill a leaf by itself. The separator keys in the branches are then
+    // very long too, which forces the branches to split.
     for (count, prefix_len, kept_each) in [(600, 0, 9), (600, 0, 1), (12, 70_000, 2)] {
         let keys = Vec::from_iter((0..count).map(|number| format!("{}{number:03}", "k".repeat(prefix_len))));
         let mut store = with(&[&keys.join(" "), &keys.join(" ")]);

@@ -73,8 +73,8 @@ impl CommittedReader {
     }
 }
 
-/// Replays the records up to the entry `last`, taking replaced entries into account. Returns the position of the entry
-/// `first` and the terms that the raft log had when `last` was written.
+/// Scans the records up to the entry `last`, allowing for entries that a later leader replaced. Returns where the entry
+/// `first` is stored in the WAL, and which term each index had in the raft log at the time that `last` was written.
 fn find_terms(
     mut records: Records,
     first: LogIndex,
@@ -87,8 +87,8 @@ fn find_terms(
             return Ok(None);
         };
         match located.record()? {
-            // A snapshot that doesn't match our log was sent by a leader, so the entries written before it may never
-            // have been committed.
+            // If a snapshot record doesn't match the term in our log, a leader must have sent us that snapshot. The
+            // entries written before such a record may never have been committed, so we can't return them.
             Record::Snapshot(at) if at.index >= first && term_of(&terms, at.index) != Some(at.term) => {
                 received = Some(at.index);
             }

@@ -22,8 +22,8 @@ pub enum Error {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// A sync failed, or a new segment could not be renamed. Unsynced data may have been lost, and a later successful
-    /// sync would not prove otherwise. The process has to exit, so that the next start can read what is really on disk.
+    /// A sync failed, or a new segment could not be renamed. Unsynced data may have been lost, even if a later sync
+    /// succeeds. The process has to exit, so that the next start can read what is really on disk.
     ///
     /// A [`crate::Wal`] that has returned this error refuses all further writes. If the error comes from
     /// [`crate::purge()`] or [`crate::snapfile`], the `Wal` doesn't know about it, so the caller has to stop writing.
@@ -133,7 +133,7 @@ pub enum Error {
         /// Where its metadata record begins.
         offset: u64,
     },
-    /// The WAL has a snapshot record at the index from which to read, but in another term.
+    /// The caller asked to read from a snapshot, but the WAL's snapshot record at that index has a different term.
     #[error("{} at byte {offset}: the WAL has a snapshot at index {index} of term {found}, not {wanted}: WAL and data file do not belong together", path.display())]
     SnapshotRecordMismatch {
         /// The segment.

@@ -61,8 +61,9 @@ pub fn snapshot_record_before(
             Err(Error::Gap { .. }) => return Ok(None),
             result => result?,
         }
-        // A later snapshot record is harmless only if the WAL also has the entry at its index with the same term.
-        // Otherwise the snapshot came from a leader, and the entries before it may be missing or stale.
+        // Check that the log is continuous across any later snapshot record, which it is if we have replayed an entry
+        // with the snapshot's index and term. If we haven't, the snapshot came from a leader, and the entries before it
+        // may be missing or stale.
         if located.kind == wire::SNAPSHOT
             && let Record::Snapshot(snapshot) = located.record()?
             && snapshots.contains(&snapshot)
@@ -72,9 +73,11 @@ pub fn snapshot_record_before(
             return Ok(None);
         }
     }
-    // A snapshot record in term 1 indicates a restore (etcd: etcdutl/snapshot/v3_snapshot.go), since the first leader
-    // has term 2. Replaying entries cannot reproduce the restored keys, and the IDs don't help us to detect a data file
-    // from before the restore, because they can be the same.
+    // Detect a WAL that was created by restoring a backup. Only a restore writes a snapshot record with term 1 (etcd:
+    // etcdutl/snapshot/v3_snapshot.go), because the first leader has term 2.
+    //
+    // This matters because the data file could be from before the restore, and replaying entries on it would not
+    // reproduce the restored keys. Comparing IDs wouldn't reveal such a file, since a restore can keep the same IDs.
     let is_restored = snapshots
         .iter()
         .any(|record| record.index > LogIndex::ZERO && record.term == Term(1));
@@ -102,7 +105,8 @@ pub fn has_other_members(from: &SnapshotRecord, entries: &[Entry], members: &[Me
     let changes = entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange);
     let changed = changes.filter_map(|entry| Some(ConfChange::decode(entry.data.clone()).ok()?.node_id()));
     let named: Vec<MemberId> = listed.chain(changed).map(MemberId).collect();
-    // We can only tell if both files list their members. Old releases omit them, and so does `etcdutl backup` in 3.5.
+    // We can only compare the members if both the WAL and the data file list them. Old etcd releases omit the list, and
+    // so does `etcdutl backup` in 3.5.
     let is_complete = from.index == LogIndex::ZERO || from.conf_state.is_some();
     is_complete && !members.is_empty() && !named.is_empty() && !named.iter().any(|id| members.contains(id))
 }
@@ -118,7 +122,8 @@ pub struct Summary {
     pub entries: u64,
     /// The index of the last entry, or 0.
     pub last_index: LogIndex,
-    /// All snapshot records, oldest first, including those that are not valid yet.
+    /// All snapshot records, oldest first. This includes records that a member can't start from yet because their index
+    /// is above the commit index.
     pub snapshot_records: Vec<SnapshotRecord>,
     /// The last hard state.
     pub hard_state: HardState,

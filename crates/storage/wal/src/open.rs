@@ -33,8 +33,8 @@ pub struct Recovered {
     /// The entries after the snapshot record, without gaps. A leader may still replace those above
     /// `hard_state.commit`.
     pub entries: Vec<Entry>,
-    /// Whether the WAL contains the snapshot record that it was opened from. As in etcd, a missing record is not an
-    /// error.
+    /// Whether the WAL contains the snapshot record that was passed to [`Wal::open`]. As in etcd, a missing record is
+    /// not an error.
     pub snapshot_record_found: bool,
     /// Whether an incomplete record was removed from the end.
     pub torn: bool,
@@ -43,8 +43,8 @@ pub struct Recovered {
     pub repaired: Option<PathBuf>,
     /// Whether there were non-zero bytes after the last record, which have been erased.
     pub erased: bool,
-    /// The path of the copy made before those bytes were erased. `None` if nothing was erased or the disk was too full
-    /// for a copy.
+    /// The path of the backup copy of the segment, made before the stray bytes after its last record were erased.
+    /// `None` if nothing was erased or the disk was too full for a copy.
     pub erased_copy: Option<PathBuf>,
 }
 
@@ -63,8 +63,9 @@ impl Wal {
         let dir_handle = disk.open_dir(dir).at("open", dir)?;
         let parent = disk::parent(dir);
         let parent_handle = match disk.open_dir(&parent) {
-            // We may not be allowed to open the parent directory if another user owns it. In that case the other user
-            // also created `dir`, so there is no rename of ours to make durable.
+            // We normally sync the parent directory in case an earlier process of ours renamed `dir` into place. If we
+            // aren't allowed to open the parent, another user owns it and must have created `dir`, so the sync isn't
+            // needed.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => None,
             opened => Some(opened.at("open", &parent)?),
         };
@@ -80,9 +81,9 @@ impl Wal {
 
         let mut wal = Wal::with_segments(disk, dir, dir_handle, segments, &replay.metadata);
         let tail_path = wal.tail().path.clone();
-        // A segment is renamed into place only after its header records are complete, so an incomplete header means
-        // damage rather than an interrupted write. We can still repair a last segment that is entirely empty, provided
-        // that an earlier segment supplies the metadata.
+        // Check that the last segment has its header records. A crash can't leave them incomplete, because a segment
+        // only gets its final name after they have been written, so an incomplete header means damage. The one case
+        // that we repair is a completely empty last segment, provided that an earlier segment has the metadata.
         let lacks_metadata = replay.metadata_in.as_deref() != Some(&tail_path);
         let end = records.tail().unwrap_or(Tail::Clean(0));
         let (Tail::Clean(offset) | Tail::Torn(offset)) = end;
@@ -102,8 +103,8 @@ impl Wal {
         wal.dirty = true;
         wal.to_rewrite = 0..offset;
         match wal.rewrite_tail() {
-            // On a copy-on-write file system, overwriting takes space. A full disk must not keep the member from
-            // starting. The next sync tries again.
+            // The rewrite can fail on a full copy-on-write file system, where even overwriting takes space. That must
+            // not keep the member from starting, so we carry on and retry the rewrite when new records are next synced.
             Err(error) if error.is_no_space() => {}
             result => result?,
         }
@@ -111,15 +112,18 @@ impl Wal {
             recovered.torn = true;
             recovered.repaired = wal.cut_torn_end()?;
         } else {
-            // A crash can lose the beginning of a write but keep complete records after it. Erase those leftovers, or
-            // new records could fill the hole and make them readable again (etcd: ZeroToEnd). The file must not end in
-            // the middle of a length field either.
+            // Erase any bytes after the last record (etcd: ZeroToEnd). They can be left by a crash that lost the
+            // beginning of a write but kept its later records. If we left them, new records could fill the hole and
+            // make those stale records readable again.
+            //
+            // We also clean up if the file ends in the middle of a length field.
             let file = &wal.tail().file;
             let len = file.len().at("read the length of", &tail_path)?;
             recovered.erased = !zero_from(file, &tail_path, offset)?;
             wal.tail_has_garbage = len % LENGTH_BYTES != 0 || recovered.erased;
             if recovered.erased {
-                // Keep a copy, because the erased bytes may be acknowledged records that follow a lost length field.
+                // Keep a backup copy of the segment. If damage zeroed a length field, the bytes that we are about to
+                // erase may be acknowledged records.
                 recovered.erased_copy = wal.copy_tail()?;
             }
             wal.clean_tail()?;
@@ -127,8 +131,9 @@ impl Wal {
         if offset == 0 {
             wal.restore_head()?;
         }
-        // The caller is about to rely on these records, and the previous process may have been killed before it synced
-        // them.
+        // Sync the records that we found, because the caller is about to rely on them and the previous process may have
+        // been killed before syncing them. If a full disk has postponed their rewrite, set it aside for now so that it
+        // can't make this sync fail.
         let to_rewrite = std::mem::take(&mut wal.to_rewrite);
         wal.sync()?;
         wal.to_rewrite = to_rewrite;
@@ -238,9 +243,9 @@ fn zero_from(file: &Arc<dyn File>, path: &Path, mut offset: u64) -> Result<bool,
 
 /// Rebuilds the raft log and the hard state by applying WAL records in order (etcd: server/storage/wal/wal.go ReadAll).
 pub(crate) struct Replay {
-    /// Index and term of the snapshot record after which the content begins.
+    /// The index and term of the snapshot that we replay from. Only entries after this index are collected.
     from: (LogIndex, Term),
-    /// The term of the entry at that index, if the WAL has one.
+    /// The term of the WAL's entry at the index in `from`, if there is such an entry.
     term_at_from: Option<Term>,
     pub(crate) recovered: Recovered,
     metadata: Bytes,
@@ -295,8 +300,9 @@ impl Replay {
                 }
                 if snapshot.index == index && !self.recovered.snapshot_record_found {
                     self.recovered.snapshot_record_found = true;
-                    // A different term at this index means that the leader sent the snapshot to replace a conflicting
-                    // log. The entries collected so far belong to that old log and were never committed.
+                    // If our own entry at the snapshot's index has a different term, the leader sent this snapshot to
+                    // replace our conflicting log. The entries that we have collected so far belong to that old log and
+                    // were never committed, so drop them.
                     if self.term_at_from.is_some_and(|written| written != term) {
                         self.recovered.entries.clear();
                     }
@@ -311,8 +317,8 @@ impl Replay {
     fn apply_entry(&mut self, entry: Entry, located: &Located) -> Result<(), Error> {
         self.last_index = entry.index;
         if entry.index <= self.from.0 {
-            // This entry supersedes everything at higher indexes, including the entries that we have collected after
-            // the snapshot record. (etcd keeps those.)
+            // This entry is at or before the snapshot that we replay from, so we don't return it. But it still replaces
+            // all entries at higher indexes, so drop the entries that we have collected. (etcd keeps them.)
             self.recovered.entries.clear();
             self.term_at_from = (entry.index == self.from.0).then_some(entry.term);
             return Ok(());

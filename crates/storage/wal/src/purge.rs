@@ -32,7 +32,7 @@ impl Segments {
             .map(|entry| entry.name);
         Ok(Segments {
             dir: dir.to_path_buf(),
-            // etcd counts every name that ends in `wal`, too (client/pkg/fileutil/purge.go).
+            // Like etcd, treat every file whose name ends in `wal` as a segment (client/pkg/fileutil/purge.go).
             names: names.filter(|name| name.ends_with("wal")).collect(),
         })
     }
@@ -65,8 +65,9 @@ impl Segments {
                 break;
             }
             disk.remove_file(&path).at("remove", &path)?;
-            // Sync after every removal. Otherwise a crash could undo the removal of an older segment but not of its
-            // successor, and etcd, which reads all segments, would refuse to start because of the gap.
+            // Sync the directory after every removal. Otherwise a crash could bring back an older segment while a newer
+            // segment stays deleted. That would leave a gap, and etcd would refuse to start because it reads all
+            // segments.
             dir_handle.sync().map_err(|error| poisoned(dir, &error))?;
             removed.push(path);
         }

@@ -49,7 +49,8 @@ pub struct SnapshotRecord {
     pub index: LogIndex,
     /// The term of the entry at that index.
     pub term: Term,
-    /// The members at that index. Missing at index 0, and in records of etcd 3.4.
+    /// The cluster's members as of the snapshot's index. This is `None` for the initial record at index 0, and in
+    /// records written by etcd 3.4.
     pub conf_state: Option<ConfState>,
 }
 

@@ -19,8 +19,8 @@ use crate::{Error, Record};
 /// Segments are read in blocks of this size, so a bad sector makes us lose only one block.
 const BLOCK_BYTES: usize = 4096;
 
-/// How many zero bytes to keep after the last non-zero block, in case they belong to a record. This exceeds the default
-/// request size limit.
+/// When we trim the unused zeros from the end of a segment, we keep this many in case the last record itself ends in
+/// zeros. The value exceeds the default request size limit.
 const TRAILING_ZEROS_MAX: u64 = 2 << 20;
 
 /// An item reported by [`salvage`].
@@ -52,7 +52,8 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, found: &mut dyn FnMut(Salvaged)) -> 
                 if crc.take().is_some() {
                     found(Salvaged::Gap);
                 }
-                // Frames begin at multiples of eight.
+                // There is no valid frame here, so skip ahead to look for the next frame. Frames begin at multiples of
+                // eight bytes.
                 let later = (offset + 1)
                     .next_multiple_of(LENGTH_BYTES as usize)
                     .min(bytes.len());
@@ -77,8 +78,8 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, found: &mut dyn FnMut(Salvaged)) -> 
                 }
                 _ => found(Salvaged::Gap),
             }
-            // Skip the whole frame even if it is invalid. Searching inside it could mistake a client's value for
-            // records.
+            // Move past the whole frame even if its record is invalid. If we searched inside the frame, we could
+            // mistake the bytes of a client's value for WAL records.
             (crc, offset) = (Some(raw.crc), next);
         }
     }
@@ -94,7 +95,8 @@ fn frame(bytes: &[u8], offset: usize) -> Option<(RawRecord, usize)> {
         .get(start..next)
         .filter(|_| next.is_multiple_of(LENGTH_BYTES as usize))?;
     let record = &padded[..len as usize];
-    // Only the checksum record and an empty snapshot record may lack the data field.
+    // The record's data field must end where the frame ends. We accept a record without a data field only if it is very
+    // short, because only checksum records and empty snapshot records lack that field.
     let mut raw = match wire::decode_record_head(record) {
         Some(raw) if raw.data.end == record.len() => raw,
         None if len <= 2 * LENGTH_BYTES => wire::decode_record(record).ok()?,
@@ -112,7 +114,7 @@ fn read_used(disk: &dyn Disk, path: &Path) -> Result<Bytes, Error> {
     let file = disk.open(path, Open::Read).at("open", path)?;
     let len = file.len().at("read the length of", path)?;
     let (mut bytes, mut offset) = (Vec::new(), 0);
-    // The preallocated space is usually a hole.
+    // Skip the holes in the file. The space that was preallocated but never written is usually a hole.
     while let Some(data) = file
         .next_data(offset)
         .unwrap_or(Some(offset))
@@ -130,7 +132,8 @@ fn read_used(disk: &dyn Disk, path: &Path) -> Result<Bytes, Error> {
         }
         offset += BLOCK_BYTES as u64;
     }
-    // The last record may end with zeros, such as those of a client's value.
+    // Add back some of the trailing zeros, because they may be part of the last record, for example if a client's value
+    // ends in zeros.
     if !bytes.is_empty() {
         bytes.resize(len.min(bytes.len() as u64 + TRAILING_ZEROS_MAX) as usize, 0);
     }

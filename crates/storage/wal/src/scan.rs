@@ -64,9 +64,10 @@ impl Located {
 
     /// Like `record`, but also detects a corrupted type field. `last_index` is the index of the preceding entry.
     ///
-    /// The checksum doesn't cover the type, and the types for an entry and a hard state differ by a single bit. If that
-    /// bit flips, an empty entry decodes as a vote in term 0, and a hard state decodes as an empty membership change
-    /// that overwrites earlier entries. Neither occurs in a healthy WAL.
+    /// The checksum doesn't cover the record type, and the type numbers of an entry and a hard state differ by a single
+    /// bit. If that bit flips, an empty entry is decoded as a hard state with a vote in term 0. Conversely, a hard
+    /// state is decoded as an empty membership change that overwrites earlier entries. A healthy WAL contains neither
+    /// of these, so we report them as damage.
     pub(crate) fn record_after(&self, last_index: LogIndex) -> Result<Record, Error> {
         let record = self.record()?;
         let is_damaged = match &record {
@@ -256,8 +257,9 @@ impl Records {
             computed,
         };
         if kind == wire::CRC {
-            // `self.crc` is still zero at the start of a scan, which may begin in any segment, so there is nothing to
-            // compare with yet.
+            // A checksum record repeats the running checksum from the end of the previous segment, so the two must
+            // match. We skip the comparison at the start of a scan (`self.crc` is zero), because we haven't read the
+            // previous segment.
             if self.crc != 0 && self.crc != crc {
                 return Err(mismatch(self.crc));
             }
@@ -282,8 +284,8 @@ impl Records {
     }
 }
 
-/// Whether a bad record looks like an interrupted write. That is the case if its bytes in some sector are all zeros, as
-/// preallocated space is (etcd: server/storage/wal/decoder.go isTornEntry).
+/// Whether a bad record looks like an interrupted write. Preallocated space is all zeros, so we look for a disk sector
+/// in which the record's bytes are all still zero (etcd: server/storage/wal/decoder.go isTornEntry).
 fn is_torn(mut record: &[u8], mut offset: u64) -> bool {
     while !record.is_empty() {
         let in_sector = (SECTOR_BYTES - offset % SECTOR_BYTES).min(record.len() as u64);
@@ -297,15 +299,17 @@ fn is_torn(mut record: &[u8], mut offset: u64) -> bool {
     false
 }
 
-/// Whether the apparent end of the last segment at `offset` is really an intact record with a damaged length field.
-/// etcd mistakes this for an interrupted write and drops all later records. `crc` is the running checksum up to
-/// `offset`.
+/// Checks whether the last segment only appears to end at `offset` because the length field of an intact record is
+/// damaged. `crc` is the running checksum up to `offset`.
+///
+/// etcd mistakes such damage for an interrupted write, and drops all later records.
 fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result<bool> {
     if !offset.is_multiple_of(LENGTH_BYTES) {
         return Ok(true);
     }
     let start = offset + LENGTH_BYTES;
-    // If a sector boundary lies between the length and the record, a crash can have persisted only the record.
+    // If the length field and its record are in different sectors, a crash may have persisted the record without its
+    // length. That is an ordinary interrupted write, so don't report it as damage.
     if start.is_multiple_of(SECTOR_BYTES) {
         return Ok(false);
     }

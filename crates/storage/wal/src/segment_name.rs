@@ -10,12 +10,15 @@ use types::LogIndex;
 use crate::Error;
 use crate::error::At;
 
-/// The name of a marker directory that `recover` puts in the WAL directory while it swaps a member's files, to keep the
-/// member from starting. The marker also stops etcd, which takes it for the newest segment and so can neither create a
-/// WAL nor read the existing one.
+/// The name of a marker directory that `mainstay recover` creates in the WAL directory while it swaps a member's files.
+/// The member refuses to start while the marker exists.
+///
+/// The name looks like that of the newest segment, so the marker stops etcd too: etcd can neither read the existing WAL
+/// nor create a new one.
 pub const EXCHANGE_MARKER: &str = "ffffffffffffffff-0000000000000000.wal";
 
-/// Like [`EXCHANGE_MARKER`], for a member whose data `recover --join` has moved away. A successful join removes it.
+/// The name of a marker directory that `mainstay recover --join` leaves after moving a member's data away. Like
+/// [`EXCHANGE_MARKER`], it prevents a normal start. It is removed once the member has joined the cluster again.
 pub const JOIN_MARKER: &str = "fffffffffffffffe-0000000000000000.wal";
 
 /// The name of a segment: `<sequence>-<index>.wal`, 16 hexadecimal digits each.
@@ -82,8 +85,9 @@ pub(crate) fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, 
     Ok(names)
 }
 
-/// Lists the segments needed to read everything after `index`, starting with the last segment whose name has an index
-/// at or below `index` (etcd: server/storage/wal/util.go searchIndex).
+/// Lists the segments that are needed to read all entries after `index`. Each segment's file name contains a starting
+/// index, and the list begins with the newest segment that starts at or before `index` (etcd:
+/// server/storage/wal/util.go searchIndex).
 pub(crate) fn segments_from(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Result<Vec<SegmentName>, Error> {
     let mut names = segments(disk, dir)?;
     let first = names.iter().rposition(|name| name.index <= index);

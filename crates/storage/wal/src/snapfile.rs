@@ -42,8 +42,9 @@ pub struct Snapshot {
 pub fn write(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf, Error> {
     let path = dir.join(format!("{:016x}-{:016x}.snap", snapshot.term, snapshot.index));
     let dir_handle = disk.open_dir(dir).at("open", dir)?;
-    // Never overwrite an existing file with the same content: the newest snapshot record may depend on it, and a failed
-    // write would destroy it. For the same reason, we give up if an I/O error keeps us from reading the file.
+    // If the file already exists with the same content, leave it in place. The WAL's newest snapshot record may depend
+    // on the file, and a failed overwrite would destroy it. For the same reason, we return an error instead of
+    // overwriting a file that an I/O error keeps us from reading.
     let existing = match disk.metadata(&path).at("look at", &path)? {
         Some(_) => match read(disk, &path) {
             Err(Error::BadSnapshot { .. }) => None,
@@ -52,7 +53,8 @@ pub fn write(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<PathBuf
         None => None,
     };
     if existing.is_some_and(|old| old == complete(snapshot)) {
-        // The process that wrote the file may have been killed before it synced.
+        // Sync the existing file and its directory, because the process that wrote the file may have been killed before
+        // doing so.
         let file = disk.open(&path, Open::Write).at("open", &path)?;
         file.sync_all().map_err(|error| poisoned(&path, &error))?;
         dir_handle.sync().map_err(|error| poisoned(dir, &error))?;
@@ -75,12 +77,13 @@ fn write_and_sync(
     let file = disk.open(path, Open::Truncate).at("create", path)?;
     file.write_at(bytes, 0).at("write", path)?;
     file.sync_all().map_err(|error| poisoned(path, &error))?;
-    // etcd does not sync the directory. A crash could then leave a snapshot record whose file is missing, and etcd
-    // 3.5 and 3.6 do not start from such a WAL.
+    // Unlike etcd, we sync the directory too. Otherwise a crash could lose this file but keep the WAL's snapshot record
+    // for it, and etcd 3.5 and 3.6 can't start in that state.
     dir_handle.sync().map_err(|error| poisoned(dir, &error))
 }
 
-/// Fills in `auto_leave`, which is always present in a snapshot file.
+/// Returns a copy of `snapshot` in which a missing `auto_leave` is set to `false`, because snapshot files always
+/// contain that field.
 fn complete(snapshot: &Snapshot) -> Snapshot {
     let mut complete = snapshot.clone();
     complete.conf_state.auto_leave.get_or_insert(false);
@@ -143,8 +146,9 @@ fn decode(bytes: Bytes) -> Result<Snapshot, &'static str> {
 /// Removes the oldest snapshot files until at most `max` are left, and returns their paths. With `max` 0, nothing is
 /// removed.
 ///
-/// `.snap.db` files are left to [`release_db`]. etcd purges them by count as well, and so can remove a received data
-/// file that has not been installed yet.
+/// This doesn't touch the data files received from a leader (`.snap.db`), which [`release_db`] removes instead. etcd
+/// limits their number in the same way as for snapshot files, which can delete a received file before it has been
+/// installed.
 pub fn purge(disk: &dyn Disk, dir: &Path, max: usize) -> Result<Vec<PathBuf>, Error> {
     let mut removed = Vec::new();
     if max == 0 {

@@ -40,8 +40,8 @@ impl SpareJob {
             return Err(Error::Locked { path });
         }
         if let Err(error) = file.allocate(self.segment_bytes) {
-            // Give back any space that we did reserve, because the current segment now needs it to keep growing. If the
-            // removal fails too, the next spare overwrites the file.
+            // Remove the file to release any space that we did manage to reserve, because the current segment now has
+            // to keep growing. If the removal fails too, the next attempt to create a spare overwrites the file.
             let _ = self.disk.remove_file(&path);
             return Err(error).at("reserve space for", &path);
         }

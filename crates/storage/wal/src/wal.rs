@@ -70,15 +70,18 @@ pub struct Wal {
     /// The number of jobs that `spare_job` has returned.
     pub(crate) spare_jobs: u64,
     pub(crate) buf: Vec<u8>,
-    /// The end of the last write to each locked segment, oldest first, for [`Wal::check_in_place`].
+    /// A sample of the last bytes written to each locked segment, oldest segment first. [`Wal::check_in_place`] reads
+    /// these bytes back to detect changes by other programs.
     marks: Vec<Mark>,
-    /// The newest mark at the time of the previous check. If the segment has since been truncated and then extended by
-    /// another write, only this older mark reveals the hole.
+    /// The newest entry of `marks` at the time of the previous `check_in_place` call.
+    ///
+    /// Suppose that another program truncates the segment, and our next write extends it again. The bytes of that
+    /// latest write are then intact, so only this older sample reveals the hole before them.
     checked_mark: Option<Mark>,
 }
 
-/// The last bytes of a write and their location, which we read back to detect outside changes to a segment. They
-/// normally include the checksum of a hard state record.
+/// The last bytes of a write and their location in a segment. We read them back later to detect whether another program
+/// has changed the segment. These bytes normally include the checksum of a hard state record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Mark {
     segment: SegmentName,
@@ -99,17 +102,17 @@ pub struct Saved {
     pub synced: bool,
     /// Whether a new segment has begun.
     pub cut: bool,
-    /// The error that prevented a new segment. No data is lost: the current segment grows, and the next save tries
-    /// again.
+    /// The error that kept us from starting a new segment, if any. No data is lost in that case: the current segment
+    /// keeps growing, and the next save tries again.
     pub cut_failed: Option<Error>,
 }
 
 impl Wal {
-    /// Creates a durable WAL that contains `metadata` and a snapshot record at index 0. The caller is responsible for
-    /// making the parent directory's own name durable.
+    /// Creates a durable WAL that contains `metadata` and a snapshot record at index 0. The name of `dir` is made
+    /// durable too, but the caller is responsible for making the name of its parent directory durable.
     ///
-    /// Fails if `dir` already contains a WAL. Any other files in `dir` are removed, except that if it contains
-    /// [`JOIN_MARKER`], only the marker is removed.
+    /// Fails if `dir` already contains a WAL, and otherwise removes any files in `dir`. As an exception, if `dir`
+    /// contains [`JOIN_MARKER`], only the marker is removed.
     pub fn create(disk: &Arc<dyn Disk>, dir: &Path, metadata: &[u8]) -> Result<Wal, Error> {
         Wal::create_with(disk, dir, metadata, None, &[])
     }
@@ -123,7 +126,8 @@ impl Wal {
         state: Option<&HardState>,
         entries: &[Entry],
     ) -> Result<Wal, Error> {
-        // A trailing slash would put the temporary directory inside `dir`.
+        // Strip any trailing slash. We append `.tmp` to this path below, and with a slash the temporary directory would
+        // end up inside `dir`.
         let dir = dir.components().as_path();
         if exists(&**disk, dir)? && !awaits_join(&**disk, dir) {
             return Err(Error::Exists {
@@ -188,7 +192,8 @@ impl Wal {
         disk.rename(tmp, dir).at("rename to", dir)?;
         if let Err(error) = parent_handle.sync() {
             let error = wal.poison(&parent, &error);
-            // A crash could still undo the rename, so move the WAL aside to keep the next start from relying on it.
+            // The sync failed, so a crash could still undo the rename that put the WAL in place. Move the WAL aside to
+            // keep the next start from relying on it.
             let mut broken = dir.as_os_str().to_owned();
             broken.push(".broken");
             let _ = disk.rename(dir, Path::new(&broken));
@@ -199,8 +204,8 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Moves the first segment into `dir` and only then removes the join marker. If a crash left `dir` with neither,
-    /// the next start could bootstrap an empty cluster.
+    /// Moves the new WAL's first segment into `dir`, and only then removes the join marker. The order matters: if a
+    /// crash left `dir` with neither a segment nor the marker, the next start could bootstrap an empty cluster.
     fn replace_marker(mut self, dir: &Path, marker: &Path) -> Result<Wal, Error> {
         let tmp = std::mem::replace(&mut self.dir, dir.to_path_buf());
         self.dir_handle = self.disk.open_dir(dir).at("open", dir)?;
@@ -279,7 +284,8 @@ impl Wal {
             }
             return Ok(false);
         }
-        // Write a deferred hard state first, unless a new hard state supersedes it.
+        // If an earlier call postponed writing its hard state, write that state before the entries. This isn't needed
+        // if the caller has passed a newer hard state.
         let before = (state.is_none() && self.state_deferred).then_some(self.state);
         self.encode(|encoder| {
             if let Some(state) = &before {
@@ -307,8 +313,9 @@ impl Wal {
 
     /// Checks that a restart would find the records written so far.
     ///
-    /// Writes and syncs keep succeeding after a segment has been deleted or replaced, so call this after a sync and
-    /// before acknowledging it. The check is cheap, since the kernel answers its few system calls from memory.
+    /// Writes and syncs keep succeeding even after another program has deleted or replaced a segment. Call this after
+    /// each sync, before acknowledging the synced records. The check is cheap, since the kernel answers its few system
+    /// calls from memory.
     ///
     /// # Errors
     /// Returns [`Error::Displaced`] if a segment that is still needed is gone or its content has changed. An I/O error
@@ -339,8 +346,8 @@ impl Wal {
     /// Appends, syncs if necessary, and begins a new segment if the current one is full (etcd:
     /// server/storage/wal/wal.go Save).
     ///
-    /// This can fail after the append has succeeded. If you retry, check [`Saved::synced`], because a hard state that
-    /// the first attempt has already written does not trigger another sync.
+    /// This can fail after the append has succeeded. A retry then sees an unchanged hard state and may not sync, so
+    /// check [`Saved::synced`] after a retry to find out whether the records are durable.
     pub fn save(&mut self, state: Option<&HardState>, entries: &[Entry]) -> Result<Saved, Error> {
         let mut saved = Saved::default();
         if self.append(state, entries)? {
@@ -355,8 +362,10 @@ impl Wal {
         Ok(saved)
     }
 
-    /// Writes a snapshot record and makes it durable, along with everything before it. A deferred hard state is written
-    /// first, because a snapshot record is only valid once the commit index in the WAL has reached it.
+    /// Writes a snapshot record and makes it durable, along with everything before it.
+    ///
+    /// If [`Wal::append`] has postponed writing a hard state, that state is written first. This is necessary because a
+    /// snapshot record is only valid once the commit index stored in the WAL has reached the snapshot's index.
     pub fn save_snapshot_record(&mut self, snapshot: &SnapshotRecord) -> Result<(), Error> {
         self.check_poison()?;
         if snapshot.index > LogIndex::ZERO && snapshot.conf_state.is_none() {
@@ -408,7 +417,8 @@ impl Wal {
         };
         tail.file.set_len(self.offset).at("shorten", &tail.path)?;
 
-        // The spare is taken even if a step below fails, because it must not be used twice.
+        // Take the preallocated file out of `self.spare` now, so that it is never used again even if one of the steps
+        // below fails.
         let spare = self.spare.take().expect("a spare was just prepared");
         let (offset, crc) = self.write_head(&spare.path, &spare.file)?;
         let path = self.dir.join(name.to_string());
@@ -483,7 +493,7 @@ impl Wal {
         Some(SpareJob::new(&self.disk, path, self.segment_bytes))
     }
 
-    /// Hands the WAL the spare that a [`SpareJob`] has created.
+    /// Stores the preallocated file that a [`SpareJob`] has created, for use as the next segment.
     pub fn put_spare(&mut self, spare: Spare) {
         self.spare_in_progress = false;
         if self.spare.is_none() {
@@ -505,8 +515,8 @@ impl Wal {
         Ok(())
     }
 
-    /// The path for a new spare. It always differs from the path of an outstanding job, because that job could
-    /// otherwise truncate a file that has meanwhile become the next segment.
+    /// The path at which to preallocate the next segment's file. It always differs from the path that an unfinished
+    /// `SpareJob` uses. Otherwise that job could truncate the file after we had turned it into a segment.
     fn spare_path(&self) -> PathBuf {
         self.dir.join(format!("{}.tmp", self.spare_jobs % 2))
     }
@@ -580,9 +590,9 @@ impl Wal {
             let result = Err(error).at("write", &tail.path);
             self.tail_has_garbage = true;
             if !is_disk_full {
-                // Clean up now, since there may be no later write to do it, and the partial record could look like
-                // damage at the next start. If the cleanup fails too, the original error is the more useful one to
-                // report.
+                // Erase the partly written records straight away. There may be no later write to do it, and they could
+                // look like damage at the next start. If erasing fails too, we report the original error, which is more
+                // useful.
                 let _ = self.clean_tail();
             }
             return result;
@@ -624,7 +634,8 @@ impl Wal {
         }
         self.sync_file(&file, &path)?;
         self.tail_has_garbage = false;
-        // The sync also covered any appended records, so the segment is now clean unless a rewrite is still pending.
+        // The sync above also made all appended records durable, so no further sync is needed. The exception is when
+        // `rewrite_tail` still has records to write again.
         self.dirty &= !self.to_rewrite.is_empty();
         Ok(())
     }

@@ -112,8 +112,8 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<HardState, Malformed> {
             (1, Value::Varint(value)) => state.term = Term(value),
             (2, Value::Varint(value)) => state.vote = MemberId(value),
             (3, Value::Varint(value)) => state.commit = LogIndex(value),
-            // Bytes in field 4 mean that this is really an entry whose record type was corrupted, which the checksum
-            // cannot detect.
+            // A hard state never has bytes in field 4, but an entry keeps its payload there. Such a record is really an
+            // entry with a corrupted record type, which the checksum cannot detect.
             (1..=3, _) | (4, Value::Bytes(_)) => return Err(Malformed),
             _ => {}
         }

@@ -100,7 +100,8 @@ impl Case {
     }
 }
 
-/// The ways to crash, with `seeds` random ones.
+/// Lists the seeds and modes to crash with: one crash that loses all unsynced writes, one that keeps them all, and
+/// `seeds` random crashes.
 fn crashes(seeds: u64) -> impl Iterator<Item = (u64, CrashMode)> {
     let random = (0..seeds).map(|seed| (seed, CrashMode::Any));
     [(0, CrashMode::LoseUnsynced), (0, CrashMode::KeepAll)]
@@ -130,7 +131,8 @@ fn crash_again(wal: &CheckedWal, image: &MemDisk, seed: u64) {
         }
         assert!(verdict.is_err());
         let verdict = wal.verify(&again.crash(seed, CrashMode::Any));
-        // The entry that `verify` appends may be durable already.
+        // Before the second crash, the first `verify` call may already have made its own test entry durable. Finding
+        // that extra entry is not a failure.
         let has_next_entry = verdict
             .as_ref()
             .is_err_and(|text| text.contains("last entry Some((99"));
@@ -303,7 +305,8 @@ fn leaving_out_any_sync_loses_data() {
     ]);
 }
 
-/// A payload whose leftovers look like damage if a shorter record only partly overwrites it.
+/// Builds a payload that makes the WAL look damaged if a failed write leaves it behind and a shorter record overwrites
+/// only its start.
 ///
 /// Every aligned group of eight bytes reads as the length field of a 16-byte record, which then fails to decode. For
 /// the alignment to work, the payload must start 28 bytes into its frame, so `len` must be between 128 and 16,383.
@@ -391,7 +394,8 @@ fn a_crash_at_any_step_of_a_repair_loses_no_synced_record() {
     REPAIR.check_every_step();
 }
 
-/// Simulates losing the start of a write, which leaves its remaining bytes after a zero length.
+/// A crash has lost the start of a write. The WAL therefore seems to end there (the length field is zero), but the rest
+/// of the write follows as stray bytes.
 const GARBAGE: Case = Case {
     seed: 0,
     prepare: || {
@@ -446,7 +450,8 @@ fn leaving_out_any_sync_of_a_repair_loses_data() {
         let (memory, wal) = REPAIR.stopped(stop, None);
         assert!(!lost(&memory, &wal), "stop {stop}");
     }
-    // The fourth and fifth syncs only matter after a killed process, which the next test covers.
+    // Check that skipping any one sync can lose data. We leave out the fourth and fifth syncs, because they only matter
+    // after a process was killed, which the next test covers.
     for (nth, at, kind) in all.iter().filter(|(nth, _, _)| ![4, 5].contains(nth)) {
         let seen = (at + 1..=steps + 1).any(|stop| {
             let (memory, wal) = REPAIR.stopped(stop, Some(*nth));
@@ -525,8 +530,8 @@ fn records_that_an_earlier_process_failed_to_sync_are_durable_after_the_next_ope
         let (mut wal, read) = open(&memory.shared()).unwrap();
         memory.set_space(None);
         wal.append(None, &[entry(1, 4, "kept")]).unwrap();
-        // The second failed append erases the leftovers of the first and syncs. That sync must not be mistaken for the
-        // postponed rewrite.
+        // The second failed append erases what the first left behind, and then syncs the file. The WAL must not
+        // conclude from that sync that the rewrite which `open` postponed is no longer needed.
         for _ in 0..failed_appends {
             memory.set_space(Some(0));
             assert!(

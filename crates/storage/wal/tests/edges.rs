@@ -80,7 +80,8 @@ fn a_replay_cannot_start_before_a_received_snapshot() {
     )
     .unwrap();
     wal.save_snapshot_record(&snapshot_record(2, 2)).unwrap();
-    // Index 1 is refused because its entry has term 1, so a data file at that index could come from a restore.
+    // There is no starting point for index 1. That entry has term 1, so a data file at that index could have come from
+    // restoring a backup.
     assert_eq!([0, 1, 2, 3].map(start), [Some(0), None, Some(2), Some(2)]);
     wal.save_snapshot_record(&snapshot_record(4, 9)).unwrap();
     wal.save(Some(&state(4, 1, 9)), &[]).unwrap();
@@ -207,7 +208,8 @@ fn a_segment_that_is_cut_at_any_byte_of_its_last_record_loses_only_that_record()
                 "{len} bytes, cut at {end}"
             );
         }
-        // A complete record without its length is damage, also at the very end of the file.
+        // Zero the record's length field but leave the record intact. This must be reported as damage, even when the
+        // record is at the very end of the file.
         bytes[start..start + 8].fill(0);
         put(&memory, &segment(FIRST), &bytes);
         assert!(open(&memory.shared()).is_err(), "{len} bytes");

@@ -186,8 +186,9 @@ fn without_space_for_a_new_segment_the_current_one_grows() {
     assert_eq!(open(&memory.shared()).unwrap().1.entries.len(), 4);
 }
 
-/// Fails each step of a save that starts a new segment. The next save must succeed, unless the failed step was a sync,
-/// or a rename that failed for a reason other than a full disk.
+/// Injects a failure into each disk operation of a save that starts a new segment. The next save must normally succeed.
+/// There are two exceptions, which poison the WAL: a failed sync, and a rename that failed for any reason other than a
+/// full disk.
 #[test]
 fn a_save_can_be_repeated_after_any_failure_except_a_failed_sync() {
     let first = [entry(1, 1, payload(1, 700))];
@@ -223,11 +224,13 @@ fn a_save_can_be_repeated_after_any_failure_except_a_failed_sync() {
             }
         }
     }
-    // Three syncs with two errors each, and a rename that may have happened despite its error.
+    // Seven of the failures must poison the WAL. Each of the three syncs does so with both error codes, which makes
+    // six. The seventh is the rename that fails with EIO, since it may have taken effect anyway.
     assert_eq!(poisoned, 7);
 }
 
-/// This works because the WAL keeps its directory open and the spare was created in advance.
+/// Starting a new segment doesn't have to open anything, because the WAL keeps its directory open and the segment's
+/// file was created in advance.
 #[test]
 fn a_new_segment_needs_no_file_descriptor() {
     for errno in [libc::EMFILE, libc::ENFILE] {

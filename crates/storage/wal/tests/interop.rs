@@ -61,7 +61,8 @@ struct Operations {
 }
 
 enum Operation {
-    /// Term, first index, number of entries, size of each, commit index.
+    /// Saves entries. The fields are their term, the first index, the number of entries, the size of each entry, and
+    /// the commit index.
     Save(u64, u64, u64, usize, u64),
     Commit(u64, u64),
     Snapshot(u64, u64),
@@ -221,8 +222,8 @@ fn mainstay_and_etcd_take_turns_to_write_one_wal() {
     }
 }
 
-/// Mainstay repairs, accepts and refuses the same damage in the last segment as etcd, and a repair truncates the file
-/// at the same byte.
+/// Damages the last segment in various ways. Mainstay must accept, repair or refuse it just as etcd does, and a repair
+/// must truncate the file at the same byte.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn damage_is_repaired_and_refused_as_by_etcd() {
@@ -240,7 +241,7 @@ fn damage_is_repaired_and_refused_as_by_etcd() {
         ];
         write_ours(&disk, &original, &operations, true, (0, 0));
         let last = names(&*disk, &original).pop().unwrap();
-        // A short file is faster to copy.
+        // Cut off most of the preallocated space, so that the file is faster to copy.
         let end = content(&*disk, &original.join(&last)).len() as u64;
         let file = disk.open(&original.join(&last), Open::Write).unwrap();
         file.set_len(end + 4096 - end % 8).unwrap();

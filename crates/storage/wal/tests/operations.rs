@@ -75,7 +75,8 @@ fn a_new_commit_index_alone_is_written_with_the_next_records() {
     assert_eq!(last_state(&memory), state(1, 1, 0));
     wal.save(None, &[entry(1, 2, "b")]).unwrap();
     assert_eq!(last_state(&memory), state(1, 1, 1));
-    // Commit index 2 is replaced before it is written.
+    // The hard state with commit index 2 never reaches the file. Its write is postponed, and the next save supersedes
+    // it.
     wal.append(Some(&state(1, 1, 2)), &[]).unwrap();
     wal.save(Some(&state(1, 1, 3)), &[entry(1, 3, "c")]).unwrap();
     let mut states = Vec::new();
@@ -169,7 +170,8 @@ fn a_spare_makes_a_new_segment_cheap() {
     let disk = memory.shared();
     let mut wal = Wal::create(&disk, dir(), METADATA).unwrap();
     wal.set_segment_bytes(1000);
-    // The content of an old spare, left behind by a crash, must not get into the new segment.
+    // A crash can leave behind the preallocated file for the next segment. Its old content must not end up in the new
+    // segment.
     put(&memory, &segment("0.tmp"), &payload(1, 5000));
     for index in 1..=3 {
         let job = wal.spare_job().unwrap();
@@ -189,8 +191,8 @@ fn a_spare_makes_a_new_segment_cheap() {
     assert_eq!(entries.len(), 3);
 }
 
-/// An outstanding spare job will truncate its file when it runs. If that file had become a segment in the meantime, the
-/// segment's records would be lost.
+/// A job that prepares the next segment's file truncates that file when it runs. If the WAL had started using the file
+/// as a segment in the meantime, the segment's records would be lost.
 #[test]
 fn a_new_segment_does_not_use_the_file_of_an_unfinished_job() {
     let memory = memory();
@@ -275,11 +277,11 @@ fn replaced_entries_are_not_returned_after_a_snapshot_record() {
     };
     check(&[entry(2, 6, "new"), entry(2, 7, "new")], &[]);
     check(&[entry(2, 7, "new"), entry(2, 8, "new")], &[8]);
-    // The leader has sent a snapshot instead of entries.
+    // In this case the leader sent only a snapshot, without any replacement entries.
     check(&[], &[]);
 }
 
-/// There may be no later write to clean up after a failed write, so it must not leave an incomplete record behind.
+/// A failed write must erase its incomplete record straight away, because there may be no later write to clean it up.
 #[test]
 fn after_a_failed_write_the_wal_ends_with_a_complete_record() {
     const EIO: i32 = 5;

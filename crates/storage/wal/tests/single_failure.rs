@@ -197,8 +197,8 @@ fn check_crashes(memory: &MemDisk, expected: &[Model], context: &str) {
             let found = open_newest(&after).map(|(_, found)| found);
             let found = found.unwrap_or_else(|error| panic!("{context}, {mode:?} {seed}: {error}"));
             let is_expected = expected.iter().any(|model| {
-                // Check the vote separately from the entries, because a received snapshot's hard state is written after
-                // its snapshot record.
+                // Check the vote separately from the entries. When a member receives a snapshot, it writes the snapshot
+                // record before the hard state, so a crash can leave the new snapshot with the old vote.
                 (&model.entries, model.snapshot) == (&found.entries, found.snapshot)
                     && expected
                         .iter()
@@ -299,7 +299,7 @@ fn any_single_step_may_fail() {
     for step in first..=whole.steps() {
         for errno in [libc::ENOSPC, libc::EIO, libc::EDQUOT] {
             for (halfway, reopen) in [(false, false), (false, true), (true, false), (true, true)] {
-                // For writes that fail halfway on a full disk, see crash.rs.
+                // Skip writes that fail halfway because the disk is full, since crash.rs covers them.
                 if halfway && errno != libc::EIO {
                     continue;
                 }
@@ -327,14 +327,16 @@ fn opening_any_single_file_may_fail() {
                 let memory = empty_disk();
                 memory.fail_open(nth, errno);
                 let context = format!("opening {nth}, errno {errno}, reopen {reopen}");
-                // Files are opened before anything is synced, so this failure must not poison the WAL.
+                // Running out of file descriptors must not poison the WAL, because each operation opens its files
+                // before it syncs anything.
                 assert_eq!(run_all(&memory, reopen, &context), (1, 0), "{context}");
             }
         }
     }
 }
 
-/// If a crash left neither the marker nor a WAL, the member would bootstrap an empty cluster.
+/// A crash while joining must leave either the join marker or the new WAL. With neither, the member would bootstrap an
+/// empty cluster at its next start.
 #[test]
 fn a_crash_leaves_the_join_marker_or_the_new_wal() {
     let dir = Path::new("/data/wal");

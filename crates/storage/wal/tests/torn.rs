@@ -18,7 +18,7 @@ fn sample() -> (MemDisk, u64, u64) {
     wal.save(None, &[entry(1, 3, payload(3, 2000))]).unwrap();
     let end = content(&memory, &segment(FIRST)).len() as u64;
     drop(wal);
-    // A short file is faster to compare than one of 64 MB.
+    // Cut off most of the 64 MB of preallocated space, so that the file is faster to compare.
     truncate(&memory, 100_000);
     memory.settle();
     (memory, start, end)
@@ -26,7 +26,7 @@ fn sample() -> (MemDisk, u64, u64) {
 
 #[derive(Debug, PartialEq)]
 enum Outcome {
-    /// Opens unchanged, with this many entries.
+    /// The WAL opens without any repair, and has this many entries.
     Opens(usize),
     /// Opens with this many entries, after an incomplete record was removed.
     Repaired(usize),
@@ -39,7 +39,8 @@ fn check(what: &str, damage: impl Fn(&MemDisk, u64, u64), want: Outcome) {
     let (memory, start, end) = sample();
     damage(&memory, start, end);
     let before = read(&memory, &segment(FIRST));
-    // `check` and `read` accept a WAL with missing header records, so skip them in that case.
+    // The read-only functions `check` and `read` must agree with `open` about what is damaged. The exception is missing
+    // header records (the "truncated" error), which only `open` rejects.
     if want != Outcome::Refused("truncated") {
         let checked = wal::check(&memory, dir());
         let entries = wal::read(&memory, dir(), &Default::default());
@@ -313,8 +314,8 @@ fn a_segment_in_the_middle_is_never_repaired() {
     };
     check_middle(shorten(5), &format!("{second} at byte"));
     check_middle(shorten(5), "cut short");
-    // The segment is still valid without its last record, so only the checksum at the start of the next segment reveals
-    // the loss.
+    // Remove the segment's last record. What remains looks valid, so only the checksum at the start of the next segment
+    // reveals the loss.
     check_middle(shorten(24), "checksum mismatch");
     let foreign = |memory: &MemDisk, path: &std::path::Path| {
         let bytes = read(memory, path);

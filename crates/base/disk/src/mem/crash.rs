@@ -6,7 +6,7 @@ use super::content::Content;
 use super::state::{FileNode, Node, Op, ROOT, State};
 use super::{CrashMode, Rng};
 
-/// Devices write a sector completely or not at all.
+/// The sector size. A device writes each sector either completely or not at all.
 const SECTOR_BYTES: u64 = 512;
 
 /// Returns the disk as it would be after crashing now. Everything on it is durable, with no locks or injected faults.

@@ -23,9 +23,9 @@ use crate::{Dir, Disk, Entry, File, Lock, Metadata, Open};
 /// How a crash treats changes that were not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashMode {
-    /// Loses all of them.
+    /// Loses all unsynced changes.
     LoseUnsynced,
-    /// Keeps all of them.
+    /// Keeps all unsynced changes.
     KeepAll,
     /// Keeps or loses each write and each directory change as a whole, at random.
     Subset,
@@ -101,8 +101,8 @@ impl MemDisk {
         self.state().stop_at = Some(step);
     }
 
-    /// Lets a stopped disk continue with all its changes, synced or not: as if the process had died but not
-    /// the machine.
+    /// Restarts a stopped disk with all its changes intact, including unsynced changes. This simulates a process that
+    /// died while the machine kept running.
     pub fn resume(&self) {
         let mut state = self.state();
         state.stopped = false;
@@ -114,7 +114,8 @@ impl MemDisk {
         self.state().stopped
     }
 
-    /// Makes one step fail with `errno`. A failing write still writes its first half.
+    /// Makes the disk operation with the number `step` fail with `errno`. If that operation is a write, the first half
+    /// of its data is still written.
     pub fn fail_at(&self, step: u64, errno: i32) {
         self.state().failures.insert(step, Failure::Halfway(errno));
     }
@@ -135,13 +136,14 @@ impl MemDisk {
         self.state().failed_opens.insert(nth, errno);
     }
 
-    /// Makes every open fail with `errno` from now on. `None` ends this.
+    /// Makes every attempt to open a file or directory fail with `errno`. Pass `None` to let them succeed again.
     pub fn fail_opens(&self, errno: Option<i32>) {
         self.state().all_opens_fail = errno;
     }
 
-    /// Injects one ENOSPC error, into the first change at or after `step` that can allocate space. If that is a write,
-    /// the whole pages in its first half are still written.
+    /// Simulates a disk that is full for a moment. Starting at operation number `step`, the first operation that can
+    /// allocate space fails with ENOSPC. If that operation is a write, the complete pages in the first half of its data
+    /// are still written.
     pub fn lack_room_from(&self, step: u64) {
         self.state().enospc_from.insert(step);
     }
@@ -162,7 +164,7 @@ impl MemDisk {
         state.sync_faults.insert(nth, SyncFault::Fail(errno));
     }
 
-    /// Makes every sync fail with `errno` from now on. `None` ends this.
+    /// Makes every sync fail with `errno` from now on. Pass `None` to let syncs succeed again.
     pub fn fail_syncs(&self, errno: Option<i32>) {
         self.state().all_syncs_fail = errno;
     }
@@ -173,8 +175,8 @@ impl MemDisk {
         state.sync_faults.insert(nth, SyncFault::Skip);
     }
 
-    /// Makes every sync of this directory and of everything below it succeed without syncing, as a broken
-    /// device does. `None` ends this.
+    /// Makes all syncs of `dir` and of anything inside it report success without making any data durable, as a broken
+    /// device would. Pass `None` to make syncs work again.
     pub fn lie_below(&self, dir: Option<&Path>) {
         self.state().lies_below = dir.map(Path::to_path_buf);
     }
@@ -238,7 +240,8 @@ impl MemDisk {
         Ok(())
     }
 
-    /// Makes everything durable without counting a step, for the initial state of a test.
+    /// Makes everything on the disk durable, without advancing the step counter. Tests use this to set up their initial
+    /// state.
     pub fn settle(&self) {
         let mut state = self.state();
         let state = &mut *state;
@@ -608,7 +611,8 @@ impl File for MemFile {
     }
 }
 
-/// A small random number generator (splitmix64). A seed gives the same numbers in every version.
+/// A small random number generator (splitmix64). We implement it here so that the numbers for a given seed never
+/// change.
 struct Rng(u64);
 
 impl Rng {

@@ -118,16 +118,16 @@ pub(super) enum Node {
     Dir(DirNode),
 }
 
-/// How a step fails.
+/// How a disk operation fails when a test injects an error.
 #[derive(Clone, Copy)]
 pub(super) enum Failure {
-    /// The step does its first half.
+    /// The operation is half done when it fails with this errno.
     Halfway(i32),
-    /// The step changes nothing.
+    /// The operation fails with this errno and changes nothing.
     Refused(i32),
 }
 
-/// A fault at the n-th sync.
+/// A fault that a test injects into one particular sync.
 #[derive(Clone, Copy)]
 pub(super) enum SyncFault {
     Skip,
@@ -148,7 +148,8 @@ pub(super) struct State {
     /// The errno to inject into specific opens, keyed by the open's sequence number.
     pub(super) failed_opens: BTreeMap<u64, i32>,
     pub(super) all_opens_fail: Option<i32>,
-    /// For each of these steps, the first allocating change from that step on fails with ENOSPC.
+    /// Step numbers at which to inject ENOSPC. Each entry causes one failure, in the first operation at or after that
+    /// step that allocates space.
     pub(super) enospc_from: BTreeSet<u64>,
     /// How many changes have failed because of `enospc_from`.
     pub(super) enospc_count: u64,
@@ -163,7 +164,7 @@ pub(super) struct State {
     pub(super) trace: Option<Vec<String>>,
 }
 
-/// The source of all errors of a stopped disk.
+/// The error that every operation returns after a test has stopped the disk.
 #[derive(Debug)]
 pub(super) struct Stopped;
 
@@ -234,7 +235,8 @@ impl State {
         }
     }
 
-    /// Counts an open and applies any injected failure. Opens don't count as steps.
+    /// Counts an attempt to open a file or directory, and fails if the test has injected an error for it. This doesn't
+    /// advance the step counter.
     pub(super) fn take_descriptor(&mut self) -> io::Result<()> {
         self.check_running()?;
         self.opens += 1;
@@ -249,7 +251,7 @@ impl State {
         }
     }
 
-    /// Like `whole_step`, for changes that take space.
+    /// Like `whole_step`, but for an operation that allocates disk space and can therefore also get an injected ENOSPC.
     pub(super) fn allocating_step(&mut self, what: impl FnOnce() -> String) -> io::Result<()> {
         self.whole_step(what)?;
         match self.injects_enospc() {
@@ -258,7 +260,8 @@ impl State {
         }
     }
 
-    /// Whether this step, which takes space, has to fail with ENOSPC.
+    /// Whether the test has asked for the current operation to fail with ENOSPC. Call this only for operations that
+    /// allocate space.
     pub(super) fn injects_enospc(&mut self) -> bool {
         let due = self.enospc_from.first().is_some_and(|from| *from <= self.steps);
         if due {
@@ -423,8 +426,8 @@ impl State {
         Ok(())
     }
 
-    /// Makes the names of a directory durable. A rename between two directories becomes durable with either
-    /// of them.
+    /// Makes the entries of directory `dir` durable. A rename from one directory to another becomes durable as soon as
+    /// either directory is synced.
     pub(super) fn settle_names(&mut self, dir: u64) {
         let (done, left): (Vec<_>, Vec<_>) = std::mem::take(&mut self.names)
             .into_iter()
@@ -467,7 +470,8 @@ impl State {
             if left == 0 {
                 return Ok((page * PAGE_BYTES).saturating_sub(offset) as usize);
             }
-            // The old page becomes free as soon as the new one is written.
+            // Only a new page uses up space. A copy-on-write overwrite needs a free page too, but it releases the old
+            // page straight away.
             left -= u64::from(is_new);
         }
         Ok(len)

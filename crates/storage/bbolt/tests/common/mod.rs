@@ -13,7 +13,7 @@ pub fn open(path: &Path, options: Options) -> Db {
 }
 
 pub fn key(n: u64) -> Vec<u8> {
-    // Keys have different lengths, so that no two elements of a page have the same size.
+    // Vary the key length with `n`, so that the elements in a page differ in size.
     let mut key = format!("{n:08}").into_bytes();
     key.extend(std::iter::repeat_n(b'k', (n * 7 % 23) as usize));
     key

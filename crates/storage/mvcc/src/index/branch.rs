@@ -12,9 +12,11 @@ use super::leaf::{Leaf, common_len};
 use super::{End, KeyInfo, KeyRange, Totals};
 use crate::Rev;
 
-/// The maximum number of children. It is low, because copying a branch updates the reference count of each child.
+/// The maximum number of children of a branch. We keep it low because copying a branch has to update the reference
+/// count of every child.
 pub(super) const CHILDREN_MAX: usize = 24;
-/// The maximum total size of a branch's separators. The limit doesn't apply to branches with three children or fewer.
+/// The maximum total size of the separator keys that a branch stores between its children. Branches with three children
+/// or fewer may exceed it.
 const SEPARATOR_BYTES_MAX: usize = 64 << 10;
 
 /// A node of the tree. All leaves are at the same depth, except where a compaction has removed nodes.
@@ -34,12 +36,15 @@ impl Default for Node {
 struct Child {
     totals: Totals,
     node: Arc<Node>,
-    /// Where this child's separator ends in `separators`. The first child has an empty separator.
+    /// The offset in `Branch::separators` at which this child's separator key (the lower bound of its keys) ends. The
+    /// first child's separator is empty.
     separator_end: u32,
 }
 
-/// An inner node with its children in key order. Each child's separator is greater than every key in the previous
-/// child, and less than or equal to every key in the child itself.
+/// An inner node of the tree, with its children in key order.
+///
+/// Each child has a separator key that routes lookups. The separator is greater than every key in the previous child,
+/// and less than or equal to every key in its own child.
 #[derive(Clone, Debug)]
 pub(super) struct Branch {
     children: Vec<Child>,
@@ -185,7 +190,8 @@ impl Branch {
 }
 
 impl Child {
-    /// Appends the next child, if both are small leaves. Returns whether it did.
+    /// Merges the right-hand neighbour `right` into this child if both are small leaves. Returns whether they were
+    /// merged.
     fn append(&mut self, right: &Node) -> bool {
         let (Node::Leaf(left), Node::Leaf(right)) = (&*self.node, right) else {
             return false;
@@ -301,7 +307,7 @@ pub(super) fn visit(
     }
 }
 
-/// The positions of the range in a leaf, and whether the range ends there.
+/// Returns the positions of the keys in `leaf` that lie within `range`, and whether the range ends in this leaf.
 fn positions(leaf: &Leaf, range: KeyRange<'_>) -> (Range<usize>, bool) {
     let position_of = |key: &[u8]| leaf.find(key).unwrap_or_else(|position| position);
     let start = position_of(range.start);
@@ -346,7 +352,7 @@ pub(super) fn count(
                     break;
                 }
                 let child = &branch.children[position];
-                // If the next child's separator is still within the range, the range cannot end inside this child.
+                // The range can only end inside this child if the next child starts beyond the end of the range.
                 let ends_inside = position + 1 < len && !range.is_past(branch.separator(position + 1));
                 let child_left = left_open && position == first;
                 sum += count(

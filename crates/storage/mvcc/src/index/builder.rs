@@ -12,9 +12,10 @@ use super::KeyIndex;
 use super::branch::{Branch, Node, separator};
 use super::leaf::{FirstRevision, LEAF_KEYS_MAX, Leaf};
 
-/// The number of rows in a run. A row takes about 70 bytes, including its key.
+/// The maximum number of rows that we buffer and sort at a time. Each row takes about 70 bytes, including its key.
 const RUN_ROWS_MAX: usize = 1 << 20;
-/// How many keys or children new nodes get. We leave some room so that the first changes don't split them.
+/// How many keys we put in each new leaf, and how many children in each new branch. Both leave some room, so that the
+/// first inserts don't immediately split the nodes.
 const LEAF_FILL: usize = LEAF_KEYS_MAX * 7 / 8;
 const BRANCH_FILL: usize = 20;
 
@@ -33,7 +34,7 @@ pub(crate) struct Row {
 #[derive(Default)]
 pub(crate) struct IndexBuilder {
     keys: Vec<u8>,
-    /// The start of the key in `keys`, its length, and the row.
+    /// For each buffered row: the offset of its key in `keys`, the length of the key, and the row's other fields.
     rows: Vec<(u64, u32, Row)>,
     index: KeyIndex,
 }
@@ -57,8 +58,8 @@ impl IndexBuilder {
         let rows = std::mem::take(&mut self.rows);
         let keys = std::mem::take(&mut self.keys);
         let key_of = |row: &(u64, u32, Row)| &keys[row.0 as usize..row.0 as usize + row.1 as usize];
-        // To speed up the sort, compare the 16 bytes after the common prefix as one integer. That settles nearly all
-        // comparisons, and whole keys are compared only on a tie.
+        // Find the prefix that all keys share. To speed up the sort, we compare the 16 bytes after that prefix as a
+        // single integer, and only compare whole keys in the rare case of a tie.
         let shared = rows.split_first().map_or(0, |(first, rest)| {
             let first = key_of(first);
             rest.iter().fold(first.len(), |len, row| {

@@ -30,7 +30,7 @@ pub(super) struct KeyRevision {
     pub main: Revision,
     /// The main revision of the put that created the key.
     pub create: Revision,
-    /// Twice the version, plus 1 for a tombstone.
+    /// The key's version multiplied by two. The lowest bit is set if this revision is a tombstone.
     version: u64,
     /// The sub revision.
     pub sub: u32,
@@ -65,7 +65,8 @@ impl KeyRevision {
         (!self.is_tombstone()).then_some(info)
     }
 
-    /// Whether this revision survives a compaction at `at`, assuming that it is the key's newest revision up to `at`.
+    /// Whether this revision survives a compaction at revision `at`. Only call this for the key's newest revision at or
+    /// below `at`.
     pub(super) fn is_kept_at(&self, at: Revision) -> bool {
         // Since 3.5.16, etcd keeps a tombstone at exactly the compact revision (server/storage/mvcc/key_index.go).
         !self.is_tombstone() || self.main == at
@@ -127,8 +128,8 @@ impl History {
             return self.newest.is_kept_at(at);
         }
         let mut next = &mut self.older;
-        // Skip the chunks that lie entirely above `at`. Shared chunks have to be copied, because their links will
-        // change.
+        // Walk past the chunks that hold only revisions newer than `at`. Any that are shared with a clone of the index
+        // have to be copied, because we are about to change the list that they link to.
         while next.as_ref().is_some_and(|chunk| chunk.first_main > at) {
             let chunk = next.as_mut().expect("the loop condition found a chunk");
             next = &mut Arc::make_mut(chunk).older;

@@ -18,7 +18,8 @@ use super::history::{History, KeyRevision};
 use super::{KeyInfo, Totals};
 use crate::Rev;
 
-/// The maximum number of keys in a leaf. It must be below 127, because a slot refers to its history with 7 bits.
+/// The maximum number of keys in a leaf. It must be below 127, because `Slot::bits` has only 7 bits for the position of
+/// a key's history within the leaf.
 pub(super) const LEAF_KEYS_MAX: usize = 64;
 /// The maximum total size of the keys in a leaf, unless it holds only one key.
 const LEAF_BYTES_MAX: usize = 16 << 10;
@@ -31,7 +32,8 @@ const DELETED: u64 = 1 << 7;
 const LEASED: u64 = 1 << 8;
 const VERSION_SHIFT: u32 = 9;
 
-/// Versions must be below this limit to fit into a slot. No key is ever written that often.
+/// A key's version must be below this limit to fit into its bit field in the index. In practice, no key is written that
+/// often.
 pub(crate) const VERSION_LIMIT: i64 = 1 << 54;
 
 /// The newest revision of a key.
@@ -39,8 +41,9 @@ pub(crate) const VERSION_LIMIT: i64 = 1 << 54;
 struct Slot {
     main: Revision,
     create: Revision,
-    /// Packed fields, from high to low: the version, `LEASED`, `DELETED`, and the index into `histories` plus one (zero
-    /// if the key has no history).
+    /// Several fields packed into one word. From the highest bit down, they are the key's version, the `LEASED` flag,
+    /// the `DELETED` flag and the history number. The history number is an index into `Leaf::histories` plus one, or
+    /// zero if the key has no older revisions.
     bits: u64,
     sub: u32,
     key_end: u32,
@@ -219,7 +222,8 @@ impl Leaf {
         self.histories[slot.history()?].find(at)
     }
 
-    /// The key's revision at or below `at` that survives a compaction at `at`, and whether it is a tombstone.
+    /// Returns the key's newest revision at or below `at`, provided that it survives a compaction at `at`. The boolean
+    /// says whether that revision is a tombstone.
     pub(super) fn kept(&self, position: usize, at: Revision) -> Option<(Rev, bool)> {
         let revision = self.last_change(position, at)?;
         revision
@@ -349,7 +353,8 @@ impl Leaf {
         *self = compacted;
     }
 
-    /// Creates an empty leaf with the common prefix of `ends`, which are the first and last keys that it will hold.
+    /// Creates an empty leaf, and sets its shared key prefix to the common prefix of the first and last keys that it
+    /// will hold. `ends` identifies those two keys by their current leaf and position.
     fn with_prefix_of(ends: Option<[(&Leaf, usize); 2]>) -> Leaf {
         let Some([first, last]) = ends.map(|ends| ends.map(|(leaf, position)| leaf.key(position))) else {
             return Leaf::default();

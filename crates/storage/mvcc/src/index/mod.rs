@@ -45,7 +45,7 @@ pub struct KeyInfo {
 /// Summary statistics for the keys of a subtree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Totals {
-    /// Keys that exist.
+    /// The number of keys that currently exist, which excludes deleted keys.
     live: u64,
     /// The number of keys that a compaction could affect, because they are deleted or have older revisions.
     compactable: u64,
@@ -211,8 +211,8 @@ impl KeyIndex {
         keys_max - left
     }
 
-    /// Calls `kept` with each revision at or below `at` that survives a compaction at `at`, and with whether it is a
-    /// tombstone.
+    /// Calls `kept` for each revision at or below `at` that would survive a compaction at `at`. The second argument of
+    /// `kept` says whether the revision is a tombstone.
     ///
     /// Processes up to `keys_max` keys starting at `from`. Returns the key to resume from, or `None` when finished.
     pub(crate) fn visit_kept(

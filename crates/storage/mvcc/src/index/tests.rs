@@ -13,7 +13,8 @@ struct Generation {
     revs: Vec<Rev>,
 }
 
-/// A key in etcd's index. The last generation is empty after a deletion.
+/// A model of one key in etcd's index. Each generation holds the revisions from a creation of the key to its deletion,
+/// and a deleted key ends with an empty generation.
 #[derive(Clone, Debug)]
 struct ModelKey(Vec<Generation>);
 
@@ -69,8 +70,8 @@ impl ModelKey {
         )
     }
 
-    /// The revision that survives a compaction at `at`, twice: as the compaction sees it, and as the hash does, which
-    /// ignores tombstones.
+    /// Returns two answers to which revision survives a compaction at `at`. The first is what the compaction keeps. The
+    /// second is what the hash treats as kept, which is the same except that it is `None` for a tombstone.
     fn kept(&self, at: Revision) -> (Option<Rev>, Option<Rev>) {
         let (generation, found) = self.cut(at);
         let revs = &self.0[generation].revs;

@@ -14,7 +14,7 @@ pub(crate) const SCHEDULED_COMPACT: &[u8] = b"scheduledCompactRev";
 /// The revision of the newest finished compaction.
 pub(crate) const FINISHED_COMPACT: &[u8] = b"finishedCompactRev";
 
-/// The raft configuration at the consistent index.
+/// The raft membership as of the last entry that was applied to the data file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct ConfState {

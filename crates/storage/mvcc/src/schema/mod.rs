@@ -33,7 +33,8 @@ pub use storage_version::{
 
 /// All revisions of all keys.
 pub const KEY: &str = "key";
-/// The consistent index, its term, the raft configuration, the storage version and compactions.
+/// The bucket for the index and term of the last applied raft entry, the raft configuration, the storage version and
+/// the progress of compactions.
 pub const META: &str = "meta";
 /// Leases.
 pub const LEASE: &str = "lease";

@@ -47,8 +47,8 @@ pub fn put_storage_version(backend: &mut Backend, version: Version) {
     backend.put(META, STORAGE_VERSION, version.to_string().as_bytes());
 }
 
-/// Lists the versions that a migration from `current` passes through, ending with `target`. A member of release line
-/// `line` can only migrate between versions up to its own.
+/// Lists the storage versions that a migration from `current` to `target` passes through, ending with `target`. `line`
+/// is the etcd release that this member emulates, and versions newer than that release are an error.
 pub fn migration(
     current: Version,
     target: Version,
@@ -62,7 +62,8 @@ pub fn migration(
     let mut at = current;
     while at != target {
         let up = at.minor < target.minor;
-        // The newer of the two versions defines the step between them.
+        // Each step between two adjacent versions is defined by the newer version, whichever direction we migrate in.
+        // That version therefore has to be one that we support.
         let owner = Version::new(at.major, at.minor + u32::from(up), 0);
         if owner < V3_6 || owner > line.version() || owner.major != V3_6.major {
             return Err(UnsupportedVersion::Unknown(owner));

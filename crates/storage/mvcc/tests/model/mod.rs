@@ -418,8 +418,8 @@ impl Run {
         (self.job, self.scan) = (None, None);
         self.views.clear();
         self.model = self.durable.clone();
-        // `crash` returns a new disk with some of the unsynced writes, so the old store's file lock doesn't get in the
-        // way.
+        // Simulate a crash. `crash` returns a new disk that has kept only some of the unsynced writes. Because it is a
+        // new disk, the old store's file lock doesn't keep us from opening the file.
         self.disk = self.disk.crash(self.random.u64(..), CrashMode::Any);
         let (store, source) = open(&self.disk, &self.options);
         (self.store, self.source) = (store, source);
@@ -613,7 +613,8 @@ fn run(seed: u64, steps: usize) {
     assert!(run.failed_commits > 0, "the disk was never full");
 }
 
-/// Covers etcd issue 17230: some reads ignored deletions that were not in the data file yet.
+/// Among other things, this guards against etcd issue 17230, in which some reads ignored deletions that were not in the
+/// data file yet.
 #[test]
 fn the_store_agrees_with_a_list_of_all_revisions() {
     let from_env = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());

@@ -12,7 +12,8 @@ pub struct Row {
     pub rev: Rev,
     pub tombstone: bool,
     pub kv: KeyValue,
-    /// Create revision and version in etcd's index. A tombstone has them, too.
+    /// The create revision and the version that etcd's index records for this row. Unlike the fields in `kv`, they are
+    /// also set for a tombstone.
     pub create: Revision,
     pub version: i64,
 }
@@ -226,7 +227,8 @@ impl Model {
         Ok(self.hash(self.compact_revision, revision, &self.kept(revision, false)))
     }
 
-    /// The events of the revisions `from..=to`: revision, encoded event, and encoded event with the previous pair.
+    /// Returns the events in revisions `from..=to`. Each item holds the event's revision, its encoding without
+    /// `prev_kv`, and its encoding with `prev_kv`.
     pub fn events(&self, from: Revision, to: Revision) -> Vec<(Rev, Vec<u8>, Vec<u8>)> {
         let rows = self.rows.iter().filter(|row| (from..=to).contains(&row.rev.main));
         rows.map(|row| {

@@ -24,7 +24,7 @@ struct Content {
     newest_snapshot: LogIndex,
 }
 
-/// The content after index `from` of a WAL with these records.
+/// Computes what reading a WAL with these `records` should return, starting after index `from`.
 fn replay<'a>(records: impl Iterator<Item = &'a WrittenRecord>, from: LogIndex) -> Content {
     let mut content = Content::default();
     let mut snapshots = vec![LogIndex::ZERO];
@@ -54,10 +54,10 @@ pub struct CheckedWal {
     records: Vec<WrittenRecord>,
     /// How many of them are durable.
     synced: usize,
-    /// The records of each failed write, paired with the position in `records` where the write began. They may still be
-    /// found after a crash.
+    /// The records of each failed write, paired with the position in `records` where the write began. Although the
+    /// write failed, its records may still show up in the WAL after a crash.
     failed_writes: Vec<(usize, Vec<WrittenRecord>)>,
-    /// The deferred hard state, which the WAL will write along with its next records.
+    /// A hard state that the WAL has accepted but postponed writing. It will be written along with the next records.
     deferred: Option<HardState>,
     state: HardState,
     created: bool,
@@ -85,7 +85,8 @@ impl CheckedWal {
             (recovered.entries, recovered.hard_state),
             (want.entries, want.state)
         );
-        // Any deferred state was lost with the old process, and opening has made everything else durable.
+        // Update the model. A hard state whose write was still postponed died with the old process, and `Wal::open` has
+        // made all other records durable.
         (self.deferred, self.state) = (None, recovered.hard_state);
         self.all_synced();
         self.wal = Some(wal);
@@ -141,7 +142,8 @@ impl CheckedWal {
         before
     }
 
-    /// Removes the records of a failed write from the model. A crash may still keep them.
+    /// Moves the records of a failed write from `records` to `failed_writes`, because they may or may not be found
+    /// after a crash.
     fn take_back(&mut self, before: (usize, Option<HardState>, HardState)) {
         let failed = self.records.split_off(before.0);
         self.failed_writes.push((before.0, failed));
@@ -181,7 +183,8 @@ impl CheckedWal {
 
     pub fn cut(&mut self, memory: &MemDisk) -> Result<bool, Error> {
         memory.note("cut");
-        // The new segment begins with the deferred state.
+        // If the WAL has postponed writing a hard state, it writes that state at the start of the new segment. Add it
+        // to the model in advance.
         let head = self.deferred;
         self.records.extend(head.map(WrittenRecord::State));
         let cut = self.wal.as_mut().unwrap().cut_if_full()?;

@@ -14,8 +14,8 @@ use tokio::net::{TcpStream, lookup_host};
 /// `net.Dialer`.
 const ADDRESS_HEAD_START: Duration = Duration::from_millis(300);
 
-/// A series of overlapping attempts. The next attempt starts as soon as an earlier one finishes, or after `head_start`
-/// if none does.
+/// A series of connection attempts that may overlap. Each attempt starts when an earlier attempt finishes, or after a
+/// delay of `head_start`, whichever comes first.
 pub(crate) struct Attempts<F> {
     untried: VecDeque<F>,
     open: Vec<Pin<Box<F>>>,

@@ -24,13 +24,13 @@ pub struct Config {
 /// Settings for the HTTP/2 keepalive pings that detect a dead connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalive {
-    /// The interval between pings; 0 turns them off. As in grpc-go it is at least ten seconds, because servers close
-    /// connections with more frequent pings.
+    /// The interval between pings, or 0 to send none. As in grpc-go, a shorter interval than ten seconds is raised to
+    /// ten seconds, because servers disconnect clients that ping too often.
     pub time: Duration,
     /// How long the response to a ping may take. The connection is closed after that.
     pub timeout: Duration,
-    /// Whether to keep pinging while no call is open. Servers disconnect idle clients that ping, unless they do so
-    /// rarely.
+    /// Whether to keep pinging while no call is open. Use this with care, because servers disconnect an idle client
+    /// that pings too often.
     pub without_calls: bool,
 }
 
@@ -44,7 +44,7 @@ pub enum Identity {
 }
 
 impl std::fmt::Debug for Identity {
-    /// Leaves out the password and the token.
+    /// Formats the identity without revealing the password or the token.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Identity::User(name, _) => write!(f, "user {name:?}"),

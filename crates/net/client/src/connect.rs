@@ -30,14 +30,14 @@ use crate::stream::{Stream, broken, frame};
 /// A connection to one endpoint. It must be used within the runtime that opened it.
 pub struct Client {
     sender: SendRequest<Bytes>,
-    /// Counts the open calls: each call holds one strong reference, and the task that drives the connection holds one
-    /// more.
+    /// Tracks how many calls are open, through its strong count. Each open call holds one strong reference, and the
+    /// task that drives the connection holds one more.
     calls: Weak<()>,
     endpoint: String,
     authority: String,
     /// The token that each call sends.
     token: Mutex<Option<HeaderValue>>,
-    /// `None` if the server identifies the client by its certificate, or not at all.
+    /// The credentials to log in with. `None` if the client is anonymous, or is identified by its TLS certificate.
     identity: Option<Identity>,
     receive_bytes_max: usize,
 }
@@ -72,7 +72,7 @@ impl Client {
     /// deadline, each endpoint is tried only once.
     ///
     /// # Errors
-    /// The reason why there is no connection.
+    /// Fails if no endpoint can be reached, or if the login fails.
     pub fn connect(config: &Config, deadline: Option<Instant>) -> BoxFuture<'_, Result<Client, Error>> {
         Box::pin(Client::try_endpoints(config, deadline))
     }
@@ -98,8 +98,8 @@ impl Client {
                 match dialed {
                     Ok(mut client) => {
                         client.identity = config.identity.clone();
-                        // Logging in at a member without a leader would hang, so fail fast if there are other
-                        // endpoints.
+                        // A login hangs at a member that has no leader. If there are other endpoints to try, we
+                        // therefore ask the member to fail at once in that case.
                         let metadata: &[_] = if has_choice { &[REQUIRE_LEADER] } else { &[] };
                         match client.log_in_before(deadline, metadata).await {
                             Err(status)
@@ -126,7 +126,8 @@ impl Client {
                     .map_err(Error::Identity)?;
                 return Ok(client);
             }
-            // Report permanent errors too, so that one endpoint being down doesn't hide a bad certificate at another.
+            // Include the permanent error (`refusal`) in the message. Otherwise a temporary error, such as one endpoint
+            // being down, could hide a bad certificate at another endpoint.
             last = match (refusal, may_succeed) {
                 (Some(refusal), true) => format!("{last}; {refusal}"),
                 (Some(refusal), false) => refusal,
@@ -142,7 +143,7 @@ impl Client {
         }
     }
 
-    /// Connects to one endpoint, without a token.
+    /// Connects to one endpoint, without logging in.
     pub(crate) async fn dial(
         config: &Config,
         endpoint: &str,
@@ -226,8 +227,9 @@ impl Client {
         mutex::lock(&self.token)
     }
 
-    /// Whether the request can be retried after logging in again, because it was only rejected for an expired token or
-    /// a concurrent change to users or roles (etcd: client/v3/retry_interceptor.go, shouldRefreshToken).
+    /// Whether a request that failed with `status` can be retried after logging in again. That is the case if its auth
+    /// token had expired, or if users or roles changed in the meantime (etcd: client/v3/retry_interceptor.go,
+    /// shouldRefreshToken).
     fn may_repeat(&self, status: &Status) -> bool {
         let is_old = status.message == AUTH_OLD_REVISION.message;
         match self.identity {
@@ -255,7 +257,7 @@ impl Client {
     /// Sends a request and returns the response.
     ///
     /// # Errors
-    /// The status of the server, or an error of the connection.
+    /// Returns the server's error status, or the error that broke the connection.
     pub fn unary<'a, M: prost::Message>(
         &'a self,
         method: &'a str,
@@ -299,7 +301,7 @@ impl Client {
     /// Opens a stream. This sends only the headers.
     ///
     /// # Errors
-    /// An error of the connection.
+    /// Fails if the connection is broken.
     pub fn stream<'a>(
         &'a self,
         method: &'a str,
@@ -370,7 +372,8 @@ mod tests {
         }
     }
 
-    /// A successful TCP connect proves nothing, because the kernel accepts connections even if the server hangs.
+    /// The kernel accepts TCP connections even for a server that hangs, so the client must not settle on an endpoint
+    /// just because it could connect.
     #[test]
     fn an_endpoint_that_hangs_is_skipped() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -389,7 +392,8 @@ mod tests {
         });
     }
 
-    /// This happens behind a TCP forwarder, which accepts and closes connections while the server is still starting.
+    /// A TCP forwarder accepts connections and closes them again while the server behind it is still starting, so the
+    /// client must keep trying.
     #[test]
     fn an_endpoint_that_closes_a_connection_is_tried_again() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -409,8 +413,8 @@ mod tests {
         });
     }
 
-    /// A pool drops its `Client` when the connection is full, but the open calls continue and still need keepalive
-    /// pings.
+    /// A pool drops its `Client` once the connection can't take any more calls. The calls that are already open
+    /// continue, so they still need keepalive pings to notice a dead server.
     #[test]
     fn a_call_that_outlives_its_client_notices_a_silent_server() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

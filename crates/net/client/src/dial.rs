@@ -29,15 +29,15 @@ use crate::config::{Config, Keepalive};
 use crate::error::Error;
 use crate::security::{is_socket, scheme};
 
-/// The HTTP/2 flow-control window of a call, which is how far the server may send ahead of the reader. It caps a
-/// download at 160 MB/s when the round trip takes 100 ms. This is the largest window that grpc-go would choose.
+/// The HTTP/2 flow-control window of a call, which is how many bytes the server may send ahead of the reader. We use
+/// the largest window that grpc-go would choose. With a round trip of 100 ms, it allows a download at 160 MB/s.
 pub const WINDOW_BYTES: u32 = 16 << 20;
 /// A smaller per-call window for connections with thousands of calls, any of which may have a slow reader.
 pub const SMALL_WINDOW_BYTES: u32 = 1 << 20;
 /// The flow-control window shared by all calls on a connection. It is as large as HTTP/2 allows, so that one slow
 /// reader doesn't block the other calls.
 pub const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// google.golang.org/grpc/internal/internal.go, KeepaliveMinPingTime.
+/// The shortest interval between keepalive pings, as in grpc-go (internal/internal.go, KeepaliveMinPingTime).
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 const PEER_PORT: &str = "if this is the port for members (2380), use that for clients (2379)";
@@ -68,7 +68,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Io for S {}
 /// Opens a connection to the first endpoint, for HTTP/1.
 ///
 /// # Errors
-/// The reason why there is no connection.
+/// Fails if the TLS settings are invalid, or the endpoint can't be reached.
 pub fn open(config: &Config) -> BoxFuture<'_, Result<RawConnection, Error>> {
     Box::pin(async move {
         let tls = config.security.for_endpoints(&config.endpoints, "http/1.1")?;
@@ -96,7 +96,8 @@ pub async fn connect(
     let io = report_first_read(opened.io, first_read);
     let failed = |error: &io::Error| match tls {
         Some(tls) => tls_failure(&opened.authority, error, tls),
-        // `PlainReader` saw a TLS alert, so this server will never accept a plain-text connection.
+        // `PlainReader` returns `InvalidData` when the server sends a TLS alert. Such a server will never accept a
+        // plain-text connection, so retrying is pointless.
         None if error.kind() == io::ErrorKind::InvalidData => {
             DialError::Permanent(format!("{}: {error}", opened.authority))
         }
@@ -105,8 +106,8 @@ pub async fn connect(
     let (sender, connection) = h2::client::Builder::new()
         .initial_window_size(window_bytes)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        // h2 counts a response that arrives for a cancelled call as a stream error, and by default closes the whole
-        // connection after too many of them.
+        // Turn off h2's limit on stream errors, beyond which it closes the whole connection. h2 counts every late
+        // response to a cancelled call as such an error.
         .max_local_error_reset_streams(None)
         .handshake(io)
         .await
@@ -143,7 +144,8 @@ async fn open_one(endpoint: &str, tls: Option<&ClientSide>) -> Result<RawConnect
         // For a Unix socket, the file name serves as the TLS server name (etcd: client/v3/internal/endpoint).
         let file = rest.rsplit('/').next().unwrap_or_default();
         let name = file.split(':').next().unwrap_or_default();
-        // etcd's client uses the path as the authority, but most paths aren't valid there, so fall back to localhost.
+        // etcd's client sends the socket's path as the HTTP `:authority`. Most paths aren't a valid authority, and for
+        // those we send `localhost`.
         let authority = rest.parse().map_or("localhost", |_: Authority| rest);
         return secure(stream, name, authority, tls).await;
     }
@@ -255,7 +257,8 @@ fn tls_failure(authority: &str, error: &io::Error, tls: &ClientSide) -> DialErro
     DialError::Permanent(format!("{authority}: {text}"))
 }
 
-/// Reports the result of the first read. With TLS 1.3, that is where a client learns that its certificate was refused.
+/// Wraps `io` so that the result of its first read is sent to `reporter`. With TLS 1.3, a client only learns from that
+/// first read that the server has refused its certificate.
 pub(crate) fn report_first_read(io: Box<dyn Io>, reporter: oneshot::Sender<io::Result<()>>) -> Box<dyn Io> {
     Box::new(FirstRead {
         io,
@@ -265,13 +268,14 @@ pub(crate) fn report_first_read(io: Box<dyn Io>, reporter: oneshot::Sender<io::R
 
 struct FirstRead {
     io: Box<dyn Io>,
-    /// `None` after the first read.
+    /// Receives the result of the first read, and is `None` afterwards.
     reporter: Option<oneshot::Sender<io::Result<()>>>,
 }
 
 impl FirstRead {
-    /// Hides write errors until the first read has completed. A server that rejects our certificate sends an alert and
-    /// closes the connection, and failing on a write would lose that alert before we could read it.
+    /// Treats a failed write as successful until the first read has completed. A server that rejects our certificate
+    /// sends a TLS alert and closes the connection. If we gave up on the resulting write error, we would never read the
+    /// alert, which explains the problem.
     fn written<T>(&self, result: Poll<io::Result<T>>, done: T) -> Poll<io::Result<T>> {
         match result {
             Poll::Ready(Err(_)) if self.reporter.is_some() => Poll::Ready(Ok(done)),
@@ -326,7 +330,8 @@ impl AsyncRead for FirstRead {
             false => Err(ended()),
         });
         let is_ok = result.is_ok();
-        // Pass the real error to the reporter. No call has been opened yet, so nobody else needs it.
+        // The detailed error goes to `reporter`, and our caller gets a generic error. That is enough, because no call
+        // has been opened on this connection yet.
         let _ = reporter.send(result);
         Poll::Ready(if is_ok { Ok(()) } else { Err(ended()) })
     }
@@ -347,12 +352,13 @@ impl<R: AsyncRead + Unpin> AsyncRead for PlainReader<R> {
     ) -> Poll<io::Result<()>> {
         let start = buf.filled().len();
         ready!(Pin::new(&mut self.reader).poll_read(cx, buf))?;
-        // A server that expects TLS closes the connection, sometimes after an alert, which starts with byte 21. That
-        // can't be an HTTP/2 frame, because its length field would exceed 1 MB.
+        // A server that expects TLS closes a plain-text connection, sometimes after sending a TLS alert, whose first
+        // byte is 21. An HTTP/2 frame can't start with that byte, because the frame would then be longer than 1 MB.
         if !self.has_begun && matches!(buf.filled().get(start), None | Some(21)) {
             let text = "the server ended the connection before any response; if it expects TLS, use https://, and if \
                         this is the port for members (2380), use that for clients (2379)";
-            // A close without an alert may be temporary: TCP forwarders do the same while their server is starting.
+            // If the server sent a TLS alert, the failure is permanent. If it just closed the connection, the failure
+            // may be temporary, because a TCP forwarder also does that while the server behind it is starting.
             let kind = match buf.filled().len() > start {
                 true => io::ErrorKind::InvalidData,
                 false => io::ErrorKind::ConnectionAborted,
@@ -371,7 +377,7 @@ async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepal
         let _ = connection.await;
         return;
     };
-    // As in grpc-go, 0 stands for the default.
+    // As in grpc-go, a timeout of 0 selects the default of 20 seconds.
     let timeout = match keepalive.timeout.is_zero() {
         true => Duration::from_secs(20),
         false => keepalive.timeout,

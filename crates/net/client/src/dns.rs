@@ -24,7 +24,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// `host:port`, as Go joins them.
+    /// The record's address as `host:port`, formatted as in Go.
     pub fn address(&self) -> String {
         format!("{}:{}", self.target, self.port)
     }
@@ -103,7 +103,7 @@ async fn ask_all(settings: &ResolvConf, name: &str) -> Result<Vec<Record>, Strin
     for _ in 0..settings.options.attempts {
         for server in &settings.servers {
             match ask(settings, server, &name).await {
-                // The other servers would give the same response.
+                // The name has no records. Don't ask the remaining name servers, because they would say the same.
                 Ok(records) if records.is_empty() => {
                     return Err(format!(" on {}: no such host", server.addr));
                 }

@@ -19,7 +19,7 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 /// Fetches `path` from the first endpoint and returns the body.
 ///
 /// # Errors
-/// The reason why there is no connection, or the status line of a response other than 200.
+/// Fails if the request gets no response, or a response with a status other than 200.
 pub async fn get(config: &Config, path: &str) -> Result<String, Error> {
     let page = fetch(config, path).await?;
     match page.is_ok() {
@@ -53,7 +53,7 @@ impl Page {
 /// Sends a GET request to the first endpoint and returns the response, whatever its status.
 ///
 /// # Errors
-/// The reason why there is no connection or no response.
+/// Fails if the endpoint can't be reached or doesn't send a complete response.
 pub async fn fetch(config: &Config, path: &str) -> Result<Page, Error> {
     send(config, Request::get(path), Bytes::new()).await
 }
@@ -61,7 +61,7 @@ pub async fn fetch(config: &Config, path: &str) -> Result<Page, Error> {
 /// Sends a POST request to the first endpoint and returns the response, whatever its status.
 ///
 /// # Errors
-/// The reason why there is no connection or no response.
+/// Fails if the endpoint can't be reached or doesn't send a complete response.
 pub async fn post(config: &Config, path: &str, headers: &[(&str, &str)], body: &str) -> Result<Page, Error> {
     let request = (headers.iter()).fold(Request::post(path), |request, (name, value)| {
         request.header(*name, *value)
@@ -97,7 +97,8 @@ async fn exchange(
 ) -> Result<Page, Box<dyn std::error::Error + Send + Sync>> {
     let request = request.body(Full::new(body))?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(io)).await?;
-    // This task ends when the response is complete, or when the caller drops it.
+    // This task drives the connection. It ends once the response is complete, or the caller has given up on the
+    // request.
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await?.into_parts();
     let body = Limited::new(body, PAGE_BYTES_MAX).collect().await?.to_bytes();

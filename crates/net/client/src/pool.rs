@@ -22,8 +22,9 @@ use crate::stream::Stream;
 
 /// How long to wait after a failed connection attempt before dialing that endpoint again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// The maximum number of calls per connection with [`WhenFull::Connect`]. Their windows add up to half of the
-/// connection's window, so calls whose responses go unread can never block the others.
+/// The maximum number of calls per connection with [`WhenFull::Connect`]. At this number, the calls' flow-control
+/// windows add up to half of the connection's window. Calls whose responses go unread therefore can't use up the
+/// connection's window and block other calls.
 const LASTING_CALLS_MAX: usize = (CONNECTION_WINDOW_BYTES / SMALL_WINDOW_BYTES / 2) as usize;
 
 /// What a new call does when its connection has reached the server's limit on concurrent streams.
@@ -141,7 +142,7 @@ impl Pool {
     }
 
     fn connect_in_background(&self, endpoint: &Arc<Endpoint>) {
-        // Another call is connecting.
+        // If `failed` is locked, another call is already connecting to this endpoint.
         if endpoint.failed.try_lock().is_err() {
             return;
         }
@@ -161,7 +162,8 @@ impl Endpoint {
     }
 
     fn client(&self) -> Option<Arc<Client>> {
-        // Skip a full connection so that the caller opens a new one. The old one stays open until its last call ends.
+        // Don't return a connection that has no room for more calls, so that the caller opens a new connection. The
+        // full connection stays open until its last call ends.
         let client = lock(&self.connected).clone();
         client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full(LASTING_CALLS_MAX))
     }

@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 pub struct Revocable<S> {
     /// The stream.
     pub stream: S,
-    /// `None` without a revocation list.
+    /// The state of the periodic revocation check, or `None` if no revocation list is configured.
     check: Option<Check>,
 }
 

@@ -1,5 +1,5 @@
-//! Decides whether a client uses TLS: client/v3/config.go `newTLSConfig` and client/v3/client.go
-//! `credentialsForEndpoint`.
+//! Decides whether a client uses TLS, by etcd's rules (client/v3/config.go, `newTLSConfig`, and client/v3/client.go,
+//! `credentialsForEndpoint`).
 
 use std::sync::Arc;
 
@@ -39,7 +39,8 @@ impl Security {
             "http" => false,
             _ => requested,
         };
-        // Files are read even if the connection is not encrypted, so that errors in them are reported.
+        // If any TLS settings were given, we load their files even for a plain-text connection, so that mistakes in
+        // them are reported.
         if !requested && !needed {
             return Ok(None);
         }

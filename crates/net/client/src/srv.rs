@@ -29,8 +29,11 @@ pub fn lookup(service: &str, domain: &str) -> Result<Vec<Record>, String> {
     Ok(records)
 }
 
-/// Sorts by priority. Within a priority, the chance of a record to come first is proportional to its weight (RFC 2782):
-/// each record draws an exponentially distributed number with its weight as the rate, and the smallest comes first.
+/// Sorts records by priority, and shuffles records of equal priority so that each one's chance of coming first is
+/// proportional to its weight (RFC 2782).
+///
+/// For the shuffle, each record draws a random number from an exponential distribution whose rate is the record's
+/// weight. The records are then sorted by those numbers.
 fn put_in_order(records: &mut Vec<Record>) {
     let draw = |record: &Record| -fastrand::f64().ln() / f64::from(record.weight);
     let mut drawn: Vec<(f64, Record)> = records.drain(..).map(|record| (draw(&record), record)).collect();

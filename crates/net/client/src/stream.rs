@@ -44,7 +44,7 @@ impl Stream {
     /// Sends a message.
     ///
     /// # Errors
-    /// An error of the connection.
+    /// Fails if the message is too long for gRPC, or the connection is broken.
     pub fn send<M: prost::Message>(&mut self, message: &M) -> Result<(), Status> {
         self.send_frame(frame(message)?)
     }
@@ -56,7 +56,7 @@ impl Stream {
     /// Sends a message that is already encoded.
     ///
     /// # Errors
-    /// An error of the connection.
+    /// Fails if the message is too long for gRPC, or the connection is broken.
     pub fn send_encoded(&mut self, message: Bytes) -> Result<(), Status> {
         let prefix = prefix(message.len())?;
         self.send
@@ -68,7 +68,7 @@ impl Stream {
     /// Tells the server that no more requests will follow (a half-close). Responses can still be received.
     ///
     /// # Errors
-    /// An error of the connection.
+    /// Fails if the connection is broken.
     pub fn finish(&mut self) -> Result<(), Status> {
         self.send.send_data(Bytes::new(), true).map_err(broken)
     }
@@ -76,7 +76,7 @@ impl Stream {
     /// Returns the next message, or `None` if the call ended without an error.
     ///
     /// # Errors
-    /// The status of the server, or an error of the connection.
+    /// Returns the server's error status, or the error that broke the connection.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
@@ -96,7 +96,7 @@ impl Stream {
         self.poll_until(cx, Stream::take_message)
     }
 
-    /// Receives until `find` has a result, or until the call ends.
+    /// Receives data until `find` returns `Some`, or until the call ends.
     fn poll_until<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -219,7 +219,8 @@ fn status_of(headers: &HeaderMap) -> Option<Result<(), Status>> {
         .get("grpc-message")
         .map(|value| percent_decode(value.as_bytes()))
         .unwrap_or_default();
-    // The code has to match too, because the lock service sends some of etcd's messages with a different code.
+    // Use one of etcd's predefined errors only if both the message and the code match, because the lock service sends
+    // some of the same messages with a different code.
     let known = api::error::from_message(&message).filter(|known| known.code == code);
     Some(Err(known.unwrap_or_else(|| Status::with(code, message))))
 }

@@ -27,10 +27,11 @@ use crate::window::DEFAULT_WINDOW_BYTES;
 const OUTPUT_BYTES_MAX: usize = 2 * OUTPUT_DATA_BYTES_MAX;
 /// The maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 40;
-/// The work budget for one turn, in units where a short frame costs 1.
+/// The work budget for one turn, which is how much a connection may do before the thread moves on to other connections.
+/// Processing a short frame costs 1.
 const TURN_COST_MAX: usize = 512;
-/// The cost of a stream reset that the client sends or provokes. It is high because the server may already have started
-/// work on the call (CVE-2023-44487, CVE-2025-8671).
+/// How much of a turn's work budget a stream reset uses up, whether the client sent the reset or provoked it. The cost
+/// is high because the server may already have started work on the call (CVE-2023-44487, CVE-2025-8671).
 const RESET_COST: usize = 32;
 /// The payload of the ping that is sent between the two GOAWAY frames of a graceful shutdown.
 const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
@@ -66,7 +67,8 @@ pub struct Connection {
     continued: Option<ContinuedBlock>,
     /// The highest stream ID that the client has used.
     last_stream: u32,
-    /// The budget spent in the current turn. Any overrun is carried into the following turns.
+    /// How much of its work budget the connection has spent in the current turn. If it overspends, the excess is
+    /// charged to the following turns.
     turn_cost: usize,
     /// Set when more output became ready after this turn's write, so another turn is needed.
     has_more_output: bool,
@@ -85,7 +87,8 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shutdown {
     NotBegun,
-    /// In-flight requests are accepted until the client responds to the ping.
+    /// The first GOAWAY frame has been sent, followed by a ping. New requests are still accepted until the client
+    /// answers the ping, because they may already have been in flight.
     Announced,
     /// The final GOAWAY has been sent. Streams with a higher ID than this are refused.
     After(u32),
@@ -136,8 +139,8 @@ impl Connection {
         }
     }
 
-    /// Starts a turn, and processes any input left over from the previous one. The work per turn is limited so that one
-    /// client can't keep the thread from serving the others.
+    /// Starts a turn, which is one round of work for this connection, and processes any input left over from the
+    /// previous turn. The work per turn is limited so that one client can't keep the thread from serving the others.
     pub fn begin_turn(&mut self) {
         self.streams.borrow_mut().output.writer = None;
         if self.has_events() {
@@ -162,8 +165,9 @@ impl Connection {
         self.turn_cost >= TURN_COST_MAX
     }
 
-    /// Whether the caller should read more from the socket. Respecting this keeps the input and output buffers bounded,
-    /// although it doesn't limit the streams' send queues.
+    /// Whether the caller should read more from the socket. As long as the caller reads only when this is true, the
+    /// connection's input and output buffers stay bounded. The send queues of individual streams are not limited by
+    /// this.
     pub fn wants_input(&self) -> bool {
         let has_room = self.streams.borrow().output.len() <= OUTPUT_BYTES_MAX;
         has_room && !self.is_turn_over() && self.phase != Phase::Closed
@@ -184,19 +188,19 @@ impl Connection {
         self.streams.borrow_mut().fill_output();
     }
 
-    /// Keeps stalled streams from closing the connection's window. Call this when the server has read all that it is
-    /// going to read for now, because whatever is still unread then belongs to streams that make no progress.
+    /// Keeps stalled streams from using up the connection's flow-control window. Call this once the server has read all
+    /// the request data that it is going to read for now. Any stream that still has unread data then counts as stalled.
     ///
-    /// Those bytes stop counting against the window, so that other streams can go on. If stalled streams hold too many
-    /// bytes, the streams that have been stalled the longest are reset.
+    /// The unread bytes stop counting against the window, so that the client can keep sending on other streams. If
+    /// there are too many unread bytes, the streams that have been stalled the longest are reset.
     pub fn set_stalled_streams_aside(&mut self) {
         self.streams.borrow_mut().set_unread_aside();
     }
 
-    /// Resets the streams that have been waiting on the client since the previous call and have transferred less than
-    /// 16 KiB in that time. Call this periodically while memory is short.
+    /// Resets every stream that has been waiting for the client since this method was last called, and has transferred
+    /// less than 16 KiB in that time. Call this periodically while memory is short.
     ///
-    /// A stream is waiting on the client if its flow-control window is holding back the response, or if the server
+    /// A stream is waiting for the client if its flow-control window is holding back the response, or if the server
     /// [needs the rest](Stream::await_rest) of a request message.
     pub fn reset_stalled_streams(&mut self) {
         self.streams.borrow_mut().reset_stalled();
@@ -213,8 +217,8 @@ impl Connection {
         std::iter::from_fn(|| self.events.pop_front()).find(|event| !is_reset(event))
     }
 
-    /// Passes the output to `write` until it is empty. `write` returns the number of bytes that it has taken, and must
-    /// not use a stream of this connection.
+    /// Calls `write` with the pending output until all of it has been written. `write` returns how many bytes it has
+    /// accepted. It must not use any of this connection's streams.
     pub fn poll_write(
         &mut self,
         mut write: impl FnMut(&[IoSlice<'_>]) -> Poll<io::Result<usize>>,
@@ -317,7 +321,8 @@ impl Connection {
             && !self.is_turn_over()
             && let Some(frame) = Frame::take(input)?
         {
-            // Each KiB of data costs as much as a frame. Other payloads have to be decoded, which takes longer.
+            // Charge the frame to this turn's work budget: 1 for the frame, plus 1 per KiB of DATA payload. Other
+            // payloads cost 1 per 64 bytes, because they have to be decoded.
             self.turn_cost += 1 + frame.payload.len() / if frame.kind == kind::DATA { 1024 } else { 64 };
             let resets = self.streams.borrow().output.resets;
             self.handle(frame)?;
@@ -363,8 +368,8 @@ impl Connection {
                 Err(error) => self.fail_stream(id, error),
             },
             (kind::GOAWAY, 0) if frame.payload.len() < 8 => Err(WRONG_LENGTH),
-            // A client's GOAWAY only affects server-initiated streams, and we have none. It will close the socket
-            // itself.
+            // Ignore a GOAWAY from the client. It only affects streams that the server has opened, and we never open
+            // any. The client will close the socket itself.
             (kind::GOAWAY, 0) => Ok(()),
             (kind::PUSH_PROMISE, _) => Err(Error::protocol("a client cannot push")),
             (..=kind::CONTINUATION, _) => Err(Error::protocol("a frame is not allowed on its stream")),
@@ -373,9 +378,11 @@ impl Connection {
         }
     }
 
-    /// Resets a single stream after an error, leaving the connection open because behind a proxy its other streams
-    /// belong to other clients. If the stream was never opened, resetting it is forbidden (RFC 9113, 6.4), so the whole
-    /// connection fails instead.
+    /// Resets a single stream after an error. The connection stays open, because if it comes from a proxy, its other
+    /// streams belong to other clients.
+    ///
+    /// Resetting a stream that was never opened is forbidden (RFC 9113, 6.4), so in that case the whole connection
+    /// fails.
     fn fail_stream(&mut self, id: u32, error: Error) -> Result<(), Error> {
         if id.is_multiple_of(2) || id > self.last_stream {
             return Err(error);
@@ -412,8 +419,9 @@ impl Connection {
         if (frame.kind, frame.stream) != (kind::CONTINUATION, continued.start.stream) {
             return Err(Error::protocol("another frame interrupts a header block"));
         }
-        // Count frame headers too, so that a flood of empty frames hits the limit (CVE-2023-45288). Allowing twice the
-        // limit means that a slightly oversized block fails only its own request.
+        // Fail the connection if the header block grows too long. Frame headers count towards its size, so that a flood
+        // of empty frames hits the limit too (CVE-2023-45288). We allow twice `header_bytes_max` here, so that a
+        // slightly oversized block fails only its own request and not the connection.
         continued.frames += 1;
         let bytes = continued.frames * HEADER_BYTES + continued.block.len() + frame.payload.len();
         if bytes > 2 * self.limits.header_bytes_max as usize {
@@ -457,7 +465,7 @@ impl Connection {
         }
     }
 
-    /// Accepts or refuses a request. `fields` is `None` if they were too large.
+    /// Accepts or refuses a new request. `fields` holds its header fields, or `None` if they exceeded the size limit.
     fn open(&mut self, start: BlockStart, fields: Option<Vec<Field>>) {
         let id = start.stream;
         let mut streams = self.streams.borrow_mut();

@@ -82,12 +82,13 @@ impl Field {
     }
 }
 
-/// A header name or value. It is copied and validated only once, however often the client references it in the table.
+/// A header name or value. It is copied and validated only once, however often the client refers to it through the
+/// HPACK table.
 #[derive(Clone)]
 pub(crate) enum Text {
     Static(&'static str),
     Valid(Rc<[u8]>),
-    /// The text has a forbidden character. It still takes space in the dynamic table.
+    /// A name or value with a forbidden character. We keep it because it still takes up space in HPACK's dynamic table.
     Invalid(Rc<[u8]>),
 }
 
@@ -104,7 +105,7 @@ impl Deref for Text {
 
 /// Decodes the header blocks of one connection, and maintains its dynamic table.
 pub(crate) struct Decoder {
-    /// The newest field is the first.
+    /// HPACK's dynamic table, with the newest field first.
     table: VecDeque<Field>,
     table_bytes: usize,
     table_bytes_max: usize,
@@ -236,7 +237,7 @@ fn is_value(value: &[u8]) -> bool {
         .all(|byte| *byte == b'\t' || !byte.is_ascii_control())
 }
 
-/// RFC 7541, appendix A. The first field has the index 1.
+/// HPACK's static table (RFC 7541, appendix A). On the wire, its indexes start at 1.
 static STATIC_TABLE: [(&str, &str); 61] = [
     (":authority", ""),
     (":method", "GET"),

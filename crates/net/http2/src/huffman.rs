@@ -21,7 +21,7 @@ const CODE_BITS_MAX: usize = 30;
 struct Code {
     /// The number of codes of each length.
     counts: [usize; CODE_BITS_MAX + 1],
-    /// All bytes in the order of their codes.
+    /// All 256 byte values, sorted by their Huffman codes.
     bytes: [u8; 256],
 }
 
@@ -46,8 +46,8 @@ static CODE: Code = {
 /// Decodes a string. Returns `None` if it contains the end-of-string symbol or has invalid padding.
 pub(crate) fn decode(input: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(input.len() * 8 / 5);
-    // `bits` is how many bits of the current code we have read, `rank` is their value relative to the first code of
-    // that length, and `shorter` is how many codes are shorter than that.
+    // The state of the Huffman code being read. `bits` is the number of bits read so far. `rank` is the value of those
+    // bits, minus the first code of that length. `shorter` is the number of codes with fewer bits.
     let (mut bits, mut rank, mut shorter) = (0, 0, 0);
     for byte in input {
         for shift in (0..8).rev() {

@@ -26,7 +26,8 @@ pub(crate) struct Output {
     pub response_bytes: u64,
     /// The number of RST_STREAM frames so far.
     pub resets: u64,
-    /// Set when the client has changed its header table size, which our next header block must confirm (RFC 7541, 4.2).
+    /// Set when the client has changed its header table size. Our next header block must then acknowledge the change
+    /// (RFC 7541, 4.2).
     pub must_confirm_table_size: bool,
     /// Wakes the task that writes to the socket, if it is waiting for more frames.
     pub writer: Option<Waker>,

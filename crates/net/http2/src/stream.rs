@@ -39,8 +39,9 @@ impl Stream {
         })
     }
 
-    /// Records that the server is blocked until more of the request arrives, so that the stream counts as stalled
-    /// rather than idle if nothing does. The mark is cleared when [`Stream::poll_data`] next returns bytes.
+    /// Records that the server can't continue until the client sends more of the request. If nothing arrives, the
+    /// stream then counts as stalled instead of idle, and may be reset. This lasts until [`Stream::poll_data`] next
+    /// returns bytes.
     pub fn await_rest(&self) {
         self.streams.borrow_mut().states[self.key].awaits_rest = true;
     }
@@ -65,12 +66,14 @@ impl Stream {
         self.if_open(|streams| streams.output.headers(streams.states[self.key].id, headers, 0));
     }
 
-    /// Sends a chunk of the body. Whatever can't be sent yet is queued without limit, so see [`Stream::poll_capacity`].
+    /// Sends a chunk of the body. Data that can't be sent yet is queued, and the queue has no size limit. Use
+    /// [`Stream::poll_capacity`] between chunks to keep it short.
     pub fn send_data(&self, data: impl Buf) {
         self.if_open(|streams| streams.send(self.key, data));
     }
 
-    /// Ends the response. `last_block` has the trailers, or the headers of a response without a body.
+    /// Ends the response. `last_block` holds the trailers. For a response without a body, it holds the response headers
+    /// instead.
     pub fn end(&self, last_block: Option<&HeaderBlock>) {
         self.if_open(|streams| streams.end(self.key, last_block));
     }

@@ -21,19 +21,19 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// How many unread request bytes stalled streams may hold on top of the connection's window.
 pub(crate) const STALLED_BYTES_MAX: usize = 24 << 20;
-/// How many recently reset stream IDs to remember. A late frame for an older stream just causes a second, harmless
-/// reset.
+/// How many IDs of recently reset streams to remember, so that late frames for them can be ignored. If a frame arrives
+/// for a stream that we have forgotten, we reset that stream again, which is harmless.
 const RECENT_RESETS_MAX: usize = 128;
-/// Stop adding DATA frames once this much output is pending, so that a short response never queues far behind a long
-/// one.
+/// We stop adding DATA frames to the output once this many bytes are waiting to be written. That way a short response
+/// never has to wait behind much of a long response.
 pub(crate) const OUTPUT_DATA_BYTES_MAX: usize = 256 << 10;
 
 pub(crate) struct Streams {
     pub output: Output,
     pub states: Slab<State>,
-    /// The keys of the open streams by their IDs.
+    /// Maps the ID of each open stream to its key, which is its index in `states`.
     keys: BTreeMap<u32, usize>,
-    /// The keys of the streams that have queued data and room in their own window.
+    /// The streams that have data to send and room in their own flow-control window, as indexes into `states`.
     sendable: BTreeSet<usize>,
     /// The round-robin position: the key of the stream that most recently sent a frame from its queue.
     last_sender: usize,
@@ -44,7 +44,8 @@ pub(crate) struct Streams {
     received_bytes: u64,
     /// Request bytes that are buffered in streams because the server hasn't read them yet.
     pub unread_bytes: usize,
-    /// The part of `unread_bytes` that has already been returned to the connection's window.
+    /// How many of the `unread_bytes` no longer count against the connection's flow-control window, because they belong
+    /// to stalled streams.
     set_aside_bytes: usize,
     pub send_window: SendWindow,
     /// The client's setting for the window of a new stream.
@@ -60,7 +61,8 @@ pub(crate) struct State {
     pub waker: Option<Waker>,
 
     pub received: Vec<u8>,
-    /// When the first byte of `received` arrived.
+    /// The value of `Streams::received_bytes` when the oldest unread byte arrived. It shows which streams have been
+    /// stalled the longest.
     unread_since: u64,
     pub has_request_ended: bool,
     /// How many more bytes the request's `content-length` header promises.
@@ -74,8 +76,8 @@ pub(crate) struct State {
 
     /// See [`crate::Stream::await_rest`].
     pub awaits_rest: bool,
-    /// Bytes sent and received since the last check for stalled streams. `None` if the stream wasn't blocked at that
-    /// check.
+    /// The bytes sent and received since the last check for stalled streams. `None` if the stream wasn't waiting for
+    /// its client at the time of that check.
     moved_bytes: Option<usize>,
 }
 
@@ -91,7 +93,8 @@ impl State {
         matches!(self.response, Response::Open)
     }
 
-    /// Whether the stream waits for its own client, rather than for the connection or the server.
+    /// Whether the stream is waiting for the client, either to send the rest of a request or to open the stream's
+    /// flow-control window. Waiting for the connection's window or for the server doesn't count.
     fn is_blocked(&self) -> bool {
         let lacks_rest = self.awaits_rest && self.received.is_empty() && !self.has_request_ended;
         lacks_rest || (self.queued_bytes > 0 && self.send_window.available() == 0)
@@ -176,7 +179,8 @@ impl Streams {
         key
     }
 
-    /// Adds bytes to a request. An error means that the client has exceeded the window of the connection.
+    /// Appends received body bytes to a stream's request. Fails if the client has exceeded the connection's
+    /// flow-control window.
     pub(crate) fn receive(
         &mut self,
         id: u32,
@@ -225,7 +229,8 @@ impl Streams {
 
     /// See [`crate::Connection::set_stalled_streams_aside`].
     pub(crate) fn set_unread_aside(&mut self) {
-        // While at least half of the window is free, no stream is being starved, so skip the scan below.
+        // As long as at least half of the connection's window is free, unread data isn't holding up other streams, and
+        // there is nothing to do.
         if self.unread_bytes - self.set_aside_bytes <= CONNECTION_WINDOW_BYTES as usize / 2 {
             return;
         }
@@ -369,7 +374,8 @@ impl Streams {
         }
     }
 
-    /// Applies the client's setting, which also changes the windows of the open streams.
+    /// Applies the client's new initial window size. The send windows of all open streams change by the same amount as
+    /// the setting.
     pub(crate) fn set_initial_window(&mut self, bytes: u32) -> Result<(), Reason> {
         let change = i64::from(bytes) - i64::from(self.initial_window_bytes);
         self.initial_window_bytes = bytes;
@@ -386,8 +392,8 @@ impl Streams {
         self.abort(key);
     }
 
-    /// Resets a stream that may already be closed. If we reset it recently, the client probably just hasn't seen that
-    /// yet, so no second RST_STREAM is sent (RFC 9113, 5.1).
+    /// Resets the stream with this ID, which may already be closed. If we have reset it recently, we don't send a
+    /// second `RST_STREAM`, because the client probably just hasn't received the first yet (RFC 9113, 5.1).
     pub(crate) fn reset_id(&mut self, id: u32, reason: Reason) {
         match self.key_of(id) {
             Some(key) => self.reset(key, reason),
@@ -445,7 +451,7 @@ impl Streams {
                 self.states.remove(key);
             }
         } else if state.is_dropped {
-            // The client need not send the rest of its request (RFC 9113, 8.1).
+            // The response is complete, so tell the client that it can stop sending its request (RFC 9113, 8.1).
             self.reset(key, Reason::NoError);
         }
     }

@@ -68,7 +68,8 @@ struct Server {
 }
 
 impl Server {
-    /// A server after the handshake. The seed decides how reads and writes are divided.
+    /// Creates a server that has completed the HTTP/2 handshake. `seed` determines where its reads and writes are split
+    /// into chunks.
     fn new(seed: u64) -> Server {
         Server::with(LIMITS, seed)
     }
@@ -83,7 +84,7 @@ impl Server {
         server
     }
 
-    /// Runs turns until the input is processed. Returns the output.
+    /// Feeds `input` to the connection until all of it is processed, and returns the server's output.
     fn exchange(&mut self, mut input: &[u8]) -> Vec<u8> {
         let mut output = Vec::new();
         loop {
@@ -308,7 +309,8 @@ fn stalled_streams_leave_the_window_open_and_hold_limited_memory() {
         reset.iter().copied().eq((1..).step_by(2).take(reset.len())),
         "{reset:?}"
     );
-    // The other streams have lost nothing, and reading them does not return their bytes to the window a second time.
+    // The streams that weren't reset still have all their data. Their bytes have already been credited to the
+    // connection's window, so reading them must not credit them again.
     for stream in &server.streams[reset.len()..] {
         assert!(matches!(read(stream), Poll::Ready(Ok(Some(bytes))) if bytes.len() == 1 << 20));
     }
@@ -342,7 +344,8 @@ fn only_streams_that_keep_waiting_for_their_clients_are_reset_as_stalled() {
         widen(trickling, 100),
         widen(reading, 20_000),
         frame(DATA, 0, uploading, &[0; 1 << 14]),
-        // This stream exhausts the connection's window, so it is blocked by the connection and not by its client.
+        // With this large stream window, `queued` uses up the connection's window. It then waits for the connection
+        // instead of its own window, so it must not be reset.
         widen(queued, 1 << 20),
     ];
     assert_eq!(search(&progress), [frozen, trickling, incomplete]);
@@ -371,7 +374,8 @@ fn an_orderly_end_serves_in_flight_requests() {
     assert!(server.connection.is_finished());
 }
 
-/// CVE-2023-44487 and CVE-2025-8671.
+/// Covers the "rapid reset" attacks, in which the client resets its streams itself (CVE-2023-44487) or makes the server
+/// reset them (CVE-2025-8671).
 #[test]
 fn rapid_resets_start_no_requests_and_take_many_turns() {
     check_rapid_resets(|id| frame(RST_STREAM, 0, id, &[0; 4]));
@@ -389,14 +393,15 @@ fn check_rapid_resets(reset: fn(u32) -> Vec<u8>) {
         connection.begin_turn();
         turns += 1;
     }
-    // A turn may end between a request and its reset.
+    // Up to one request per turn may reach the server, because a turn can end after a request's frame and before the
+    // frame that resets it.
     assert!(
         turns > 60 && requests <= turns,
         "{turns} turns, {requests} requests"
     );
 }
 
-/// CVE-2019-9515.
+/// Covers the settings flood, in which a client never reads the server's replies (CVE-2019-9515).
 #[test]
 fn a_client_that_does_not_read_cannot_send_forever() {
     let mut connection = Server::new(0).connection;
@@ -466,7 +471,7 @@ fn header_blocks_use_the_dynamic_table() {
         (&b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff"[..], Some(":method=GET :scheme=http :path=/ :authority=www.example.com")),
         (b"\x82\x86\x84\xbe\x58\x86\xa8\xeb\x10\x64\x9c\xbf", Some(":method=GET :scheme=http :path=/ :authority=www.example.com cache-control=no-cache")),
         (b"\x82\x87\x85\xbf\x40\x88\x25\xa8\x49\xe9\x5b\xa9\x7d\x7f\x89\x25\xa8\x49\xe9\x5b\xb8\xe8\xb4\xbf", Some(":method=GET :scheme=https :path=/index.html :authority=www.example.com custom-key=custom-value")),
-        // A table of 107 bytes holds exactly the last two fields.
+        // Shrink the dynamic table to 107 bytes, which leaves room for exactly the two newest fields.
         (b"\x3f\x4c\xbf", Some("cache-control=no-cache")),
         (b"\xc0", None),
     ] {

@@ -10,7 +10,7 @@ pub(crate) const DEFAULT_WINDOW_BYTES: u32 = 65_535;
 pub(crate) struct ReceiveWindow {
     /// The size of the window as the client knows it.
     announced: usize,
-    /// The bytes that were released since the last update.
+    /// Bytes that the server has consumed, but hasn't yet returned to the client in a `WINDOW_UPDATE` frame.
     released: usize,
 }
 
@@ -27,9 +27,11 @@ impl ReceiveWindow {
         Ok(())
     }
 
-    /// Releases bytes that the server has consumed, and returns the increment if a WINDOW_UPDATE frame should be sent.
-    /// Updates are batched until they exceed half of the client's remaining window, which is early enough that the
-    /// client doesn't run out.
+    /// Records that the server has consumed `bytes`. Returns the increment for a `WINDOW_UPDATE` frame, if it is time
+    /// to send one.
+    ///
+    /// To save frames, we wait until the consumed bytes exceed half of the client's remaining window. That is still
+    /// early enough to keep the client from running out of window.
     pub(crate) fn release(&mut self, bytes: usize) -> Option<u32> {
         self.released += bytes;
         (self.released > self.announced / 2).then(|| {

@@ -24,11 +24,11 @@ use crate::pongs::Pongs;
 /// header compression would let an attacker reach it with a few bytes on the wire.
 pub const HEADERS_MAX: u32 = 64 << 10;
 
-/// The maximum number of open streams per connection. grpc-go has no limit by default, but we need one because less
-/// than 20 bytes from a client open a stream that costs about 2 KiB of memory.
+/// The maximum number of open streams per connection. grpc-go has no limit by default. We need a limit because a client
+/// can open a stream with fewer than 20 bytes, and each stream costs us about 2 KiB of memory.
 const STREAMS_MAX: u32 = 1 << 16;
 
-/// The size of one read. The buffer is on the stack, so an idle connection has none.
+/// The size of the buffer for one socket read. The buffer is on the stack, so an idle connection uses no memory for it.
 const READ_BYTES: usize = 32 << 10;
 
 /// The ping interval if `--grpc-keepalive-interval` or `--grpc-keepalive-timeout` is 0. In that case etcd sets no
@@ -37,12 +37,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 /// The ping timeout that goes with [`KEEPALIVE_INTERVAL`].
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the last write may take before the connection is closed.
+/// How long a closing connection may take to write its final frames.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much input to read and discard while closing a connection. A client that is only receiving sends far less.
 const LAST_READ_BYTES_MAX: u64 = 64 << 10;
 
-/// How long a stream may stall on its client before being reset, while the connection is short of memory.
+/// While a connection is short of memory, streams that have been waiting for the client this long are reset.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
 /// The flags that apply to a connection.
@@ -58,7 +58,10 @@ pub struct Settings {
     pub keepalive_timeout: Duration,
 }
 
-/// Serves the requests of one connection. A handler that starts a task for each request can ignore the turns.
+/// Serves the requests of one connection.
+///
+/// The connection works in turns, each with a limited budget, so that it can't starve other connections on its thread.
+/// A handler that spawns a task for each request doesn't need to implement the methods that deal with turns.
 pub trait Handler {
     /// Starts to serve a request.
     fn open(&mut self, head: Head, stream: Stream);
@@ -69,7 +72,8 @@ pub trait Handler {
     /// Called at the start of each turn, to renew the handler's work budget.
     fn begin_turn(&mut self) {}
 
-    /// Whether further requests have to wait for the next turn.
+    /// Whether the handler has used up its work budget for this turn, so that further requests have to wait for the
+    /// next turn.
     fn is_turn_over(&self) -> bool {
         false
     }
@@ -80,7 +84,7 @@ pub trait Handler {
     }
 }
 
-/// Why a turn ended without waiting for the client or the handler.
+/// The outcome of [`Task::poll_turn`], when it has no reason to wait for the client or the handler.
 pub enum Turn {
     /// Work is left for the next turn.
     CutShort,
@@ -114,7 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
             socket,
             connection: Connection::new(Limits {
                 streams_max: match settings.streams_max {
-                    // As in grpc-go, 0 means that there is no limit.
+                    // In grpc-go, 0 means that there is no limit, so we apply only our own upper bound.
                     0 => STREAMS_MAX,
                     given => given.min(STREAMS_MAX),
                 },
@@ -173,8 +177,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
         }
     }
 
-    /// Resets stalled streams while the connection is short of memory. Behind a proxy many clients share one
-    /// connection, so one client's stalled streams could otherwise get everyone else's calls refused.
+    /// Resets stalled streams while the connection is short of memory. A proxy puts many clients on one connection, so
+    /// without this, one client's stalled streams could use up the memory and cause the other clients' calls to be
+    /// refused.
     fn shed_stalled_streams(&mut self, cx: &mut Context<'_>) {
         while self
             .stall_timer
@@ -220,7 +225,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: Handler> Task<S, H> {
     }
 
     async fn write_last_frames(mut self) -> io::Result<()> {
-        // Close first, so that dropping the handler doesn't reset each call. The client must see a lost connection.
+        // Close the connection before dropping the handler, which would otherwise reset each open call. The client must
+        // see a lost connection instead of individual resets.
         self.connection.close();
         drop(self.handler);
         poll_fn(|cx| poll_flush(&mut self.connection, &mut self.socket, cx)).await?;
@@ -239,11 +245,11 @@ fn poll_flush(
 ) -> Poll<io::Result<()>> {
     let mut socket = Pin::new(socket);
     ready!(connection.poll_write(|slices| match slices {
-        // `send` costs the kernel less than `writev`.
+        // Write a single slice without vectored I/O, because the `send` system call is cheaper than `writev`.
         [slice] => socket.as_mut().poll_write(cx, slice),
         _ => socket.as_mut().poll_write_vectored(cx, slices),
     }))?;
-    // An encrypted socket may still hold bytes that the kernel did not accept.
+    // Flush, because a TLS socket may still be buffering bytes that the kernel hasn't accepted yet.
     socket.poll_flush(cx)
 }
 

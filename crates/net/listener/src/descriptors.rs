@@ -16,8 +16,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// reservedInternalFDNum).
 pub const RESERVED: u64 = 150;
 
-/// Descriptors used by the runtime of each front (client-serving) thread: two for epoll and one for wake-ups. etcd
-/// doesn't have this cost, since Go has a single runtime however many processors there are.
+/// The file descriptors that each client-serving ("front") thread needs for its tokio runtime: two for epoll and one
+/// for wake-ups. etcd doesn't have this per-thread cost, because all its threads share one Go runtime.
 const FRONT_DESCRIPTORS: u64 = 3;
 
 /// The descriptor limit of the process leaves none for clients. The text is etcd's (embed/etcd.go).
@@ -28,7 +28,7 @@ pub struct TooLow {
     pub limit: u64,
 }
 
-/// Lower bound of the limit on peer connections. Each member opens about ten.
+/// The limit on peer connections is never lower than this. Each other member opens about ten connections to us.
 const MEMBERS_MIN: u64 = 64;
 /// Upper bound of the limit on peer connections, which is more than any cluster needs.
 const MEMBERS_MAX: u64 = 4096;
@@ -41,8 +41,10 @@ const METRICS_MIN: u64 = 24;
 /// Upper bound of the limit on connections to metrics and health-check listeners.
 const METRICS_MAX: u64 = 1024;
 
-/// A limit on one kind of connection. All client listeners share a single limit, unlike in etcd, where each listener
-/// gets the full amount and two of them together can exhaust the descriptors.
+/// Limits the number of open connections of one kind, such as client connections.
+///
+/// All client listeners share a single limit. In etcd each listener gets the full limit, so two listeners together can
+/// use up the process's file descriptors.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit {
     permits: Arc<Semaphore>,
@@ -63,9 +65,9 @@ pub struct ConnectionLimits {
     pub members: ConnectionLimit,
     /// The limit for listeners that serve only metrics and health checks.
     pub metrics: ConnectionLimit,
-    /// How many outgoing connections a follower may use to forward lease renewals to the leader. It may use the same
-    /// number again for other requests. On an identical machine, the leader's `members` limit is about eight times
-    /// this.
+    /// How many connections a follower may open to the leader to forward lease renewals. Other forwarded requests have
+    /// a separate limit of the same size. If the leader has the same descriptor limit as we do, its `members` limit is
+    /// about eight times this number.
     pub forwarded: usize,
 }
 
@@ -93,7 +95,8 @@ impl ConnectionLimits {
         let members = (limit / 16).clamp(MEMBERS_MIN, MEMBERS_MAX);
         let metrics = (limit / 64).clamp(METRICS_MIN, METRICS_MAX);
         let forwarded = (limit / 128).clamp(FORWARDED_MIN, FORWARDED_MAX);
-        // `RESERVED` already covers the minimum of each kind, so only count what goes beyond it.
+        // `RESERVED` already includes the minimum number of peer, metrics and forwarding connections. Only the
+        // connections beyond those minimums are taken from the clients' share.
         let more = members - MEMBERS_MIN + metrics - METRICS_MIN + 2 * (forwarded - FORWARDED_MIN);
         let taken = RESERVED + more + FRONT_DESCRIPTORS * fronts as u64;
         Ok(ConnectionLimits {
@@ -116,8 +119,9 @@ impl ConnectionLimit {
         }
     }
 
-    /// Waits for a permit, first come first served. Fails with the address if it already holds three quarters of the
-    /// limit. Loopback addresses are exempt, because a local proxy may carry many clients.
+    /// Waits until another connection is allowed, serving callers in arrival order. Fails if the address `from` already
+    /// has three quarters of the allowed connections, and returns that address as the error. Loopback addresses are
+    /// exempt, because a local proxy may carry many clients.
     pub async fn acquire(&self, from: Option<IpAddr>) -> Result<Permit, IpAddr> {
         let for_address = match from {
             Some(ip) if !ip.to_canonical().is_loopback() => {
@@ -134,7 +138,7 @@ impl ConnectionLimit {
 
     fn acquire_for_address(&self, ip: IpAddr) -> Option<AddressPermit> {
         let address = match ip {
-            // One machine usually has a whole /64 network, so count by network.
+            // A single machine usually has a whole IPv6 /64 network, so we count the entire network as one address.
             IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
             IpAddr::V4(_) => ip,
         };
@@ -175,7 +179,7 @@ pub fn raise_limit() {
         current: limit.maximum,
         ..limit
     };
-    // On failure the server runs with fewer connections.
+    // Ignore a failure, because the server can still run with the lower limit. It just accepts fewer connections.
     let _ = setrlimit(Resource::Nofile, raised);
 }
 

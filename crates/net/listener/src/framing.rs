@@ -22,9 +22,9 @@ pub const PREFIX_LEN: usize = 5;
 /// Reassembles received chunks into gRPC messages. A message that lies within a single chunk is not copied.
 #[derive(Debug, Default)]
 pub struct Joiner {
-    /// The beginning of a message that spans several pieces.
+    /// The beginning of a message that spans several received chunks.
     partial: BytesMut,
-    /// A received piece that may contain whole messages.
+    /// The unprocessed part of a received chunk, which may contain whole messages.
     piece: Bytes,
 }
 
@@ -133,8 +133,9 @@ fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     const HEADER_LEN: usize = 10;
     /// zlib's `windowBits` setting: 15 selects the largest window, and adding 16 expects a gzip header.
     const GZIP_WINDOW_BITS: u8 = 16 + 15;
-    /// Guards against a flood of tiny deflate blocks, each of which costs microseconds even if it is empty. On average,
-    /// a decompression step must produce this much output. Real encoders write blocks of many kilobytes.
+    /// The minimum output, in bytes, that a decompression step must produce on average. This stops an attacker from
+    /// sending a flood of tiny deflate blocks, each of which takes microseconds even if it is empty. Real encoders
+    /// write blocks of many kilobytes.
     const BYTES_PER_STEP_MIN: usize = 512;
     const FREE_STEPS: usize = 32;
     let refused = match message {
@@ -177,7 +178,8 @@ fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     Ok(out.into())
 }
 
-/// A message to send. Its prefix and its parts are written as one frame, without copying them.
+/// An outgoing gRPC message. Its length prefix and its buffers are read as one sequence of bytes, without being copied
+/// together.
 #[derive(Debug)]
 pub struct Piece {
     prefix: [u8; PREFIX_LEN],
@@ -198,7 +200,8 @@ impl Piece {
         }
     }
 
-    /// Only the prefix for a message of `length` bytes. Send the message itself afterwards with [`Piece::raw`].
+    /// Creates just the length prefix for a message of `length` bytes. Send the message itself afterwards with
+    /// [`Piece::raw`].
     pub fn only_prefix(length: usize) -> Piece {
         Piece::raw(Bytes::copy_from_slice(&prefix(length)))
     }
@@ -228,7 +231,8 @@ impl Piece {
 }
 
 impl Piece {
-    /// Whether this is a gRPC message that is neither empty nor very long.
+    /// Whether the piece should be compressed, which is the case for a gRPC message that is neither empty nor very
+    /// long.
     pub fn is_compressible(&self) -> bool {
         self.prefix_sent == 0 && (1..=COMPRESSED_MAX).contains(&(self.remaining() - PREFIX_LEN))
     }
@@ -309,7 +313,8 @@ impl Buf for Piece {
             let of_first = count.min(self.first.len());
             self.first.advance(of_first);
             count -= of_first;
-            // `Buf` treats an empty chunk as the end.
+            // Move on to the next part once `first` is used up, because users of `Buf` take an empty chunk to mean the
+            // end of the data.
             if !self.first.is_empty() {
                 return;
             }
@@ -454,7 +459,7 @@ mod tests {
             read(&compressed(b"hello")),
             Ok(Some(Bytes::from_static(b"hello")))
         );
-        // A few compressed bytes may expand to many.
+        // A small message that decompresses to more than the size limit (a zip bomb) is rejected.
         let bomb = read(&compressed(&[0; 1 << 20])).unwrap_err();
         assert_eq!(bomb.code, Code::ResourceExhausted);
         assert!(
@@ -508,7 +513,7 @@ mod tests {
             joiner.next(1000, Some("gzip")),
             Ok(Some(Bytes::from_static(b"abcabcabc")))
         );
-        // Empty, very long and HTTP pieces stay uncompressed.
+        // Empty messages, very long messages and raw bytes without a gRPC prefix are never compressed.
         for piece in [
             Piece::new(Bytes::new()),
             Piece::new(Bytes::from(vec![0; COMPRESSED_MAX + 1])),
@@ -519,7 +524,8 @@ mod tests {
         }
     }
 
-    /// Clients may send any bytes. Lengths are checked before memory is allocated.
+    /// A client can send arbitrary bytes, so `Joiner` must cope with random input, and check each length field before
+    /// allocating memory for it.
     #[test]
     fn the_joiner_accepts_any_bytes() {
         let mut random = fastrand::Rng::with_seed(5);

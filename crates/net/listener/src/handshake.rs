@@ -187,7 +187,7 @@ async fn check_hello(plain: &mut Plain) -> Result<(), Rejection> {
         .await
         .map_err(|error| rejection_of(&error, addresses))?;
     let Some([CLIENT_HELLO, _, _, _, major, minor]) = first.get(RECORD_HEADER_LEN..VERSION_END) else {
-        // Malformed: rustls reports the details.
+        // The `ClientHello` is malformed. Let it through, so that rustls can report what is wrong with it.
         return Ok(());
     };
     let offered = match u16::from_be_bytes([*major, *minor]) {
@@ -286,14 +286,16 @@ async fn names_match(names: &Names, remote: IpAddr) -> Result<(), String> {
         names.dns.iter().partition(|name| name.starts_with("*."));
     let mut failure = None;
     match tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await {
-        // Without a PTR record, the result is the address itself.
+        // If the address has no PTR record, `lookup_addr` returns the address itself, which doesn't count as a name.
         Ok(Ok(name)) if name.parse::<IpAddr>().is_err() => {
             let matches = |name: &String| {
                 let name = name.trim_end_matches('.');
                 wildcards.iter().any(|wildcard| name.ends_with(&wildcard[1..]))
                     || whole.iter().any(|whole| *whole == name)
             };
-            // The address may have more names. Only wildcards need them, since exact names are resolved below.
+            // `lookup_addr` returns only the first of the address's names, so fetch the others if that name doesn't
+            // match. This is only needed for wildcards, because the certificate's exact names get a forward lookup
+            // below.
             if matches(&name) || !wildcards.is_empty() && client::names_of(remote).await.iter().any(matches) {
                 return Ok(());
             }

@@ -39,7 +39,7 @@ pub fn listen_tcp(address: &str, reuse_port: bool) -> io::Result<TcpListener> {
         .ok_or(io::ErrorKind::AddrNotAvailable)?;
     if address.ip().is_unspecified() {
         match bind((Ipv6Addr::UNSPECIFIED, address.port()).into(), reuse_port) {
-            // The machine may have no IPv6.
+            // Listening on IPv6 fails on a machine without IPv6 support, so fall back to IPv4.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => {}
             result => return result,
         }
@@ -49,7 +49,7 @@ pub fn listen_tcp(address: &str, reuse_port: bool) -> io::Result<TcpListener> {
 
 fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // Go sets this on every listener, so --socket-reuse-address changes nothing.
+    // Go sets `SO_REUSEADDR` on every listener, so we always set it too, whatever `--socket-reuse-address` says.
     socket.set_reuse_address(true)?;
     if reuse_port {
         socket.set_reuse_port(true)?;
@@ -66,7 +66,7 @@ fn bind(address: SocketAddr, reuse_port: bool) -> io::Result<TcpListener> {
 /// The traffic that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
-    /// gRPC.
+    /// A client listener that serves gRPC.
     Client {
         /// Whether the JSON gateway and the other HTTP endpoints are served as well.
         http: bool,
@@ -85,7 +85,7 @@ pub struct Listener {
     pub kind: ListenerKind,
     /// The bound address, as the server log shows it.
     pub address: String,
-    /// `None` if the listener has only plain-text URLs.
+    /// The TLS settings, or `None` if all of the listener's URLs are plain text.
     pub tls: Option<Arc<ListenerTls>>,
     /// Limits the open connections.
     pub limit: ConnectionLimit,
@@ -106,7 +106,7 @@ pub enum ListenerSocket {
 pub struct Acceptor {
     /// The traffic that it serves.
     pub kind: ListenerKind,
-    /// `None` if it has only plain-text URLs.
+    /// The TLS settings, or `None` if all of the listener's URLs are plain text.
     pub tls: Option<Arc<ListenerTls>>,
     limit: ConnectionLimit,
     socket: AsyncListenerSocket,
@@ -135,9 +135,11 @@ impl Acceptor {
         })
     }
 
-    /// Accepts a connection without registering it with a runtime. At the connection limit, this waits for another
-    /// connection to close while the kernel queues further clients. The permit is taken after accepting, so that an
-    /// idle listener doesn't tie one up.
+    /// Accepts a connection, without registering it with a tokio runtime yet.
+    ///
+    /// If the connection limit has been reached, this waits for another connection to close, and the kernel queues
+    /// further clients in the meantime. We take the limit's permit only after accepting, so that an idle listener
+    /// doesn't hold a permit.
     async fn accept(&self) -> io::Result<Admission> {
         let (stream, address) = match &self.socket {
             AsyncListenerSocket::Tcp(listener) => {
@@ -171,7 +173,7 @@ pub async fn accept_all(log: &Log, listener: Listener, mut take: impl FnMut(Inco
             return;
         }
     };
-    // Consecutive failures.
+    // The number of times in a row that accepting has failed.
     let mut failures: u64 = 0;
     let mut refused: u64 = 0;
     let mut pause = ACCEPT_PAUSE;
@@ -202,7 +204,7 @@ pub async fn accept_all(log: &Log, listener: Listener, mut take: impl FnMut(Inco
     }
 }
 
-/// An accepted connection on its way to the front thread that will serve it.
+/// An accepted connection that is being handed over to the thread that will serve it.
 pub struct Incoming {
     stream: Stream,
     permit: Permit,

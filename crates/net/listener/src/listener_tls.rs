@@ -14,7 +14,7 @@ use tls::{Info, Part, ReloadObserver, ServerSide};
 /// How a listener checks a connection before it is served.
 #[derive(Clone, Debug)]
 pub struct ListenerTls {
-    /// The certificates and rules of this side.
+    /// The listener's certificates, and its rules for verifying clients.
     pub side: Arc<ServerSide>,
     /// Plain-text connections are accepted as well, because an `http` and an `https` URL share the address.
     pub plain_too: bool,
@@ -50,13 +50,14 @@ pub fn server_side(info: &Info, log: &Log) -> Result<Arc<ServerSide>, String> {
 #[derive(Debug)]
 pub struct CertificateReports {
     info: Info,
-    /// How log lines refer to the certificate. etcd says "peer" for every listener, even a client listener.
+    /// The word that log lines use for this certificate, such as "peer". etcd says "peer" for every listener, even a
+    /// client listener.
     whose: &'static str,
     log: Log,
 }
 
 impl CertificateReports {
-    /// `whose` is the word for the certificate in the server log.
+    /// Creates the reporter. `whose` is the word that log lines use for the certificate, such as "peer".
     pub fn new(info: &Info, whose: &'static str, log: &Log) -> Arc<CertificateReports> {
         Arc::new(CertificateReports {
             info: info.clone(),

@@ -1,20 +1,21 @@
-//! Decides when a client pings too often.
+//! Decides when a client is sending HTTP/2 pings too often.
 //!
-//! The rule comes from grpc-go (internal/transport/http2_server.go handlePing), but is more lenient in two ways, because
-//! etcd disconnects clients that respect `--grpc-keepalive-min-time`. We allow the same rate whether or not a call is
-//! open, where etcd allows an idle client one ping in two hours. And we forgive early pings, which in etcd add up over
-//! the whole life of a quiet connection.
+//! The rule comes from grpc-go (internal/transport/http2_server.go handlePing). Under that rule, etcd disconnects even
+//! some clients that respect `--grpc-keepalive-min-time`, so we are more lenient in two ways. First, we allow the same
+//! ping rate whether or not a call is open, whereas etcd allows an idle client only one ping in two hours. Second, a
+//! ping that arrives on time resets our count of early pings, whereas etcd keeps adding them up for as long as the
+//! connection is quiet.
 
 use std::time::{Duration, Instant};
 
-/// How many early pings in a row are allowed.
+/// How many pings in a row may arrive sooner than the minimum interval allows. One more ends the connection.
 const STRIKES_MAX: u32 = 2;
 
 /// The minimum time between pings if `--grpc-keepalive-min-time` is 0. In that case etcd sets no policy, so grpc-go's
 /// default applies (internal/transport/defaults.go).
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
 
-/// Counts the early pings of a connection.
+/// Counts how many pings in a row a client has sent sooner than the minimum interval allows.
 #[derive(Debug)]
 pub(crate) struct Strikes {
     interval_min: Duration,
@@ -37,8 +38,9 @@ impl Strikes {
         }
     }
 
-    /// Records a ping, and returns true if the connection must end. A ping that follows a response is never early,
-    /// because clients use such pings to measure the bandwidth-delay product.
+    /// Records a ping, and returns true if the client pings so often that its connection must be closed. If we have
+    /// sent a response since the previous ping (`sent_since_last`), this ping never counts as too early, because
+    /// clients ping after responses to measure the bandwidth-delay product.
     pub(crate) fn ping(&mut self, now: Instant, sent_since_last: bool) -> bool {
         let gap = self
             .last
@@ -56,8 +58,8 @@ mod tests {
 
     #[test]
     fn only_three_early_pings_in_a_row_end_a_connection() {
-        // Columns: the flag in seconds, gaps between pings in milliseconds, whether responses are being sent, and which
-        // ping ends the connection.
+        // Each case has `--grpc-keepalive-min-time` in seconds, the gaps between pings in milliseconds, whether the
+        // server sends responses between the pings, and the index of the ping that ends the connection.
         for (flag, gaps, has_sent, fatal) in [
             (5, &[1000][..], false, Some(3)),
             (5, &[4000], false, Some(3)),

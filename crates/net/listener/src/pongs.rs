@@ -14,18 +14,20 @@ use tokio::time::Sleep;
 
 use crate::pings::Strikes;
 
-/// The payload that identifies a Go client's BDP ping (grpc-go: internal/transport/bdp_estimator.go, bdpPing).
+/// The payload of the pings with which a Go client measures the bandwidth-delay product (grpc-go:
+/// internal/transport/bdp_estimator.go, bdpPing).
 const MEASURING_PING: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
-/// The longest time that the reply to a BDP ping is held back.
+/// The longest time for which we delay the reply to a client's bandwidth-measuring ping.
 const DELAY_MAX: Duration = Duration::from_millis(100);
-/// Send the delayed pong early once this many response bytes have gone out, a quarter of the client's initial window.
+/// A delayed ping reply is sent early once we have sent this many response bytes. This is a quarter of the client's
+/// initial flow-control window.
 const DELAY_BYTES_MAX: u64 = 16 << 10;
 
-/// Go clients look for this text.
+/// The error for a client that pings too often. Go clients look for exactly this text.
 const TOO_MANY_PINGS: http2::Error = http2::Error::new(Reason::EnhanceYourCalm, "too_many_pings");
 
 pub(super) struct Pongs {
-    /// `None` if the client may ping at any rate.
+    /// Counts the pings that arrive too early. `None` if the client may ping at any rate.
     strikes: Option<Strikes>,
     /// [`Connection::response_bytes`] at the last ping.
     bytes_at_ping: u64,

@@ -40,10 +40,11 @@ impl Route {
         self.path()[1..].rsplit_once('/').unwrap_or_default()
     }
 
-    /// Finds the method at `path` for a server of release `line`. The error texts are grpc-go's.
+    /// Finds the method at `path`, among the methods that etcd's release `line` (such as 3.6) has. The error texts are
+    /// grpc-go's.
     pub fn find(path: &str, line: ReleaseLine) -> Result<Route, Status> {
         if let Some(method) = Method::from_path(path) {
-            // RangeStream exists since 3.7. Older releases report an unknown method of a known service.
+            // `RangeStream` was added in etcd 3.7. When acting as an older release, we report it as an unknown method.
             if method != Method::RangeStream || line >= ReleaseLine::V3_7 {
                 return Ok(Route::Member(method));
             }

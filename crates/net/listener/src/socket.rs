@@ -24,8 +24,8 @@ const FIRST_BYTES: usize = 4 << 10;
 pub struct Plain {
     stream: Stream,
     first: BytesMut,
-    /// Must be the last field: fields drop in order, and the permit may be released only after the socket is
-    /// closed.
+    /// Counts this socket against the connection limit. It must be the last field, because fields are dropped in order
+    /// and the permit may only be released after the socket is closed.
     _permit: Permit,
 }
 
@@ -97,7 +97,8 @@ impl Plain {
         match &self.stream {
             Stream::Tcp(stream) => {
                 let mut both = [stream.local_addr().ok()?, stream.peer_addr().ok()?];
-                // A listener for both families shows an IPv4 address as `::ffff:10.0.0.1`.
+                // A dual-stack listener reports IPv4 addresses in the form `::ffff:10.0.0.1`, so convert them back to
+                // IPv4.
                 both.iter_mut()
                     .for_each(|address| address.set_ip(address.ip().to_canonical()));
                 Some(both.into())
@@ -121,8 +122,8 @@ impl Socket {
         matches!(self, Socket::Tls(_))
     }
 
-    /// The common name of the client's verified certificate. It is empty if the certificate has none, and `None`
-    /// without a certificate (etcd: server/auth/store.go AuthInfoFromTLS).
+    /// Returns the common name in the client's verified certificate, or `None` if the client presented no certificate.
+    /// A certificate without a common name yields an empty string (etcd: server/auth/store.go AuthInfoFromTLS).
     pub fn common_name(&self) -> Option<Arc<str>> {
         match self {
             Socket::Plain(_) => None,
@@ -229,7 +230,7 @@ impl AsyncWrite for Plain {
         true
     }
 
-    /// Plain sockets buffer nothing in user space.
+    /// Does nothing, because a plain socket has no buffer in user space.
     fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

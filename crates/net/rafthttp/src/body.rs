@@ -19,11 +19,11 @@ pub(crate) type StreamBody = Pin<Box<dyn Body<Data = Bytes, Error = io::Error>>>
 
 /// The body of a request or response that this member sends.
 pub(crate) enum Outbound {
-    /// At most one chunk.
+    /// A body that is already in memory, as a single chunk. `None` if there is nothing left to send.
     Full(Option<Bytes>),
     /// The chunks of a file, which another thread reads. An error breaks the connection.
     File(Receiver<io::Result<Bytes>>),
-    /// A stream.
+    /// The never-ending body of a raft message stream.
     Stream(StreamBody),
 }
 
@@ -88,8 +88,9 @@ impl From<hyper::Error> for ReadError {
     }
 }
 
-/// The minimum transfer rate for a body, because a slower sender would tie up memory, a permit or a thread for too
-/// long. Only time spent waiting for the sender counts, so our own slow disk can't trigger it.
+/// The minimum transfer rate for a body. A slower sender would tie up memory, a permit or a thread for too long. The
+/// rate is measured only over the time that we spend waiting for the sender, so a slow disk on our side doesn't count
+/// against it.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// The time over which the speed is measured.
 const PACE_SPAN: Duration = Duration::from_secs(20);

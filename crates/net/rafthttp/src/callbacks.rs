@@ -10,12 +10,13 @@ use types::MemberId;
 
 /// The member's side of the transport. Callbacks must not block, except for [`RaftHandler::accept_snapshot`].
 pub trait RaftHandler: gocompat::log::Log + Send + Sync {
-    /// Passes messages to raft in arrival order. The implementation removes the messages that fit into raft's queue
-    /// from `messages`, and the transport drops whatever is left.
+    /// Passes messages to raft in arrival order. The implementation takes as many messages out of `messages` as fit
+    /// into raft's queue, and the transport drops the rest.
     fn deliver(&self, messages: &mut Vec<Message>);
     /// Reports that a message to a member was dropped, or that a connection to it broke.
     fn unreachable(&self, id: MemberId);
-    /// Returns a proposal that couldn't be forwarded. None of it was sent, so it is safe to propose it again.
+    /// Hands back a proposal that the transport couldn't forward. No part of it was sent, so it is safe to propose it
+    /// again.
     fn unsent(&self, proposal: Message);
     /// Reports whether a snapshot arrived. Called once for each snapshot.
     fn snapshot_sent(&self, id: MemberId, arrived: bool);
@@ -123,11 +124,11 @@ pub enum Count {
     Disconnected(MemberId),
     /// Bytes sent to a peer: `peer_sent_bytes_total`.
     Sent(MemberId, u64),
-    /// Bytes received from a peer, or from 0 if the message names no sender: `peer_received_bytes_total`.
+    /// Bytes received from a peer: `peer_received_bytes_total`. The member ID is 0 if the message names no sender.
     Received(MemberId, u64),
     /// `peer_sent_failures_total`.
     SendFailed(MemberId),
-    /// Receiving failed, labelled with the sender's address or member ID: `peer_received_failures_total`.
+    /// Receiving from a peer failed: `peer_received_failures_total`. The string is the sender's address or member ID.
     ReceiveFailed(String),
     /// `peer_round_trip_time_seconds`.
     RoundTrip(MemberId, Duration),

@@ -17,7 +17,8 @@ use crate::dial::{Dialer, io_error_text};
 use crate::headers::to_texts;
 use crate::io::with_deadline;
 
-/// How long an idle connection is kept for reuse. This stays below the five seconds after which etcd would close it.
+/// How long an idle connection is kept for reuse. An etcd peer closes idle connections after five seconds, so we stay
+/// below that.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The largest response to a [`Call`].
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
@@ -36,7 +37,7 @@ pub enum Purpose {
 /// A request to another member.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// The purpose, which decides on the limits.
+    /// Why the request is made, which determines the concurrency limits that apply to it.
     pub purpose: Purpose,
     /// `GET` or `POST`.
     pub method: &'static str,
@@ -112,7 +113,7 @@ impl HttpConnection {
         let io = with_deadline(stream, write_timeout);
         let (sender, connection) = http1::handshake(io).await.map_err(|error| error.to_string())?;
         let task = spawn_local(async move {
-            // The task that waits for the response gets the error, too.
+            // We can ignore a connection error here, because the task that is waiting for the response receives it too.
             let _ = connection.await;
         });
         Ok(HttpConnection {
@@ -139,7 +140,8 @@ impl HttpConnection {
             if error.is_incomplete_message() || error.is_closed() {
                 return "EOF".to_owned();
             }
-            // The other member may refuse the certificate after the handshake has succeeded here.
+            // This may be a TLS error, because the other member can still refuse our certificate after our side of the
+            // handshake has succeeded.
             let source = error.source().and_then(|source| source.downcast_ref());
             source.map_or_else(|| error.to_string(), io_error_text)
         };

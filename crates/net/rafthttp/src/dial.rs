@@ -44,7 +44,7 @@ impl Dialer {
         }
     }
 
-    /// Connects.
+    /// Opens a connection to `url`, with TLS if its scheme asks for that.
     ///
     /// # Errors
     /// The reason, in Go's words.
@@ -67,7 +67,7 @@ impl Dialer {
         let timed = tokio::time::timeout(self.timeout, self.connect(url)).await;
         let stream = timed.unwrap_or_else(|_| Err(format!("dial tcp {}: i/o timeout", url.address())))?;
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
-        // The connection works without these options, too.
+        // Ignore errors, because the connection also works without these socket options.
         let _ = stream.set_nodelay(true);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         Ok(stream)

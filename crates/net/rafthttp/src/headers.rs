@@ -37,15 +37,15 @@ impl Identity {
         put(headers, PEER_URLS, &self.peer_urls.join(","));
     }
 
-    /// Checks that a request comes from a member of this cluster with a compatible version. The error is the body of
-    /// the response with status 412.
+    /// Checks that a request comes from a member of this cluster with a compatible version. If it doesn't, the error is
+    /// the text to send back with HTTP status 412.
     pub(crate) fn check(
         &self,
         headers: &HeaderMap,
         log: &dyn gocompat::log::Log,
     ) -> Result<(), &'static str> {
         let name = get(headers, FROM).unwrap_or_default().to_owned();
-        // etcd 2.0 did not send these headers. An invalid version counts as older than 2.0.
+        // A missing version header means etcd 2.0, which didn't send them. An invalid version counts as older than 2.0.
         let version = |header| match get(headers, header) {
             None | Some("") => Version::new(2, 0, 0),
             Some(text) => text.parse().unwrap_or(Version::new(0, 0, 0)),
@@ -131,7 +131,7 @@ mod tests {
         }
     }
 
-    /// rafthttp/util_test.go, TestCheckVersionCompatibility, and http_test.go.
+    /// The cases come from etcd's tests (rafthttp/util_test.go, `TestCheckVersionCompatibility`, and `http_test.go`).
     #[test]
     fn members_of_incompatible_versions_and_other_clusters_are_refused() {
         let identity = Identity {

@@ -10,7 +10,8 @@ pub fn host_refusal<B>(request: &Request<B>) -> Option<&'static str> {
         (Some(_), Some(_)) => Some(""),
         (Some(host), None) if host.as_bytes().iter().all(|byte| is_of_host(*byte)) => None,
         (Some(_), None) => Some(": malformed Host header"),
-        // HTTP/1.0 has no such header, and CONNECT names the host in place of a path.
+        // The `Host` header may be missing in HTTP/1.0, which doesn't require it, and in a CONNECT request, which names
+        // the host in place of a path.
         (None, _) if request.version() < Version::HTTP_11 || request.method() == Method::CONNECT => None,
         (None, _) => Some(": missing required Host header"),
     }

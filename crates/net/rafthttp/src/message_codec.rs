@@ -13,7 +13,8 @@ use crate::receive_buffer::ReceiveBuffer;
 
 /// The largest message on a stream: rafthttp/msg_codec.go, readBytesLimit.
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
-/// The largest message in front of a data file: rafthttp/http.go, snapshotLimitByte.
+/// The size limit for the raft message that precedes the data file in a snapshot transfer (etcd: rafthttp/http.go,
+/// snapshotLimitByte).
 pub const SNAPSHOT_MESSAGE_BYTES_MAX: u64 = 64 << 20;
 
 /// Why a stream cannot be read any further.
@@ -37,7 +38,8 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
     out.put_slice(&bytes);
 }
 
-/// Appends a link heartbeat, which keeps an idle connection alive, encoded as etcd 3.7 does.
+/// Appends a link heartbeat to `out`, in the same encoding as etcd 3.7. This message only keeps an idle connection
+/// alive, and is unrelated to raft's heartbeats.
 pub fn encode_heartbeat(out: &mut BytesMut) {
     const HEARTBEAT: [u8; 2] = [0x08, 0x08];
     out.put_u64(HEARTBEAT.len() as u64);
@@ -49,7 +51,7 @@ pub fn encode_heartbeat(out: &mut BytesMut) {
 pub struct Decoder {
     buffer: ReceiveBuffer,
     bytes_max: u64,
-    /// The size of the next message, once it has arrived.
+    /// The length of the next message. `None` until its length prefix has arrived.
     len: Option<usize>,
 }
 
@@ -153,7 +155,7 @@ mod tests {
             (MESSAGE_BYTES_MAX + 1, Some(FrameError::TooLong)),
             (0x007f_0000_0002_0000, Some(FrameError::TooLong)),
             (u64::MAX, Some(FrameError::TooLong)),
-            // Allowed, but no memory is allocated before the bytes arrive.
+            // A length of exactly the limit is allowed. No memory is allocated for the message until its bytes arrive.
             (MESSAGE_BYTES_MAX, None),
         ] {
             let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);

@@ -23,10 +23,11 @@ const HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
 const MESSAGE: u8 = 2;
 
-/// The most entries in one message: see `protobuf.rs`.
+/// The maximum number of entries in one message. `protobuf.rs` has the same limit, and explains it.
 const ENTRIES_MAX: u64 = 1 << 20;
 
-/// The term of the last append on the connection, and the index of its last entry. Both sides know them.
+/// The term of the last append message on this connection, and the index of its last entry. The encoder and the decoder
+/// both track this position, so compact frames can leave it out.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Position {
     term: Term,
@@ -220,8 +221,8 @@ fn entry_or_commit(left: u64) -> Expected {
     }
 }
 
-/// Converts the length `field` to a `usize`, provided that the frame's total size `all` is within the limit. etcd has
-/// no limit on this stream, so we borrow the one from the "message" stream.
+/// Converts the length `field` to a `usize`. Fails if `all`, the total size of the frame, exceeds `MESSAGE_BYTES_MAX`.
+/// etcd applies that limit only to the "message" stream, and has none for this stream.
 fn length(all: u64, field: u64) -> Result<usize, FrameError> {
     let len = usize::try_from(field).ok().filter(|_| all <= MESSAGE_BYTES_MAX);
     len.ok_or(FrameError::TooLong)
@@ -250,14 +251,15 @@ mod tests {
 
     #[test]
     fn appends_that_follow_each_other_are_sent_as_entries_alone() {
-        // The messages, and whether each is sent as a whole message.
+        // Each append message is paired with true if it must be sent in full, or false if the compact form is enough.
         let messages = [
             (append(3, 2, 10, 2, 9), true),
             (append(3, 2, 10, 2, 9), true),
             (append(3, 3, 12, 0, 12), false),
             (append(3, 3, 12, 3, 12), false),
             (append(3, 3, 15, 1, 14), false),
-            // A gap, a new term, and the first entries in the new term.
+            // Appends are sent in full after a gap in the indexes, and after a term change until the preceding entry
+            // also has the new term.
             (append(3, 3, 20, 1, 16), true),
             (append(4, 3, 21, 0, 16), true),
             (append(4, 3, 21, 2, 16), true),
@@ -294,7 +296,7 @@ mod tests {
         let mut bytes = BytesMut::new();
         Encoder::default().encode(&append(3, 3, 12, 1, 0), &mut bytes);
         assert_eq!(bytes[0], MESSAGE);
-        // The only position that both sides know at the start is zero.
+        // Both sides start at term 0 and index 0, so a first append at that position can already use the compact form.
         bytes.clear();
         Encoder::default().encode(&append(0, 0, 0, 0, 0), &mut bytes);
         assert_eq!(bytes[0], ENTRIES);

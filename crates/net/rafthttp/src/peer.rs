@@ -54,7 +54,8 @@ impl StreamKind {
 /// Another member.
 pub(crate) struct Peer {
     pub(crate) id: MemberId,
-    /// Whether this is a *remote*, a sender that we don't yet know as a cluster member. Remotes only use the pipeline.
+    /// Whether this peer is a *remote*, which is a sender that we don't know as a cluster member yet. We don't open
+    /// streams to a remote, and send it each message in a POST request (the pipeline).
     pub(crate) is_remote: bool,
     local_id: MemberId,
     handler: Arc<dyn RaftHandler>,
@@ -62,7 +63,8 @@ pub(crate) struct Peer {
     message_queue: StreamQueue,
     pub(crate) pipeline: PipelineQueue,
     urls: Mutex<Urls>,
-    /// The handler is notified while this lock is held, so that it sees the changes in order.
+    /// Whether the peer is currently reachable. We notify `handler` of a change while holding this lock, so that it
+    /// sees the changes in the right order.
     activity: Mutex<Activity>,
     /// Messages that were dropped because a queue was full.
     dropped: AtomicU64,
@@ -71,7 +73,8 @@ pub(crate) struct Peer {
 #[derive(Default)]
 struct Activity {
     since: Option<Instant>,
-    /// Set once the peer has been replaced or removed, so that requests still in flight can't mark its ID active again.
+    /// Set once this peer has been replaced or removed. It keeps a request that is still in flight from reporting the
+    /// peer as active again when it succeeds.
     is_forgotten: bool,
 }
 
@@ -156,7 +159,8 @@ impl Peer {
         self.handler.count(Count::Active(self.id, true));
     }
 
-    /// Marks the peer as inactive. The arguments describe the failure for the log, such as a "write" on the "pipeline".
+    /// Marks the peer as inactive after a failure. The arguments are for the log: `source` is the channel that failed
+    /// (such as "pipeline"), and `action` is what it was doing (such as "write").
     pub(crate) fn deactivate(&self, source: &str, action: &str, reason: &str) {
         let mut activity = lock(&self.activity);
         if activity.since.take().is_none() {
@@ -190,8 +194,8 @@ impl Peer {
         }
     }
 
-    /// Queues a message for the best channel to the peer: rafthttp/peer.go, pick. If the queue is full, the message is
-    /// dropped and raft is notified.
+    /// Queues a message on the most suitable stream to the peer, or on the pipeline if no stream is open (etcd:
+    /// rafthttp/peer.go, pick). If that queue is full, the message is dropped and raft is notified.
     pub(crate) fn send(&self, message: Box<Message>) {
         let kind = message.kind;
         let (pushed, channel) = self.push(message);

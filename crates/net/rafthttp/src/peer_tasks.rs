@@ -14,8 +14,11 @@ use crate::shared::Shared;
 pub(crate) struct PeerTasks<Handles>(BTreeMap<MemberId, (Arc<Peer>, Handles)>);
 
 impl<Handles> PeerTasks<Handles> {
-    /// Starts the tasks for `peer`, and returns the previous peer with the same ID, whose tasks the caller must stop.
-    /// Does nothing if `peer` has since been replaced or removed, because starting it would displace its successor.
+    /// Starts the tasks for `peer`. If an earlier `Peer` with the same ID still has tasks, it is returned, and the
+    /// caller must stop them.
+    ///
+    /// Does nothing if `peer` has been replaced or removed in the meantime, because its tasks would push out those of
+    /// the newer `Peer`.
     pub(crate) fn start(
         &mut self,
         shared: &Shared,

@@ -17,7 +17,8 @@ use crate::peer::{PIPELINE, Peer};
 use crate::protobuf;
 use crate::shared::Shared;
 
-/// Connections of one pipeline: rafthttp/pipeline.go, connPerPipeline.
+/// The number of connections over which the pipeline sends POST requests to one peer (etcd: rafthttp/pipeline.go,
+/// connPerPipeline).
 pub(crate) const CONNECTIONS: usize = 4;
 /// The maximum size of a response body.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
@@ -32,13 +33,14 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         let len = bytes.len() as u64;
         let url = peer.url();
         if message.kind == MessageKind::Propose {
-            // A request that fails on a reused connection is retried, and a proposal sent twice could be applied twice,
-            // so proposals always get a new connection. Go doesn't retry partly sent requests either.
+            // Always send a proposal on a new connection. A request that fails on a reused connection is retried, and a
+            // proposal that is sent twice could be applied twice. Go doesn't retry partly sent requests either.
             connection = None;
         }
         match post(&shared, &peer, &url, bytes, &mut connection).await {
             Ok(()) => {
-                // A closed queue means that this `Peer` has been replaced, and its successor now tracks activity.
+                // If the queue is closed, a new `Peer` has replaced this one, and it is up to the new `Peer` to report
+                // whether the member is active.
                 if !peer.pipeline.is_closed() {
                     peer.activate();
                 }
@@ -72,9 +74,9 @@ async fn next(peer: &Peer, connection: &mut Option<HttpConnection>) -> Option<Me
 /// How much of a message was sent before an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
-    /// No part of it.
+    /// No part of the message was sent.
     Nothing,
-    /// Perhaps all of it.
+    /// Some or all of the message may have been sent.
     Unknown,
 }
 
@@ -126,8 +128,8 @@ pub(crate) fn identity_headers(shared: &Shared) -> HeaderMap {
     headers
 }
 
-/// Checks the response to a POST request (etcd: rafthttp/util.go, checkPostResponse). We don't take a 403 to mean that
-/// this member was removed, and rely on the streams to find that out.
+/// Checks the response to a POST request (etcd: rafthttp/util.go, checkPostResponse). We don't take status 403 to mean
+/// that this member has been removed from the cluster. We find out about a removal when we try to open a stream.
 pub(crate) fn check_response(
     shared: &Shared,
     peer: &Peer,

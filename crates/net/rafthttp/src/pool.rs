@@ -22,19 +22,22 @@ use crate::dial::Dialer;
 use crate::io::READ_TIMEOUT;
 use crate::permit::Permit;
 
-/// The limit on concurrent calls, and so on connections, per purpose and URL. For client calls it is only the initial
-/// limit.
+/// The maximum number of concurrent calls for each combination of purpose and URL. Each call needs its own connection.
+/// For calls made on behalf of clients, the limit starts here and can grow.
 const IN_FLIGHT_MAX: usize = 16;
-/// While client calls are queueing, their limit grows by one per interval. A distant leader may need hundreds of
-/// connections, but doing that many TLS handshakes at once would delay the heartbeats on this thread.
+/// While calls for clients are waiting in the queue, their concurrency limit grows by one in each such interval.
+/// Reaching a distant leader may take hundreds of connections. We add them gradually, because that many TLS handshakes
+/// at once would delay the raft heartbeats on this thread.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
-/// The most that a limit grows at once. Growth happens on responses, which arrive in batches, so it has to catch up.
+/// The most that a concurrency limit can grow in one step. The limit is only raised when a response arrives, and
+/// responses come in batches, so one step may have to make up for several `GROWTH_INTERVAL`s.
 const GROWTH_STEP_MAX: usize = 32;
-/// How many idle connections to keep across all members, on top of those allowed for a limit that has grown.
+/// How many idle connections to keep, for all members together. We keep up to `added_max` more, which is how far a
+/// concurrency limit can grow.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// The maximum number of lease renewals in flight or queued per URL.
 const RENEWALS_MAX: usize = 10_000;
-/// The maximum number of calls in flight or queued per URL, for each of the other purposes.
+/// The maximum number of calls in flight or queued per URL, for each purpose other than lease renewals.
 const OTHER_CALLS_MAX: usize = 256;
 
 /// The idle connections and concurrency limits for calls. Only used on the transport's thread.
@@ -49,7 +52,7 @@ struct Limiter {
     in_flight: Semaphore,
     /// Calls that are in flight or wait for a permit.
     admitted: AtomicUsize,
-    /// The permits above [`IN_FLIGHT_MAX`].
+    /// How far the concurrency limit has grown beyond [`IN_FLIGHT_MAX`].
     added: Cell<usize>,
     grown_at: Cell<Instant>,
     used_at: Cell<Instant>,
@@ -68,7 +71,7 @@ impl Default for Limiter {
 }
 
 impl Limiter {
-    /// Adds permits if calls wait for one.
+    /// Raises the concurrency limit if calls are waiting, by one for each `GROWTH_INTERVAL` since it last grew.
     fn grow(&self, added_max: usize, now: Instant) {
         let added = self.added.get();
         let waiting = self
@@ -84,7 +87,8 @@ impl Limiter {
         }
     }
 
-    /// Whether to keep this limiter. It lives as long as its idle connections, so a grown limit survives short pauses.
+    /// Whether this limiter is still needed. We keep it for as long as an idle connection would be kept, so that a
+    /// concurrency limit that has grown isn't lost in a short pause.
     fn is_in_use(&self) -> bool {
         self.admitted.load(Ordering::SeqCst) > 0 || self.used_at.get().elapsed() < IDLE_TIMEOUT
     }
@@ -123,8 +127,8 @@ impl IdleConnections {
         connections.remove(at).map(|(_, connection)| connection)
     }
 
-    /// Closes connections that have been idle for too long. The task ends with the last idle connection, so that it
-    /// does not wake a member that makes no calls.
+    /// A task that closes connections once they have been idle for too long. It exits when no idle connections are
+    /// left, so that its timer doesn't keep waking up a member that makes no calls.
     async fn sweep(self: Rc<IdleConnections>) {
         loop {
             tokio::time::sleep(IDLE_TIMEOUT).await;
@@ -183,7 +187,8 @@ impl Pool {
         };
         let (may_grow, wait_max) = (call.purpose != Purpose::Internal, call.timeout * 3 / 4);
         let response = timeout(call.timeout, async {
-            // Give up queueing well before the timeout. A call that starts too late would only waste a connection.
+            // Wait for a permit for only part of the call's timeout. A call that started just before its timeout
+            // couldn't finish, and would only waste a connection.
             let permit = timeout(wait_max, limiter.in_flight.acquire()).await;
             let _permit = permit.map_err(|_| CallError::Timeout)?;
             self.exchange(dialer, url, call).await.map_err(CallError::Failed)
@@ -201,7 +206,8 @@ impl Pool {
             match connection.try_send(request).await {
                 Ok(response) => return self.finish(url, connection, response).await,
                 Err(error) => match error.unsent {
-                    // The peer closed the idle connection.
+                    // The peer had closed this idle connection before we sent anything, so try again on another
+                    // connection.
                     Some(unsent) => request = unsent,
                     None => return Err(error.reason),
                 },

@@ -20,9 +20,10 @@ use crate::shared::Shared;
 pub(crate) const PATH: &str = "/raft/probing";
 /// The interval between probes: rafthttp/probing_status.go, proberInterval.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// The interval between reports on a healthy peer: statusMonitoringInterval.
+/// How often the status of a healthy peer is reported (etcd: statusMonitoringInterval).
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval until the first report, and between reports on an unhealthy peer: statusErrorInterval.
+/// How often the status of an unhealthy peer is reported, and also the delay before the first report (etcd:
+/// statusErrorInterval).
 const UNHEALTHY_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The prober logs a warning if the clocks differ by more than this.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ pub(crate) const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_T
 struct Status {
     healthy: bool,
     error: Option<String>,
-    /// An exponential moving average, in which each new sample has a weight of 1/8.
+    /// The round-trip time, as an exponential moving average in which each new sample has a weight of 1/8.
     round_trip: Duration,
     /// How far the local clock is ahead.
     drift: Option<Duration>,
@@ -51,7 +52,8 @@ impl Status {
             Duration::ZERO => took,
             before => (before * 7 + took) / 8,
         };
-        // As in Go, only the member whose clock is ahead notices the difference.
+        // As in etcd, we only measure a drift if our clock is ahead of the peer's. If our clock is behind, the peer
+        // notices the drift when it probes us.
         let since = local.duration_since(remote).ok();
         self.drift = since.and_then(|since| since.checked_sub(self.round_trip / 2));
     }
@@ -160,8 +162,8 @@ fn report(shared: &Shared, peer: &Peer, round_tripper: &'static str, status: &St
     shared.count(Count::RoundTrip(peer.id, status.round_trip));
 }
 
-/// The response to a probe. It is JSON labelled as plain text, because etcd leaves Go's server to guess the content
-/// type.
+/// Builds the response to a probe. The body is JSON, but we label it as plain text to match etcd, which sets no content
+/// type and lets Go's HTTP server guess.
 pub(crate) fn respond() -> HttpResponse {
     let now = rfc3339::format(SystemTime::now());
     HttpResponse {

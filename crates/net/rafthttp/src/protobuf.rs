@@ -10,10 +10,11 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot};
 use types::{LogIndex, MemberId, Term};
 
-/// The maximum number of entries in a message. etcd stays well below it, since it sends at most 1 MiB of entries plus
-/// one more, and each entry takes at least four bytes.
+/// The maximum number of entries in a message. etcd stays well below this limit, because it stops adding entries to a
+/// message at about 1 MiB, and each entry takes at least four bytes.
 const ENTRIES_MAX: usize = 1 << 20;
-/// The maximum encoded size of a snapshot's metadata, in bytes. Its member IDs take more space once decoded.
+/// The maximum encoded size of a snapshot's metadata, in bytes. It needs a limit because the member IDs in it take more
+/// memory once they are decoded.
 const METADATA_BYTES_MAX: usize = 1 << 20;
 
 /// Why bytes are not a valid message.
@@ -82,7 +83,8 @@ pub fn decode(bytes: Bytes) -> Result<Received, Malformed> {
         .into_iter()
         .map(entry_from_wire)
         .collect::<Result<_, _>>()?;
-    // 3.5 sends an empty snapshot with every message.
+    // Keep the `snapshot` field only for snapshot messages, because etcd 3.5 puts an empty snapshot into every other
+    // message.
     if kind == MessageKind::Snapshot {
         message.snapshot = wire.snapshot.map(snapshot_from_wire);
     }
@@ -119,7 +121,8 @@ fn to_wire(message: &Message) -> raftpb::Message {
     }
 }
 
-/// Kind, term and index are written even if they are zero, as in the WAL of every release line.
+/// Converts an entry to protobuf. The kind, term and index are written even if they are zero, as every etcd release
+/// does in its WAL.
 fn entry_to_wire(entry: &Entry) -> raftpb::Entry {
     raftpb::Entry {
         r#type: Some(i32::from(entry.kind.wire())),
@@ -151,7 +154,7 @@ fn snapshot_to_wire(snapshot: &Snapshot) -> raftpb::Snapshot {
                 learners: ids(&state.learners),
                 voters_outgoing: ids(&state.voters_outgoing),
                 learners_next: ids(&state.learners_next),
-                // All release lines write this field, even if it is false.
+                // Every etcd release writes this field even if it is false, so we do too.
                 auto_leave: Some(state.auto_leave),
             }),
             index: Some(snapshot.index.0),
@@ -178,7 +181,8 @@ fn snapshot_from_wire(wire: raftpb::Snapshot) -> Snapshot {
     }
 }
 
-/// Checks the fields that expand when decoded against their limits, before any memory is allocated for them.
+/// Checks the limits on those fields that take more memory decoded than encoded. This runs before decoding, so that an
+/// oversized message is rejected before we allocate memory for it.
 fn check_fields(mut bytes: &[u8]) -> Result<(), Malformed> {
     const ENTRIES: u32 = 7;
     const SNAPSHOT: u32 = 9;
@@ -228,7 +232,7 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
 mod tests {
     use super::*;
 
-    /// These are the heartbeats that members of the three release lines send.
+    /// These bytes are the link heartbeats that etcd 3.5, 3.6 and 3.7 send to keep a connection alive.
     #[test]
     fn connection_heartbeats_of_all_release_lines_are_recognised() {
         for bytes in [
@@ -255,7 +259,7 @@ mod tests {
         assert!(matches!(of_kind(8), Ok(Received::Message(_))));
         // An empty message has kind 0.
         assert_eq!(decode(Bytes::new()), Ok(Received::Ignored(0)));
-        // A message inside a message.
+        // Field 14 (`responses`) nests other messages. Raft only uses it inside a member, so it is refused from a peer.
         assert_eq!(decode(Bytes::from_static(&[0x72, 0])), Err(Malformed::Local));
     }
 
@@ -283,7 +287,8 @@ mod tests {
     #[test]
     fn invalid_protobuf_is_refused() {
         for bytes in [
-            // A field that is longer than the message, a kind of the wrong type, a group, and a number of eleven bytes.
+            // In order, these have a field that is longer than the message, a `type` field with the wrong wire type, a
+            // protobuf group, and a varint of eleven bytes.
             &[0x3a, 0x05, 0x08][..],
             &[0x0a, 0x01, 0x08],
             &[0x0b, 0x0c],

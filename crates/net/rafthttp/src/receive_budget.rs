@@ -9,8 +9,8 @@ use std::sync::Mutex;
 use mutex::lock;
 use types::MemberId;
 
-/// Who sent a request. Like etcd, we trust the header that names the member. Use client certificates to keep impostors
-/// out.
+/// Who sent a request. Like etcd, we believe the member ID in the request's headers, so only client certificates can
+/// keep impostors out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sender {
     /// A known member of the cluster.
@@ -38,7 +38,8 @@ impl Sender {
         }
     }
 
-    /// The budget of one sender. A member sends four messages at a time (rafthttp/pipeline.go, connPerPipeline).
+    /// How many bytes of partially received requests one sender may have. A known member gets room for four requests,
+    /// because it sends up to four at a time (etcd: rafthttp/pipeline.go, connPerPipeline).
     fn bytes_max(self) -> u64 {
         match self {
             Sender::Member(_) => 4 * NORMAL_REQUEST_BYTES_MAX,
@@ -57,8 +58,8 @@ impl Class {
     }
 }
 
-/// Requests above this size count as large. A single message can be up to 512 MiB, so each class is allowed one large
-/// request at a time outside its budget.
+/// Requests above this size count as large. A single raft message can be up to 512 MiB, which fits into no budget. Each
+/// `Class` of senders may therefore have one large request at a time that is exempt from its budget.
 const NORMAL_REQUEST_BYTES_MAX: u64 = 32 << 20;
 
 /// Tracks the bytes that each sender has reserved for partially received requests.
@@ -68,7 +69,7 @@ pub(crate) struct ReceiveBudget(Mutex<Reserved>);
 #[derive(Debug, Default)]
 struct Reserved {
     bytes: BTreeMap<Sender, u64>,
-    /// The classes with a large request.
+    /// The classes of senders that currently have a large request in progress. Each class may only have one.
     large: Vec<Class>,
 }
 
@@ -181,7 +182,8 @@ mod tests {
         for (sender, count) in [
             (Sender::UnknownMember(at(1)), 64),
             (Sender::UnknownMember(at(2)), 64),
-            // All unknown members together have the budget of one member.
+            // All unknown members share a combined budget as large as that of one known member. The two senders above
+            // have used it up, so these get nothing.
             (Sender::UnknownMember(at(3)), 0),
             (Sender::UnknownMember(None), 0),
             (Sender::Member(MemberId(1)), 128),

@@ -14,7 +14,7 @@ use crate::shared::Shared;
 /// The maximum number of remotes. Each one costs a few tasks, and anyone who can send a request can add one.
 const REMOTES_MAX: usize = 32;
 
-/// Adds remotes, from any thread.
+/// Registers remotes, which are senders that we don't know as cluster members yet. It can be used from any thread.
 #[derive(Clone)]
 pub(crate) struct Remotes {
     shared: Arc<Shared>,
@@ -30,8 +30,9 @@ impl Remotes {
         }
     }
 
-    /// Adds a remote, unless the ID is known. The remote stays until it becomes a member or the transport stops
-    /// (rafthttp/transport.go, AddRemote).
+    /// Registers a sender that we don't know as a member yet (a remote), so that we can reply to it. Does nothing if
+    /// `id` is already known. The remote stays until it becomes a member or the transport stops (etcd:
+    /// rafthttp/transport.go, `AddRemote`).
     pub(crate) fn add(&self, id: MemberId, urls: Vec<Url>) {
         let texts: Vec<String> = urls.iter().map(Url::to_string).collect();
         let peer = {

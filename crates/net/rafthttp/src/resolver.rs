@@ -71,7 +71,8 @@ impl Resolver {
         result.ok_or_else(|| no_such_host(host))
     }
 
-    /// Returns the cached result, or the look-up that is running. Starts one if there is neither.
+    /// Returns the cached result for `host`, or the lookup that is already running for it. If there is neither, starts
+    /// a new lookup.
     fn look_up(&self, host: &str) -> Result<Entry, String> {
         let mut cache = lock(&self.cache);
         cache.retain(|_, entry| match entry {

@@ -30,8 +30,8 @@ pub(crate) enum Taken {
     Replaced,
 }
 
-/// The queue of a stream. It is open while a stream is attached. A new stream replaces the old one and takes over its
-/// messages.
+/// The queue of outgoing messages for a stream. It only accepts messages while a stream is attached to it. When a new
+/// stream attaches, it replaces the old stream and takes over the queued messages.
 #[derive(Debug)]
 pub(crate) struct StreamQueue {
     max: usize,
@@ -179,7 +179,8 @@ impl PipelineQueue {
                     return Some(message);
                 }
                 if state.is_closed {
-                    // `notify_one` wakes only one waiter, so each waiter passes the news of the close on to the next.
+                    // The queue is closed, and all waiting tasks need to find that out. `notify_one` wakes only one
+                    // task, so each task wakes the next.
                     self.changed.notify_one();
                     return None;
                 }

@@ -58,7 +58,7 @@ pub(crate) async fn serve(
         // This also limits how long a connection may be idle.
         .header_read_timeout(READ_TIMEOUT)
         .serve_connection(io, service);
-    // An error ends the connection. The peer has closed it, or does not speak HTTP.
+    // Ignore the error. It only means that the peer has closed the connection, or doesn't speak HTTP.
     let _ = connection.await;
 }
 
@@ -85,7 +85,8 @@ async fn respond(
             &format!("400 Bad Request{reason}"),
         )));
     }
-    // Guard against cross-site requests. Browsers add `Origin` to any that could change state, and members never do.
+    // Refuse requests from web pages, to prevent cross-site request forgery. Browsers add an `Origin` header to every
+    // request that could change state, and members never send that header.
     if request.headers().contains_key(http::header::ORIGIN) {
         return Some(response_from(HttpResponse::error(
             403,
@@ -159,7 +160,8 @@ async fn raft_message(
         }
     };
     shared.count(Count::Received(message.from, len));
-    // Reply with 500, as etcd does. A 403 would make a healthy sender think it had been removed, and stop.
+    // Refuse the message with status 500, as etcd does. Status 403 would make a healthy sender conclude that it has
+    // been removed from the cluster, and stop.
     if !stream_reader::accepts(shared, &message) {
         return HttpResponse::error(500, "error processing raft message")
             .with(CLUSTER_ID, &cluster)
@@ -250,7 +252,8 @@ fn admit_stream(
     }
     let cluster = format!("{:x}", shared.identity.cluster_id);
     let Some(peer) = shared.peer(from).filter(|peer| !peer.is_remote) else {
-        // This happens briefly when the peer has just been added and we haven't applied that entry yet.
+        // We don't know the sender as a member. That happens briefly when it has just been added to the cluster, and we
+        // haven't applied the log entry that adds it yet.
         add_remote_with(shared, remotes, from, request.headers());
         shared.log(line("failed to find remote peer in cluster").with("cluster-id", cluster));
         return Err(HttpResponse::error(404, "error sender not found"));
@@ -267,7 +270,7 @@ fn admit_stream(
     Ok((peer, kind))
 }
 
-/// The sender's address, in the form of the server log and the metrics.
+/// Formats the sender's address for the server log and the metrics. As in Go, a Unix socket's client appears as "@".
 fn address_text(address: Option<SocketAddr>) -> String {
     address.map_or_else(|| "@".to_owned(), |address| address.to_string())
 }
@@ -282,7 +285,8 @@ fn sender(shared: &Shared, headers: &HeaderMap, address: Option<SocketAddr>) -> 
     }
 }
 
-/// Adds an unknown sender as a remote, with the URLs in its headers: rafthttp/util.go, addRemoteFromRequest.
+/// Registers an unknown sender as a *remote*, so that we can reply to it at the URLs in its request headers (etcd:
+/// rafthttp/util.go, addRemoteFromRequest).
 fn add_remote(shared: &Shared, remotes: &Remotes, headers: &HeaderMap) {
     if let Some(from) = headers::get(headers, FROM).and_then(headers::parse_id) {
         add_remote_with(shared, remotes, from, headers);
@@ -302,7 +306,7 @@ fn add_remote_with(shared: &Shared, remotes: &Remotes, from: MemberId, headers: 
     }
 }
 
-/// Passes a request for a path that is not raft's to the member.
+/// Passes a request outside of `/raft`, such as a lease renewal, on to the member's own HTTP handler.
 async fn forward(
     shared: &Shared,
     mut request: Request<Incoming>,

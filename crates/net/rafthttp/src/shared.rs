@@ -67,8 +67,9 @@ impl Shared {
         self.handler.count(count);
     }
 
-    /// Passes messages to raft. Messages beyond the budget of its queue are dropped, as in Go (rafthttp/stream.go,
-    /// decodeLoop). Logs at 1, 2, 4, 8 ... dropped messages, so that a lasting problem does not flood the server log.
+    /// Passes messages to raft. As in etcd, messages that don't fit into raft's queue are dropped (rafthttp/stream.go,
+    /// decodeLoop). We log only the 1st, 2nd, 4th, 8th ... dropped message, so that a lasting problem doesn't flood the
+    /// server log.
     pub(crate) fn deliver(&self, messages: &mut Vec<Message>) {
         self.handler.deliver(messages);
         for message in messages.drain(..) {
@@ -114,7 +115,7 @@ impl Shared {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Makes a peer, without adding it to the others. `urls` must not be empty.
+    /// Creates a `Peer`, without adding it to the table of peers. `urls` must not be empty.
     pub(crate) fn new_peer(&self, id: MemberId, urls: Vec<Url>, is_remote: bool) -> Arc<Peer> {
         Arc::new(Peer::new(
             id,
@@ -125,11 +126,14 @@ impl Shared {
         ))
     }
 
-    /// Adds a member, and returns the remote that it replaces. The transport's thread may add a remote at any time.
+    /// Adds a cluster member to the table of peers. If we already knew it as a remote (a sender that wasn't a member
+    /// yet), returns that replaced entry. Callers must expect this, because the transport's thread can add a remote at
+    /// any time.
     pub(crate) fn add_member(&self, member: Arc<Peer>) -> Option<Arc<Peer>> {
         let mut peers = self.peers_mut();
         let remote = peers.insert(member.id, member)?;
-        // Both report activity under the same ID, so silence the remote before the new member becomes visible.
+        // The old entry and the new one have the same member ID. Stop the old entry from reporting whether that member
+        // is active before other threads can see the new entry.
         remote.forget();
         Some(remote)
     }

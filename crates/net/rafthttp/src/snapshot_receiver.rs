@@ -26,10 +26,10 @@ use crate::protobuf::Received;
 use crate::receive_budget::Reservation;
 use crate::shared::Shared;
 
-/// The maximum number of concurrent snapshots from senders that aren't known members. Known members don't count towards
-/// it, but every sender is limited to one snapshot at a time.
+/// How many snapshots we receive at a time from senders that aren't known members. Snapshots from known members don't
+/// count towards this limit. In addition, each sender, known or not, may only send one snapshot at a time.
 const UNKNOWN_SENDERS_MAX: usize = 4;
-/// The most received chunks that wait to be written.
+/// How many received chunks may be queued for the thread that writes them to disk.
 const CHUNKS_MAX: usize = 16;
 
 /// A message to the thread that writes the file.
@@ -68,8 +68,8 @@ impl Drop for ReceivePermit<'_> {
     }
 }
 
-/// Receives a snapshot and returns the response. `sender` is the sender's address, and `reservation` covers the message
-/// in front of the file.
+/// Receives a snapshot and returns the HTTP response. `sender` is the sender's address. `reservation` accounts for the
+/// memory of the raft message that precedes the data file.
 pub(crate) async fn run(
     shared: &Arc<Shared>,
     body: &mut Incoming,
@@ -192,7 +192,7 @@ async fn receive(
         .name("snapshot-receive".into())
         .spawn(move || {
             let result = write_file(&thread_shared, &path, chunks, message, index);
-            // The receiver is gone if the connection broke.
+            // Sending fails if the connection has broken, in which case nobody is waiting for the result.
             let _ = done.send(result);
         })
         .map_err(|error| error.to_string())?;
@@ -219,7 +219,7 @@ async fn forward_body(
     while let Some(chunk) = next {
         shared.count(Count::Received(from, chunk.len() as u64));
         if sender.send(ToFile::Chunk(chunk)).await.is_err() {
-            // The writer thread has failed, and reports the error itself.
+            // The thread that writes the file has failed. It returns its own error, so we have nothing to report here.
             return Ok(());
         }
         next = body::next_chunk_in_time(body, &mut pace)
@@ -244,7 +244,7 @@ fn write_file(
     let bytes = match written {
         Ok(bytes) => bytes,
         Err(error) => {
-            // If this fails, the next start of the member removes the file.
+            // We can ignore a failure to remove the file, because the member removes it at its next start.
             let _ = shared.disk.remove_file(path);
             return Err(gocompat::of_system(&error));
         }

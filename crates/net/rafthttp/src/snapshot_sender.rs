@@ -134,14 +134,14 @@ async fn post(
         .name("snapshot-send".into())
         .spawn(move || {
             read_file(message, transfer.chunks, &sender);
-            // The receiver is gone if the connection broke.
+            // Sending fails if the connection has broken, in which case nobody is waiting for this signal.
             let _ = done.send(());
         })
         .map_err(|error| error.to_string())?;
     let headers = client::with_content_type(pipeline::identity_headers(shared), "application/octet-stream");
     let request = client::request(Method::POST, url, PATH, headers, Outbound::File(chunks))?;
-    // There is no limit on the time for the whole file: `WRITE_TIMEOUT` ends a transfer that makes no progress.
-    // `RESPONSE_TIMEOUT` begins when the file has been read.
+    // The transfer as a whole has no time limit, but `WRITE_TIMEOUT` ends it if it stops making progress.
+    // `RESPONSE_TIMEOUT` only starts once we have read the whole file.
     let response = connection.send(request);
     tokio::pin!(response);
     let result = tokio::select! {

@@ -23,7 +23,7 @@ use crate::shared::Shared;
 
 /// The interval between attempts to open a stream: rafthttp/transport.go, DialRetryFrequency.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// The largest body of a response that refuses a stream.
+/// The size limit for the response body when a peer refuses to open a stream.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
 /// The encoded size of a link heartbeat, which is a message with only its type set.
@@ -207,7 +207,8 @@ async fn read(shared: &Shared, peer: &Peer, kind: StreamKind, body: &mut Incomin
     }
 }
 
-/// Whether raft may receive a message. A snapshot message without its data file is useless.
+/// Whether a received message may be passed to raft. A snapshot message is refused here, because it has arrived without
+/// its data file.
 pub(crate) fn accepts(shared: &Shared, message: &Message) -> bool {
     if !shared.is_for_this_member(message) {
         return false;

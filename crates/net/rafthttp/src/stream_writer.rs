@@ -141,8 +141,9 @@ impl Body for StreamWriter {
 impl Drop for StreamWriter {
     fn drop(&mut self) {
         let Some(left) = self.peer.stream_queue(self.kind).detach(self.id) else {
-            // A new stream has replaced this one and sends the messages in the queue. As in etcd, raft is not notified
-            // of messages that this stream had already taken (rafthttp/stream.go, closeUnlocked).
+            // A new stream has replaced this one, and will send the messages that are still queued. Messages that this
+            // stream had already taken from the queue may be lost, but as in etcd, we don't report that to raft
+            // (rafthttp/stream.go, closeUnlocked).
             return;
         };
         self.peer.give_back(left);

@@ -60,7 +60,8 @@ pub struct Options {
 /// The connections of a member to its peers. They end when it is dropped.
 pub struct Transport {
     shared: Arc<Shared>,
-    /// Peers given to `join` that haven't appeared in the raft log yet. `set_members` must not remove them.
+    /// The peers that were passed to `join` and haven't appeared in our raft log yet. `set_members` must keep these
+    /// peers, even though its member list doesn't include them.
     joined: Mutex<BTreeSet<MemberId>>,
     commands: UnboundedSender<Command>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
@@ -88,7 +89,8 @@ type Then = Box<dyn FnOnce(Result<HttpResponse, CallError>) + Send>;
 enum Command {
     Start(Arc<Peer>),
     Stop(Arc<Peer>),
-    /// A member has replaced a remote. The messages in the queue of the remote are still sent.
+    /// Retires a remote (a sender that we didn't know as a member), now that it has been added as a member. The
+    /// messages in the remote's queue are still sent.
     Retire(Arc<Peer>),
     SendSnapshot(Arc<Peer>, Box<SnapshotTransfer>),
     Call(Box<(Url, Call, Then)>),
@@ -97,7 +99,7 @@ enum Command {
 }
 
 impl Transport {
-    /// Starts the thread. It has no peers and accepts no connections yet.
+    /// Starts the transport's thread. At first, the transport has no peers and accepts no connections.
     ///
     /// # Errors
     /// If the system refuses a thread or the resources of the runtime.
@@ -222,7 +224,8 @@ impl Transport {
         self.shared
             .log(LogLine::info("starting remote peer").with_id("remote-peer-id", id));
         if let Some(remote) = self.shared.add_member(peer.clone()) {
-            // Let the remote drain its queue, which may hold replies to the leader. etcd keeps the remote here too.
+            // We knew this member as a remote until now. Let the remote finish sending its queued messages, which may
+            // include replies to the leader. etcd doesn't drop those either.
             let _ = self.commands.send(Command::Retire(remote));
         }
         let _ = self.commands.send(Command::Start(peer));
@@ -244,9 +247,9 @@ impl Transport {
         );
     }
 
-    /// Connects to the existing members of a cluster that this member is joining. Its raft log doesn't list them yet,
-    /// so [`Transport::set_members`] keeps them until it has seen them named, or until they are removed from the
-    /// cluster.
+    /// Connects to the existing members of a cluster that this member is joining. Our raft log doesn't list those
+    /// members yet, so [`Transport::set_members`] would normally disconnect them. Instead, it keeps each of them until
+    /// it has appeared in the member list, or has been removed from the cluster.
     pub fn join<'a>(&self, members: impl IntoIterator<Item = (MemberId, &'a [String])>) {
         let members: Vec<_> = members.into_iter().collect();
         self.set_members(members.iter().copied());
@@ -282,7 +285,7 @@ impl Transport {
     pub fn stop(&self) {
         let _ = self.commands.send(Command::Quit);
         if let Some(thread) = lock(&self.thread).take() {
-            // This cannot fail, because a panic ends the process.
+            // `join` only fails if the thread has panicked, and a panic would already have ended the process.
             let _ = thread.join();
         }
     }
@@ -312,7 +315,8 @@ async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>, pool
                 }
             }
             Command::Retire(remote) => {
-                // The remote's tasks exit once its queue is drained. If they never started, start them to drain it.
+                // Close the remote's queue, so that its tasks exit once they have sent the remaining messages. If the
+                // tasks were never started, start them now to send those messages.
                 remote.pipeline.close();
                 if tasks.remove(&remote).is_none() {
                     drop(start_pipeline(&shared, &remote));

@@ -68,11 +68,11 @@ fn consecutive_calls_share_a_connection() {
         let found = one.call(&url, Call::get("/version", TIMEOUT)).unwrap();
         assert_eq!(found.body, number.to_string());
     }
-    // The client may or may not have noticed the end of the connection.
+    // The server has closed the connection, but the client may not have noticed yet, so retry until a call succeeds.
     let last = loop {
         match one.call(&url, Call::get("/version", TIMEOUT)) {
             Ok(found) => break found.body,
-            // The request was sent just before the connection ended.
+            // The client sent this request on the old connection, just before that was closed.
             Err(error) => assert!(matches!(error, CallError::Failed(_)), "{error}"),
         }
     };
@@ -113,7 +113,7 @@ fn calls_without_a_response_do_not_block_other_purposes_and_members() {
     let requests: Vec<_> = (0..300)
         .map(|_| start_call(&one, &url, of(Purpose::ClientRequest, "GET", "/question")))
         .collect();
-    // 256 calls are in flight or wait; the others are refused at once.
+    // At most 256 calls can be in flight or queued, so the remaining calls are refused at once.
     for refused in &requests[256..] {
         assert_eq!(refused.recv_timeout(TIMEOUT).unwrap(), Err(CallError::Busy));
     }
@@ -165,7 +165,8 @@ fn renewals_that_wait_get_more_connections() {
         start_call(&one, &url, call)
     };
     (0..50).for_each(|_| drop(renew()));
-    // Each response is followed by another call, so calls always wait.
+    // Start a new call after each response, so that there are always calls waiting. That must make the pool open more
+    // connections than its initial limit.
     let started = std::time::Instant::now();
     for (number, mut stream) in arrived.iter().take_while(|(number, _)| *number < 19) {
         assert!(started.elapsed() < TIMEOUT / 2, "connection {number}");
@@ -222,7 +223,7 @@ fn a_proposal_is_sent_only_once() {
     let (listener, url) = listen();
     let one = Member::start(1);
     common::add_remote(&one, 2, &url);
-    // The pipeline opens all four connections, and keeps them.
+    // Send four messages, so that the pipeline opens all four of its connections and keeps them for reuse.
     for number in 1..=4 {
         one.send(common::append(2, 1, number, 1));
     }
@@ -260,7 +261,8 @@ fn a_proposal_is_sent_only_once() {
     let mut proposal = common::append(2, 1, 0, 1);
     proposal.kind = MessageKind::Propose;
     one.send(proposal);
-    // After the report the pipeline does not try again.
+    // Wait until the peer is reported as unreachable. The pipeline doesn't retry after that, so the count below is
+    // final.
     one.handler.wait("the failure", |record| {
         (record.unreachable == [MemberId(2)]).then_some(())
     });

@@ -36,7 +36,8 @@ fn frames_of_appends(bytes: &[u8], ends: (MemberId, MemberId)) -> Vec<(Received,
 fn append_streams_of_all_release_lines_are_read_and_written() {
     for line in LINES {
         let bytes = golden(line, "msgapp");
-        // The first append is a whole message, which names sender and receiver.
+        // Find out the IDs of the sender and the receiver. Compact frames omit them, but the first append is sent in
+        // full.
         let whole = frames_of_appends(&bytes, (MemberId::NONE, MemberId::NONE));
         let ends = whole.iter().find_map(|(received, _)| match received {
             Received::Message(message) if message.from != MemberId::NONE => Some((message.from, message.to)),
@@ -61,8 +62,8 @@ fn append_streams_of_all_release_lines_are_read_and_written() {
                     encoder.encode(message, &mut written);
                     assert_eq!(written[0], frame[0], "{line}: {message:?}");
                     short += usize::from(frame[0] == 1);
-                    // Only compact frames from 3.5 and 3.6 match ours byte for byte. The other frames differ in whether
-                    // zero-valued fields are written.
+                    // Only compact frames (type 1) from etcd 3.5 and 3.6 must match our encoding byte for byte. The
+                    // other frames differ from ours in whether they include fields whose value is zero.
                     if frame[0] == 1 && line != "3.7" {
                         assert_eq!(written, frame, "{line}: {message:?}");
                     }

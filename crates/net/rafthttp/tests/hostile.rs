@@ -17,10 +17,10 @@ fn request(method: &str, path: &str, headers: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-/// Method, path, headers and body of a request; status and text of the response.
+/// A test case: the request's method, path, headers and body, followed by the expected status and response text.
 type Row<'a> = (&'a str, &'a str, &'a str, &'a [u8], &'a str, &'a str);
 
-/// Statuses and texts of rafthttp/http.go, as etcd 3.5.33, 3.6.14 and 3.7.1 sent them.
+/// The expected statuses and texts are those that etcd 3.5.33, 3.6.14 and 3.7.1 sent (rafthttp/http.go).
 #[test]
 fn invalid_requests_are_refused_as_in_go() {
     let (one, _other) = pair();
@@ -105,7 +105,7 @@ fn invalid_peer_urls_in_a_request_are_ignored() {
         assert!(response.starts_with("HTTP/1.1 204 "), "{urls}: {response}");
     }
     assert!(one.transport.urls_of(MemberId(9)).is_empty());
-    // The number of remotes is limited.
+    // Send messages from 90 unknown senders. The member must remember the URLs of only 32 of them.
     for id in 10..100 {
         let headers = format!("{}X-PeerURLs: http://127.0.0.1:1\r\n", identity(id));
         raw(one.address, &request("POST", "/raft", &headers, &message));
@@ -172,7 +172,7 @@ fn a_new_stream_replaces_the_old_one_of_its_kind() {
         stream
     };
     let mut stream = ask();
-    // The real peer loses its stream, and opens it again.
+    // Our request has replaced the stream of the real member 2, which notices the loss and opens a new stream.
     other.handler.wait("the loss", |record| {
         let text = "lost TCP streaming connection with remote peer";
         record.lines.iter().any(|line| line.msg == text).then_some(())
@@ -181,7 +181,7 @@ fn a_new_stream_replaces_the_old_one_of_its_kind() {
         let text = "closed TCP streaming connection with remote peer";
         (record.lines.iter().filter(|line| line.msg == text).count() >= 2).then_some(())
     });
-    // The replaced stream ends with the last chunk of its body.
+    // That in turn replaces our stream, which must end cleanly, with the final chunk of its HTTP body.
     let mut seen = Vec::new();
     stream
         .set_read_timeout(Some(std::time::Duration::from_secs(60)))
@@ -241,7 +241,7 @@ fn snapshots_of_unknown_senders_do_not_block_a_member() {
         response.contains("another snapshot from this member is being received"),
         "{response}"
     );
-    // The end of a transfer makes room for another.
+    // Once a snapshot transfer has ended, another sender can start a new transfer.
     drop(member);
     strangers.pop();
     let ended = |id: u64| {
@@ -269,7 +269,8 @@ fn unfinished_requests_cannot_exhaust_the_memory() {
     };
     let piece = vec![7; 1 << 20];
     let (mut first, mut second) = (begin(), begin());
-    // Both requests go on until one of them exceeds the budget and is refused.
+    // Keep sending on both requests until they exceed the sender's memory budget, at which point one of them is
+    // refused.
     let mut sent = 0;
     while first.write_all(&piece).is_ok() && second.write_all(&piece).is_ok() {
         sent += 2;
@@ -299,7 +300,8 @@ fn unfinished_requests_of_unknown_senders_do_not_block_a_member() {
     let mut held = [open(), open()];
     let garbage = vec![0xff; 32 << 10];
     let post = |from: u64, body: &[u8]| raw(one.address, &request("POST", "/raft", &identity(from), body));
-    // Once a further request is refused, the held requests have used up this address's budget for unknown members.
+    // Send small requests until one is refused. That shows that the two unfinished requests in `held` have used up the
+    // memory budget for unknown members at this address.
     let mut found = String::new();
     for _ in 0..4000 {
         found = post(9, &garbage);
@@ -307,7 +309,8 @@ fn unfinished_requests_of_unknown_senders_do_not_block_a_member() {
             break;
         }
         assert!(found.contains("error unmarshalling raft message"), "{found}");
-        // A held request can be the one that is refused, if its last bytes arrive with the garbage. Reopen it.
+        // The server may refuse a request in `held` instead of the small request, if their bytes arrive at the same
+        // time. In that case, open the refused request again.
         for stream in &mut held {
             if stream.write_all(&[7]).is_err() {
                 *stream = open();

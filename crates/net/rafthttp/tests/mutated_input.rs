@@ -74,8 +74,8 @@ fn check_stream(data: &[u8]) {
 fn check_msgappv2(data: &[u8]) {
     let at_once = read_msgappv2(data, data.len().max(1));
     assert_eq!(at_once, read_msgappv2(data, 3));
-    // The encoder expects what raft guarantees: appends with consecutive indices and without other fields. Other
-    // messages are left out.
+    // The encoder relies on what raft guarantees: an append has entries with consecutive indexes, and no unrelated
+    // fields are set. Skip the decoded messages that break those rules.
     let is_append_of_raft = |message: &&Message| {
         let indices = message.entries.iter().map(|entry| entry.index);
         indices.eq(message

@@ -42,7 +42,7 @@ fn messages_of_each_kind_arrive_in_order() {
         .partition(|message| message.kind == MessageKind::Append);
     assert_eq!(found_appends, appends);
     assert_eq!(found_others, others);
-    // The other direction.
+    // Messages also travel in the other direction.
     other.send(common::message(MessageKind::HeartbeatResponse, 1, 2, 5));
     one.handler.wait("a response", |record| {
         (record.delivered.len() == 1 && record.unreachable.is_empty()).then_some(())
@@ -86,7 +86,7 @@ fn a_remote_receives_messages_through_the_pipeline() {
         let is_response = |message: &Message| message.kind == MessageKind::AppendResponse;
         record.delivered.iter().any(is_response).then_some(())
     });
-    // A message to an unknown member is reported.
+    // A message to an unknown member causes that member to be reported as unreachable.
     other.send(common::message(MessageKind::AppendResponse, 9, 2, 5));
     other.handler.wait("a report", |record| {
         record.unreachable.contains(&MemberId(9)).then_some(())
@@ -97,7 +97,8 @@ fn a_remote_receives_messages_through_the_pipeline() {
 fn messages_to_a_remote_are_sent_after_it_becomes_a_member() {
     let (one, other) = (Member::start(1), Member::start(2));
     common::add_remote(&one, 2, &other.url());
-    // The transport's thread is blocked until the remote has become a member.
+    // Block the transport's thread, so that the messages below stay queued until member 2, so far only known as a
+    // remote sender, has been added as a member.
     let (block, blocked) = std::sync::mpsc::channel();
     let (release, released) = std::sync::mpsc::channel();
     one.transport.spawn(Box::new(|_| {
@@ -128,7 +129,7 @@ fn the_members_of_a_joined_cluster_may_connect_at_once() {
     one.transport.set_members([]);
     other.transport.set_members([(MemberId(1), &[one.url()][..])]);
     one.wait_for_streams(&other);
-    // Once the log has named the member, it can be removed like any other.
+    // Once the raft log has listed member 2, a later member list without it removes it as usual.
     one.transport.set_members([(MemberId(2), &[other.url()][..])]);
     one.transport.set_members([]);
     assert!(one.transport.urls_of(MemberId(2)).is_empty());
@@ -196,7 +197,8 @@ fn messages_are_dropped_and_reported_if_the_pipeline_is_full() {
     for number in 1..=100 {
         one.send(append(2, 1, number, 1));
     }
-    // 64 messages are in the queue, and the 4 connections may have taken one each.
+    // Of the 100 messages, 64 fit into the queue, and each of the 4 connections may have taken one more. The other 32
+    // to 36 are dropped.
     one.handler.wait("the drops", |record| {
         let reports = record.unreachable.len();
         assert!(reports <= 36, "{reports}");
@@ -216,7 +218,7 @@ fn a_proposal_comes_back_only_if_no_part_of_it_was_sent() {
         common::add_remote(&one, 2, &format!("http://{}", listener.local_addr().unwrap()));
         let peer = accepts.then(|| {
             std::thread::spawn(move || {
-                // The connection ends without a response.
+                // Close the connection without sending a response.
                 let (mut socket, _) = listener.accept().unwrap();
                 socket.read(&mut [0; 100]).unwrap()
             })
@@ -244,7 +246,7 @@ fn a_removed_member_learns_of_its_removal() {
     other.handler.wait("the removal", |record| {
         (record.removed_from_cluster > 0).then_some(())
     });
-    // Its messages are refused.
+    // Messages from the removed member are refused.
     let before = one.handler.wait("", |record| Some(record.delivered.len()));
     let response = common::raw(
         one.address,
@@ -343,7 +345,7 @@ fn an_incomplete_snapshot_leaves_no_file() {
     let mut body = bytes::BytesMut::new();
     rafthttp::message_codec::encode(&snapshot_message(9), &mut body);
     body.extend_from_slice(&[1; 100_000]);
-    // The request announces ten more bytes than it has.
+    // The request's `Content-Length` promises ten more bytes than we send.
     let mut request = post("/raft/snapshot", 1, &[&body[..], &[0; 10]].concat());
     request.truncate(request.len() - 10);
     {
@@ -358,7 +360,7 @@ fn an_incomplete_snapshot_leaves_no_file() {
             .then_some(())
     });
     assert_eq!(other.handler.files(), [""; 0]);
-    // A complete file that the member refuses.
+    // Send a data file that arrives completely, but that the member refuses as damaged.
     let mut body = bytes::BytesMut::new();
     rafthttp::message_codec::encode(&snapshot_message(9), &mut body);
     body.extend_from_slice(b"damaged");
@@ -388,7 +390,8 @@ fn requests_outside_of_raft_are_passed_to_the_member() {
         assert_eq!(request.header("authorization"), Some("token"));
         Some(())
     });
-    // The connection ends as it does in Go when a handler panics.
+    // If the handler drops a request without responding, the connection is closed, as it is in Go when a handler
+    // panics.
     assert_eq!(
         one.call(&other.url(), Call::get("/silent", timeout)),
         Err(CallError::Failed("EOF".into()))

@@ -185,7 +185,8 @@ mod tests {
             let cert = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
             common_name(cert.der())
         };
-        // A custom type with the OID of the common name, since rcgen keeps only one attribute of each type.
+        // Add a second common name. rcgen keeps only one attribute of each type, so we disguise it as a custom type
+        // with the common name's OID.
         let again = DnType::CustomDnType(vec![2, 5, 4, 3]);
         assert_eq!(subject(&[]), "");
         assert_eq!(subject(&[(DnType::OrganizationName, "o")]), "");

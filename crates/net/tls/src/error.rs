@@ -38,13 +38,13 @@ pub enum Error {
     /// The content of a file is invalid, or two files do not match.
     #[error("{0}")]
     Content(
-        /// Go's text.
+        /// The error message, worded as in Go.
         String,
     ),
     /// The settings are invalid.
     #[error("{0}")]
     Settings(
-        /// Why.
+        /// What is wrong with the settings.
         String,
     ),
 }
@@ -64,7 +64,7 @@ impl Error {
         }
     }
 
-    /// Whether a file does not exist. etcd logs this case differently.
+    /// Whether the error is that a file doesn't exist. etcd logs that case differently from other errors.
     pub fn is_missing_file(&self) -> bool {
         matches!(self, Error::File { missing: true, .. })
     }

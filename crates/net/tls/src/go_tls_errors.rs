@@ -15,7 +15,8 @@ pub fn go_error_text(error: &Error) -> String {
         Error::InvalidCertificate(CertificateError::Other(OtherError(why))) if why.is::<Refusal>() => {
             return why.to_string();
         }
-        // This error is used only for `allowed_cns` and `allowed_hostnames`. The text is etcd's.
+        // Our verifier returns this error only when a certificate matches neither `allowed_cns` nor
+        // `allowed_hostnames`. We use etcd's text for that case.
         Error::InvalidCertificate(CertificateError::NotValidForName) => {
             return "client certificate authentication failed".to_owned();
         }

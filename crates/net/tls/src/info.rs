@@ -26,7 +26,8 @@ impl Version {
         }
     }
 
-    /// Parses a name. The empty name is `None`. The error is etcd's (tlsutil/versions.go).
+    /// Parses a version name such as `TLS1.2`. Returns `None` for an empty name. The error text matches etcd's
+    /// (tlsutil/versions.go).
     pub fn parse(name: &str) -> Result<Option<Version>, String> {
         match name {
             "" => Ok(None),

@@ -15,13 +15,13 @@ use crate::{files, provider, verify};
 /// The certificates from a file that loaded successfully.
 #[derive(Debug)]
 pub struct Inspected {
-    /// When the file stops working, in seconds since 1970.
+    /// When the certificates in the file expire, in seconds since 1970.
     pub expiry: Option<i64>,
     certificates: Vec<CertificateDer<'static>>,
 }
 
 impl Inspected {
-    /// Reads a chain. It stops working when any of its certificates expires.
+    /// Reads a certificate chain and its private key. The chain expires as soon as any of its certificates does.
     ///
     /// # Errors
     /// If a file cannot be read, or the private key does not match.
@@ -49,8 +49,9 @@ impl Inspected {
 
     /// Whether a member that trusts `ca_file` would reject this chain for the `wanted` use.
     ///
-    /// Expiry is reported separately, so an expired chain is verified as of its last valid second instead of `now`.
-    /// Likewise, an unreadable CA file doesn't count as a rejection.
+    /// Expiry doesn't count as a rejection, because it is reported separately. An expired chain is therefore verified
+    /// at the last second of its validity instead of at `now`. An unreadable CA file doesn't count as a rejection
+    /// either.
     pub fn is_refused(&self, ca_file: &str, wanted: Use, now: Duration) -> bool {
         let (Ok(authorities), [leaf, intermediates @ ..]) =
             (verify::Authorities::load(ca_file, true), &self.certificates[..])

@@ -14,8 +14,9 @@ use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
 use crate::certificate::{Use, is_good_for};
 use crate::provider;
 
-/// Looks for a chain from `leaf` through `intermediates` to one of `anchors` in which every issuer is allowed to sign.
-/// `trusted` holds the full certificates that the anchors were made from.
+/// Looks for a certificate chain that leads from `leaf` through `intermediates` to one of `anchors`, and in which every
+/// issuer is allowed to sign certificates. A webpki trust anchor holds only part of a certificate, so `trusted`
+/// supplies the anchors' full certificates.
 pub(crate) fn check_chain(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -82,7 +83,8 @@ impl ExtendedKeyUsageValidator for UsageCheckedElsewhere {
     }
 }
 
-/// Checks an issuer with `below` other issuers between it and the leaf.
+/// Checks that the certificate `der` may act as an issuer in a chain. `below` is the number of intermediate CAs between
+/// it and the leaf.
 pub(crate) fn check_issuer(
     der: &CertificateDer<'_>,
     below: usize,
@@ -114,7 +116,8 @@ fn check_dates(cert: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> 
     }
 }
 
-/// Whether a certificate is allowed to sign others. X.509 version 1 has no CA flag, so those certificates always are.
+/// Whether a certificate is allowed to sign other certificates. An X.509 version 1 certificate has no CA flag to check,
+/// so it is always allowed to.
 fn may_sign(cert: &X509Certificate<'_>) -> bool {
     let signs = cert
         .key_usage()

@@ -47,8 +47,8 @@ impl<T> FileBacked<T> {
         &self.value
     }
 
-    /// Reads the files again if they have changed. Returns whether there is a new value. An error is returned once for
-    /// each change.
+    /// Reads the files again if they have changed, and returns whether there is a new value. If the files are unusable,
+    /// the error is returned only once, until they change again.
     fn reload(&mut self, provider: &CryptoProvider) -> Result<bool, Error> {
         let stamps = stamps(&self.files);
         if self.stamps.as_ref() == Some(&stamps) {
@@ -62,8 +62,9 @@ impl<T> FileBacked<T> {
                 Ok(true)
             }
             Err(error) => {
-                // Bad content won't improve until the file changes, but an I/O error may be transient (such as running
-                // out of file descriptors), so that is retried.
+                // If the content is invalid, remember the files' metadata, so that we don't read them again until they
+                // change. After an I/O error we retry next time, because the error may be temporary, such as running
+                // out of file descriptors.
                 let is_content = matches!(error, Error::Content(_));
                 self.stamps = is_content.then_some(stamps);
                 if !is_content && self.failure.as_ref() == Some(&error) {
@@ -98,7 +99,7 @@ pub trait ReloadObserver: std::fmt::Debug + Send + Sync {
     fn cannot_use(&self, part: Part, error: &Error);
 }
 
-/// The files of one side.
+/// The certificate, key, CAs and revocation list that a TLS client or server has loaded.
 #[derive(Debug)]
 pub(crate) struct TlsFiles {
     pub(crate) pair: Option<FileBacked<Arc<CertifiedKey>>>,
@@ -111,9 +112,11 @@ impl TlsFiles {
         self.revocations.as_ref().map(|list| list.value().clone())
     }
 
-    /// Loads the certificate and key in `pair` if they are named, and the CAs and revocation list if the other side is
-    /// to be `verified`. An unreadable revocation list is not an error here, but every certificate is rejected until it
-    /// can be read.
+    /// Loads the certificate and key files named in `pair`, if any. If `verified` is set, we verify the other side's
+    /// certificate, so this also loads the CAs and the revocation list.
+    ///
+    /// An unreadable revocation list doesn't make this fail. Instead, every certificate is rejected until the list can
+    /// be read.
     pub(crate) fn new(
         pair: (&str, &str),
         verified: bool,

@@ -110,7 +110,7 @@ mod tests {
             let cert = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
             cert.der().clone()
         };
-        // DER puts a zero before the first number.
+        // The serial number `ab01` has its top bit set, so DER adds a leading zero byte to it.
         let (high, low, other) = (cert(&[0xab, 1]), cert(&[5]), cert(&[6]));
         let (first, second) = (list(&[&[0xab, 1]]), list(&[&[5], &[7]]));
         let der = RevokedSerials::parse(first.der()).unwrap();

@@ -9,7 +9,8 @@ use crate::error::Error;
 use crate::info::Info;
 use crate::reload::{ReloadObserver, TlsFiles};
 
-/// Makes the configuration of one side from the settings, the protocols for ALPN and the files.
+/// A function that builds a rustls client or server configuration from the settings, the ALPN protocols and the loaded
+/// files.
 pub(crate) type Make<C> = fn(&Info, &[Vec<u8>], &Arc<CryptoProvider>, &TlsFiles) -> Result<Arc<C>, Error>;
 
 /// A TLS configuration that follows changes to its files. Use it as [`ClientSide`](crate::ClientSide) or
@@ -65,8 +66,8 @@ impl<C> Side<C> {
         matches!(list, Some(Ok(revoked)) if revoked.find(&shown).is_some())
     }
 
-    /// Returns the configuration, first reloading any changed files. If they are unusable, the last good one is
-    /// returned.
+    /// Returns the rustls configuration, after reloading any files that have changed. If the new files are unusable,
+    /// returns the last configuration that worked.
     pub fn config(&self) -> Arc<C> {
         let mut current = mutex::lock(&self.current);
         let (files, config) = &mut *current;

@@ -60,7 +60,7 @@ impl Authorities {
         })
     }
 
-    /// Searches a chain of issuers that is valid by Go's rules.
+    /// Looks for a chain of issuers for `cert` that is valid by Go's rules.
     fn check_issuers(
         &self,
         cert: &CertificateDer<'_>,
@@ -98,8 +98,11 @@ impl Authorities {
     }
 }
 
-/// Replaces a rustls error with the one that Go would report. Go checks the validity dates first, which rustls never
-/// reaches for a version 1 certificate. rustls also has no specific error for an untrusted leaf that is marked as a CA.
+/// Replaces a rustls error with the error that Go would report for this certificate.
+///
+/// Go checks the validity dates first, so a date error takes priority. rustls rejects a version 1 certificate before it
+/// even looks at the dates. rustls also gives only a generic error for an untrusted leaf that is marked as a CA, which
+/// we turn into "unknown issuer".
 fn with_go_reason(error: RustlsError, cert: &CertificateDer<'_>, now: UnixTime) -> RustlsError {
     match (issuers::date_error(cert, now), error) {
         (Some(error), _) => error.into(),
@@ -135,7 +138,8 @@ impl CertificateRules {
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), RustlsError> {
         if !self.allows_names_of(end_entity) {
-            // This variant is safe to use as our marker, since rustls reports host names as `NotValidForNameContext`.
+            // `go_error_text` recognises this variant as "not in the list of allowed names". It can't be confused with
+            // a wrong host name, which rustls reports as `NotValidForNameContext`.
             return Err(RustlsError::InvalidCertificate(CertificateError::NotValidForName));
         }
         let refusal = match &self.revocations {
@@ -163,8 +167,8 @@ impl CertificateRules {
     }
 }
 
-/// Whether a certificate is valid for a host (Go's `Certificate.VerifyHostname`). An invalid host name, such as one
-/// with a wildcard, must be in the certificate literally.
+/// Whether a certificate is valid for `host`, as in Go's `Certificate.VerifyHostname`. If `host` isn't a valid host
+/// name, for example because it has a wildcard, the certificate must contain exactly that text.
 pub(crate) fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
     let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     match ServerName::try_from(address.unwrap_or(host)) {
@@ -267,7 +271,7 @@ impl ClientCertVerifier for ClientVerifier {
 /// Verifies the certificates of servers.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
-    /// `None` accepts any server.
+    /// The trusted CAs and the extra rules for the server's certificate. With `None`, any certificate is accepted.
     authorities: Option<(Arc<Authorities>, CertificateRules)>,
     inner: Option<Arc<WebPkiServerVerifier>>,
     /// Overrides the host name that the certificate must match.
@@ -316,7 +320,8 @@ impl ServerCertVerifier for ServerVerifier {
         let verified = match &self.inner {
             Some(inner) => {
                 match inner.verify_server_cert(end_entity, intermediates, name, ocsp_response, now) {
-                    // rustls checks the name last, so the chain is fine. Check the name again by Go's looser rules.
+                    // rustls checks the host name last, so this error means that the chain itself is trusted. Check the
+                    // name again by Go's looser rules.
                     Err(RustlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
                         ..
                     })) => check_name(end_entity, name),

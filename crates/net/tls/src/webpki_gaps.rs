@@ -52,12 +52,14 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// `below` is the number of intermediate CAs from the leaf up to and including this certificate.
+    /// Whether a valid chain leads from the certificate `der` to a trusted CA. `below` is the position of `der` in the
+    /// chain: 0 for the leaf, 1 for the intermediate CA that issued the leaf, and so on.
     fn reaches_authority(&mut self, der: &CertificateDer<'_>, below: usize) -> bool {
         let Some(cert) = parse(der).filter(|cert| is_understood(cert) && has_canonical_end(der, cert)) else {
             return false;
         };
-        // A certificate of version 1 can't say whether it is a CA, so it may sign only if it is trusted itself.
+        // Every intermediate certificate (`below > 0`) must be marked as a CA. X.509 version 1 has no such mark, so a
+        // version 1 certificate can only sign others if it is in the trusted CA file itself.
         if below > INTERMEDIATES_MAX || (below > 0 && !cert.is_ca()) {
             return false;
         }
@@ -70,7 +72,8 @@ impl Search<'_> {
             })
     }
 
-    /// Go's `CheckSignatureFrom` and `isValid`, except that an issuer with constraints is never accepted.
+    /// Whether the certificate `der` is a valid issuer of `cert`. This follows Go's `CheckSignatureFrom` and `isValid`,
+    /// except that we never accept an issuer with constraints.
     fn has_issued(&mut self, der: &CertificateDer<'_>, cert: &X509Certificate<'_>, below: usize) -> bool {
         let Some(issuer) = parse(der).filter(|issuer| issuer.subject().as_raw() == cert.issuer().as_raw())
         else {
@@ -110,7 +113,8 @@ fn is_understood(cert: &X509Certificate<'_>) -> bool {
 /// Whether an extension is safe to accept: it is well-formed, and either we check it or Go ignores it.
 fn is_harmless(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
-        // Reject names that we can't parse. They would count as no names, which lets a peer connect from any address.
+        // Reject a certificate with subject alternative names that we can't parse. It would otherwise look like a
+        // certificate without any names, and a peer with such a certificate may connect from any address.
         ParsedExtension::SubjectAlternativeName(names) => {
             let mut has_usable_name = false;
             for name in &names.general_names {
@@ -129,7 +133,8 @@ fn is_harmless(extension: &X509Extension<'_>) -> bool {
             }
             has_usable_name || !extension.critical
         }
-        // Policies restrict nothing unless a policy constraint demands them, but Go refuses one that is listed twice.
+        // Certificate policies only restrict a chain if a policy constraint requires them, so we can accept them. Like
+        // Go, we refuse a certificate that lists the same policy twice.
         ParsedExtension::CertificatePolicies(policies) => {
             let distinct: HashSet<_> = policies.iter().map(|policy| &policy.policy_id).collect();
             distinct.len() == policies.len()
@@ -334,7 +339,8 @@ mod tests {
         };
         let check = |what: &str, authority: Change, cert: Change, expect: bool| {
             let shown = CertifiedIssuer::self_signed(params("ca", authority), &keys[0]).unwrap();
-            // The signer has the authority's key, and also its name unless the name is the fault.
+            // `signer` issues the certificate, but the verifier gets `shown` as its trusted CA. The two have the same
+            // key, and the same name unless the test case changes it.
             let signer = CertifiedIssuer::self_signed(params("ca", |_| {}), &keys[0]).unwrap();
             let cert = params("cert", cert).signed_by(&keys[1], &signer).unwrap();
             let now = UnixTime::since_unix_epoch(Duration::from_secs(60 * 31_557_600));

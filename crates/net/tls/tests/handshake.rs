@@ -85,7 +85,8 @@ impl Folder {
         self.write(&format!("{name}.key"), &key.serialize_pem());
     }
 
-    /// Settings with a certificate, its key and an authority from this folder. An empty name stands for none.
+    /// Builds TLS settings from files in this folder. `pair` names a certificate and its key, and `ca` names the
+    /// trusted CA file. Either may be empty to leave it out.
     fn info(&self, pair: &str, ca: &str) -> Info {
         let file = |end: &str| match pair {
             "" => String::new(),
@@ -173,7 +174,8 @@ fn certificates_are_accepted_by_the_rules_of_go() {
     let usage =
         "server: tls: failed to verify certificate: x509: certificate specifies an incompatible key usage";
     for (server, client, name, expect) in [
-        // The server's certificate and authority, the client's certificate and authority, and the name of the host.
+        // Each case has the server's (certificate, trusted CA), the client's (certificate, trusted CA), the host name
+        // to connect to, and the expected error.
         (("server", ""), ("", "ca.crt"), "localhost", String::new()),
         (("server", ""), ("", "ca.crt"), "127.0.0.1", String::new()),
         (
@@ -224,7 +226,7 @@ fn certificates_are_accepted_by_the_rules_of_go() {
             "localhost",
             usage.into(),
         ),
-        // Certificates that are marked as an authority's and are trusted themselves.
+        // Self-signed certificates that are marked as a CA, and are themselves in the trusted CA file.
         (
             ("self", "self.crt"),
             ("self", "self.crt"),
@@ -387,7 +389,8 @@ fn only_a_valid_authority_may_sign_certificates() {
         }
     }
 
-    // A trusted certificate that isn't allowed to sign others can still be presented itself.
+    // A certificate in the trusted CA file is accepted when a peer presents it directly, even if it isn't allowed to
+    // sign other certificates.
     let mut pinned = params();
     pinned.is_ca = IsCa::ExplicitNoCa;
     folder.self_signed("pinned", pinned);
@@ -453,7 +456,7 @@ fn certificates_of_x509_version_1_are_accepted() {
             outcome(&folder.info("v1", ""), &trusting, "localhost").map(drop),
             Ok(())
         );
-        // A client that presents the certificate with another key.
+        // A client that presents the certificate but signs with a different private key must be rejected.
         let mut config = (*ClientSide::new(&client, &[]).unwrap().config()).clone();
         let cert = CertificateDer::from_pem_file(folder.path("v1.crt")).unwrap();
         let key = PrivateKeyDer::from_pem_file(folder.path("other.key")).unwrap();
@@ -533,7 +536,8 @@ fn only_the_allowed_versions_and_suites_are_used() {
         .unwrap_err()
         .to_string();
     assert!(error.contains(absent), "{error}");
-    // The same list leaves TLS 1.3 enabled.
+    // A list with only that unsupported suite is accepted if TLS 1.3 is allowed, because the list doesn't apply to TLS
+    // 1.3.
     outcome(&set(None, None, &[absent]), &client(new, None), "localhost").unwrap();
 }
 
@@ -571,7 +575,7 @@ fn changed_files_are_used_at_the_next_handshake_unless_they_are_invalid() {
     let first = cert(&client).unwrap();
     assert!(Arc::ptr_eq(&server.config(), &server.config()));
 
-    // Certificate and key are replaced one after the other.
+    // Replace the certificate first and its key later. While the two don't match, the server keeps using the old pair.
     copy("client.crt", "server.crt");
     assert_eq!(cert(&client).unwrap(), first);
     assert_eq!(cert(&client).unwrap(), first);
@@ -586,7 +590,7 @@ fn changed_files_are_used_at_the_next_handshake_unless_they_are_invalid() {
     let missing = format!("open {}: no such file or directory", folder.path("server.key"));
     assert_eq!(reports.take(), [(Part::Pair, missing)], "once");
 
-    // The authorities are replaced.
+    // Replace the trusted CA file. While it is only half written, the server keeps trusting the old CA.
     let text = fs::read_to_string(folder.path("server.crt")).unwrap();
     folder.write("trusted.crt", &text[..text.len() / 2]);
     cert(&client).unwrap();
@@ -666,7 +670,8 @@ fn revoked_certificates_are_refused_on_both_sides() {
     folder.write("list.crl", &revocations(&[[0x33]]));
     assert_eq!(connect("later"), revoked("33"));
     assert_eq!(connect("bad"), Ok(()));
-    // A revoked certificate that is itself trusted, and one of X.509 version 1.
+    // Revocation also applies to a certificate that is itself in the trusted CA file, and to an X.509 version 1
+    // certificate.
     for (pair, ca) in [("self", "self.crt"), ("v1", "openssl-ca.crt")] {
         let cert = CertificateDer::from_pem_file(folder.path(&format!("{pair}.crt"))).unwrap();
         let (_, cert) = x509_parser::parse_x509_certificate(&cert).unwrap();
@@ -726,7 +731,7 @@ fn certificates_must_have_one_of_the_allowed_names() {
                 false => Err(format!("server: {FAILED}")),
             };
             assert_eq!(result, expect, "{pair}: {cns:?} {hostnames:?}");
-            // The rule applies to the certificates of servers, too.
+            // The lists of allowed names also apply when a client checks a server's certificate.
             let result = outcome(&other, &demanding, if pair == "m1" { "127.0.0.1" } else { "::1" });
             assert_eq!(
                 result.is_ok(),

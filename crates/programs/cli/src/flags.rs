@@ -14,11 +14,11 @@ use types::MemberId;
 /// The kind of value that a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// `--f`, `--f=true`.
+    /// A boolean, written as `--flag` or `--flag=true`.
     Bool,
     /// A string.
     Text,
-    /// A string that may be omitted: `--f` or `--f TEXT`.
+    /// An optional string, written as `--flag` or `--flag TEXT`.
     OptionalText,
     /// Comma-separated strings. Repeating the flag appends to the list.
     List,
@@ -77,8 +77,8 @@ impl Flag {
         }
     }
 
-    /// Converts the flag to a clap argument. `is_page` selects the simplified form for help and completion, which hides
-    /// that a switch `--f` can also be written `--f=true`.
+    /// Converts the flag to a clap argument. Set `is_page` if the argument is for a help page or a completion script,
+    /// and not for parsing. It then shows a boolean flag simply as `--flag`, without the optional `=true`.
     fn arg(&self, is_page: bool) -> Arg {
         let arg = Arg::new(self.name)
             .long(self.name)
@@ -87,8 +87,8 @@ impl Flag {
         if is_page && self.default == "false" {
             return arg.action(ArgAction::SetTrue);
         }
-        // List the formats only for completion. When parsing, we reject an unknown format ourselves, with etcd's
-        // message.
+        // Tell clap the valid output formats only for help and completion (`is_page`). When parsing, we reject an
+        // unknown format ourselves, so that the message matches etcd's.
         let arg = match is_page && self.name == WRITE_OUT.name {
             true => arg.value_parser(["fields", "json", "protobuf", "simple", "table"]),
             false => arg,
@@ -124,7 +124,7 @@ impl Flag {
     }
 }
 
-/// A command: its words, its flags and its purpose.
+/// The definition of a command: its name, its flags and its help text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Command {
     /// The words that name the command, such as `&["lease", "grant"]`.
@@ -216,7 +216,8 @@ impl Tool {
         let Some(command) = self.commands.iter().find(|command| command.path == path) else {
             return Err(clap::Error::new(ErrorKind::MissingSubcommand));
         };
-        // etcd checks for conflicting variables only in commands that connect.
+        // It is an error to set a global flag both on the command line and in an environment variable. As in etcd, this
+        // only applies to commands that connect to a cluster.
         let connects = !matches!(command.path, ["version"] | ["snapshot", "status" | "restore"]);
         for flag in self.globals.iter().filter(|_| connects) {
             if let (Some(ValueSource::CommandLine), Some(variable)) =
@@ -240,8 +241,8 @@ impl Tool {
         })
     }
 
-    /// Separates the words of the command from the other arguments. pflag accepts flags anywhere, but clap wants them
-    /// after the command.
+    /// Splits a command line into the words that name the command (such as `lease grant`) and all other arguments.
+    /// etcd's tools accept flags anywhere on the line, but clap expects them after the command's name.
     fn split<'a>(&self, line: &'a [String]) -> (Vec<&'a str>, Vec<&'a str>) {
         let flags = || {
             let of_commands = self.commands.iter().flat_map(|command| command.flags);
@@ -267,8 +268,8 @@ impl Tool {
             } else {
                 rest.push(arg);
                 let needs_next = match arg.strip_prefix("--") {
-                    // Stop at an unknown flag. We can't tell if it takes a value, so let clap report the flag instead
-                    // of a wrong command.
+                    // Stop at an unknown flag, because we can't tell whether the next word is its value or part of the
+                    // command's name. clap will then report the unknown flag, instead of an unknown command.
                     Some(name) if !name.contains('=') && !is_known(name) => break,
                     Some(name) => takes_value(&|flag| flag.name == name),
                     None => {
@@ -283,8 +284,8 @@ impl Tool {
         (words, rest)
     }
 
-    /// Makes a clap error more helpful. A request for help or a missing command becomes a short help page, and an
-    /// unknown command gets a suggestion, such as the other tool if that has the command.
+    /// Makes a clap error more helpful. If the user asked for help or gave no command, the error becomes a short help
+    /// page. For an unknown command we add a suggestion, for example to use `etcdutl` instead of `etcdctl`.
     fn explain(&self, program: &str, words: &[&str], mut error: clap::Error) -> clap::Error {
         let has_words = |command: &Command| command.path.starts_with(words);
         let mut synonyms = self.synonyms.iter();
@@ -326,7 +327,8 @@ impl Tool {
                     {
                         return error;
                     }
-                    // Drop clap's tip on passing the argument as a value, which is hardly ever what the user meant.
+                    // We have no tip for other unknown flags. We still remove clap's tip, which explains how to pass
+                    // the flag as a positional value and is hardly ever what the user meant.
                     _ => "",
                 };
                 error.remove(ContextKind::Suggested);
@@ -339,8 +341,8 @@ impl Tool {
         }
     }
 
-    /// Builds the tool's clap command. `program` is the name that the user typed. `is_page` selects the simplified form
-    /// for help and completion.
+    /// Builds the tool's clap command. `program` is the name that the user typed. Set `is_page` to get a simplified
+    /// command for help pages and completion scripts, instead of the command for parsing.
     pub(crate) fn clap(&self, program: &str, is_page: bool) -> clap::Command {
         self.clap_with(program, is_page, self.commands)
     }
@@ -349,8 +351,8 @@ impl Tool {
         let globals = self.globals.iter().map(|flag| {
             let arg = flag.arg(is_page).global(true);
             match self.variable(flag) {
-                // Name the value after the variable, so that clap's error about an invalid value points to the
-                // variable.
+                // This flag is set by an environment variable. Use the variable's name as clap's value name, so that an
+                // error about an invalid value mentions the variable.
                 Some(variable) if !is_page => arg.value_name(variable.clone()).env(variable),
                 _ => arg,
             }
@@ -546,7 +548,8 @@ mod tests {
         tool.parse("my tool", &args)
     }
 
-    /// The command, the other arguments and the given flags, or the first line of the error.
+    /// Parses `line`, and describes the result as text: the command, its arguments and the flags that were set. If
+    /// parsing fails, returns the first line of the error.
     fn outcome(line: &str) -> String {
         let parsed = match parse(&TOOL, line) {
             Ok(parsed) => parsed,

@@ -15,7 +15,8 @@ macro_rules! say {
     ($($arg:tt)*) => { $crate::say_line(format_args!($($arg)*)) };
 }
 
-/// Prints a line to standard error. Unlike `eprintln!`, it doesn't panic on failure, which could cost `lock` its lease.
+/// Prints a line to standard error. Unlike `eprintln!`, it doesn't panic if the write fails. In the `lock` command, a
+/// panic would stop the lease renewals and so lose the lock.
 macro_rules! note {
     ($($arg:tt)*) => { $crate::note_line(format_args!($($arg)*)) };
 }
@@ -47,7 +48,8 @@ pub fn utl(program: &str, args: &[String]) -> ExitCode {
 
 /// Rejects arguments that aren't UTF-8. A lossy conversion would make a command write or delete the wrong key.
 fn check_arguments() -> Result<(), Failure> {
-    // A variable that isn't UTF-8 would look unset, so the command would silently run without that password or key.
+    // Reject environment variables that aren't UTF-8 as well. They would look unset, so the command would silently run
+    // without a setting such as its password.
     let mut variables =
         std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCDCTL_"));
     if let Some((name, _)) = variables.find(|(_, value)| value.to_str().is_none()) {
@@ -99,7 +101,8 @@ fn say_bytes(line: &[u8]) {
     });
 }
 
-/// Writes to standard output, or ends the program. It ends quietly if the reader has closed the pipe.
+/// Writes to standard output, and exits the program if that fails. If the reader has closed the pipe, it exits without
+/// an error message.
 fn write_stdout(write: impl FnOnce(&mut StdoutLock<'_>) -> io::Result<()>) {
     progress::clear();
     let mut stdout = io::stdout().lock();
@@ -131,12 +134,12 @@ fn finish(result: Result<(), Failure>) -> ExitCode {
 struct Failure {
     code: u8,
     text: String,
-    /// Printed on a line of its own, unless it is empty.
+    /// Advice for the user, printed on its own line after the error. Empty if there is none.
     tip: String,
     cause: Cause,
 }
 
-/// The failures that a command handles differently from the rest.
+/// The cause of a failure, for the few causes that some command needs to handle specially.
 #[derive(Debug, PartialEq, Eq)]
 enum Cause {
     /// A data file or a snapshot is damaged.
@@ -185,7 +188,8 @@ impl Failure {
 
     /// Adds a tip that points to `--help`, if the failure is about wrong arguments or input and has no tip yet.
     fn with_help(self, program: &str, command: &flags::Command) -> Failure {
-        // `lock` passes on the exit code of the command that it ran, so `EXIT_INVALID_INPUT` means nothing there.
+        // `lock` passes on the exit code of the user's command. That code may happen to equal `EXIT_INVALID_INPUT`, so
+        // for `lock` it doesn't indicate a usage error.
         let is_about_usage = match command.path {
             ["lock"] => self.code == EXIT_BAD_ARGS,
             _ => [EXIT_BAD_ARGS, EXIT_INVALID_INPUT].contains(&self.code),
@@ -262,7 +266,8 @@ fn tip(message: &str) -> &'static str {
 }
 
 impl From<api::error::Status> for Failure {
-    /// Prints etcd's own errors as plain text, and all others as gRPC clients do.
+    /// Converts a gRPC status. For one of etcd's own errors, only the message is shown. Other errors are formatted as
+    /// Go's gRPC client would print them.
     fn from(status: api::error::Status) -> Failure {
         if api::error::from_message(&status.message).is_some() {
             let tip = tip(&status.message);
@@ -289,13 +294,14 @@ impl From<client::Error> for Failure {
 }
 
 impl From<clap::Error> for Failure {
-    /// A request for help is printed here and is no error.
+    /// Converts a clap error. clap also reports `--help` as an error, in which case we print the help here and exit
+    /// with code 0.
     fn from(error: clap::Error) -> Failure {
         if !error.use_stderr() {
             let _ = error.print();
             return Failure::new(0, "");
         }
-        // `finish` adds a prefix of its own.
+        // Strip clap's "error: " prefix, because `finish` adds its own prefix when it prints the failure.
         let text = error.render().to_string();
         Failure::new(EXIT_ERROR, text.trim_start_matches("error: ").trim_end())
     }

@@ -13,7 +13,8 @@ const BORDERS: TableStyle = TableStyle::new()
     .content_lines(ContentLineStyle::new('│', '│', '│'))
     .bottom_border(LineStyle::new('└', '─', '┴', '┘'));
 
-/// The table, or the lists, without a newline at the end.
+/// Renders the rows as a table, or in a narrower layout if the table doesn't fit the terminal. The result has no
+/// trailing newline.
 pub(crate) fn render(head: &[&str], rows: &[Vec<String>]) -> String {
     let table = draw(head, rows);
     let width = table.lines().next().unwrap_or_default().chars().count();
@@ -68,7 +69,8 @@ fn draw(head: &[&str], rows: &[Vec<String>]) -> String {
     table.load_style(BORDERS).add_rows(rows);
     let widths = table.column_max_content_widths();
     table.set_header(head.iter().enumerate().map(|(at, name)| {
-        // If a title cannot be centred exactly, etcdctl puts the spare space on the right and comfy-table on the left.
+        // If a title can't be centred exactly, etcd's etcdctl puts the spare space on the right, whereas comfy-table
+        // puts it on the left. Appending a space to the title makes our output match etcd's.
         let has_room = widths
             .get(at)
             .is_some_and(|&width| usize::from(width) > name.len());

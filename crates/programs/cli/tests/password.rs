@@ -1,5 +1,5 @@
-//! Tests the password prompt on a pseudo-terminal. The test starts itself twice: as a shell, and from there as the
-//! tool.
+//! Tests the password prompt on a pseudo-terminal. The test program runs a copy of itself that plays the part of a
+//! shell, and that copy runs another copy that plays the part of `etcdctl`.
 #![allow(clippy::unwrap_used)]
 
 use std::fs::File;
@@ -60,11 +60,13 @@ fn ctrl_c_at_the_prompt_restores_the_echo() {
     assert!(shell.wait().unwrap().success());
 }
 
-/// The system resets a terminal when the first process of its session ends, so the tool must not be that process.
+/// Plays the part of a shell that starts the tool. We need this extra process because the system resets a terminal when
+/// its session leader exits, which would hide whether the tool itself had restored the terminal.
 fn shell() {
     setsid().unwrap();
     ioctl_tiocsctty(std::io::stdin()).unwrap();
-    // The terminal may send the signal to both processes.
+    // Ctrl-C may send SIGINT to this shell process as well as to the tool, so install a handler that keeps the shell
+    // alive.
     signal_hook::flag::register(SIGINT, Arc::<AtomicBool>::default()).unwrap();
     let status = start("tool").status().unwrap();
     assert_eq!(status.signal(), Some(SIGINT));

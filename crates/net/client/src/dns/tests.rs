@@ -14,7 +14,7 @@ struct Reply {
     code: u8,
     /// The port and the priority of each record.
     records: &'static [(u8, u8)],
-    /// Whether the response over UDP is truncated in the last record, and marked as such.
+    /// Whether to cut off the UDP response in the middle of its last record, and set the "truncated" flag.
     is_cut: bool,
 }
 
@@ -46,7 +46,8 @@ fn respond(question: &[u8], replies: Replies, over_udp: bool) -> Vec<u8> {
     let counts = [0, 1, 0, reply.records.len() as u8, 0, 0, 0, 0];
     let mut message = [&question[..2], &flags, &counts, &question[12..at + 5]].concat();
     for (port, priority) in reply.records {
-        // Name, type, class, time to live, length; then priority, weight, port and target.
+        // The first line holds the record's name, type, class, TTL and data length. The second holds the SRV data:
+        // priority, weight, port and target.
         message.extend([0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 1, 0, 11]);
         message.extend([0, *priority, 0, 0, 0, *port, 1, b'a', 1, b'b', 0]);
     }
@@ -61,7 +62,7 @@ fn name_server(replies: Replies) -> SocketAddr {
     let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = tcp.local_addr().unwrap();
     let Ok(udp) = UdpSocket::bind(address) else {
-        // The UDP port with this number is in use.
+        // Another socket already has the UDP port with the same number as our TCP port, so start over with a new port.
         return name_server(replies);
     };
     thread::spawn(move || {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
-/// A metrics page. Families may be written in any order.
+/// A page of metrics in the Prometheus text format. Metric families (all the values with one metric name) may be
+/// written in any order.
 #[derive(Debug, Default)]
 pub struct Text {
     families: BTreeMap<String, String>,
@@ -11,7 +12,7 @@ pub struct Text {
 }
 
 impl Text {
-    /// Starts a family. The following values belong to it.
+    /// Starts a metric family by writing its `HELP` and `TYPE` lines. The values written next belong to this family.
     pub fn head(&mut self, name: &str, kind: &str, help: &str) {
         self.current = name.to_string();
         let family = self.families.entry(name.to_string()).or_default();

@@ -45,7 +45,8 @@ impl Recorder {
         self.changed.notify_all();
     }
 
-    /// Modifies the record, which also determines what the callbacks return.
+    /// Modifies the `Record`. Tests use this to control what the callbacks return, for example by marking a member as
+    /// removed.
     pub fn set(&self, change: impl FnOnce(&mut Record)) {
         self.note(change);
     }
@@ -253,7 +254,8 @@ pub fn introduce(one: &Member, other: &Member) {
     }
 }
 
-/// Registers a remote with `member`, by sending it a message from a non-member whose URL is in the headers.
+/// Makes `member` register `id` as a remote (a sender that isn't a known member), by sending it a message from `id`
+/// with `url` in the headers.
 pub fn add_remote(member: &Member, id: u64, url: &str) {
     let message = rafthttp::protobuf::encode(&Message::new(
         MessageKind::HeartbeatResponse,
@@ -274,7 +276,7 @@ pub fn message(kind: MessageKind, to: u64, from: u64, term: u64) -> Message {
     Message::new(kind, MemberId(to), MemberId(from), Term(term))
 }
 
-/// An append of `count` entries after `index`. All have the term of the previous entry.
+/// Builds an append message with `count` entries that follow `index`. They have the same term as the entry at `index`.
 pub fn append(to: u64, from: u64, index: u64, count: u64) -> Message {
     let mut message = message(MessageKind::Append, to, from, 5);
     message.log_term = Term(5);
@@ -297,7 +299,7 @@ pub fn raw(address: SocketAddr, request: &[u8]) -> String {
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     stream.write_all(request).unwrap();
     let mut response = Vec::new();
-    // The connection may also break after the response.
+    // Ignore a read error, because the server may reset the connection after sending its response.
     let _ = stream.read_to_end(&mut response);
     String::from_utf8_lossy(&response).into_owned()
 }

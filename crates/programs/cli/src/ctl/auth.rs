@@ -159,8 +159,9 @@ async fn enable(client: &Client) -> Result<(), Failure> {
     }
 }
 
-/// Warns if `root` has no password and this command has no client certificate, since the operator may just have locked
-/// themselves out. We can't warn earlier, because the API only reveals a missing password once authentication is on.
+/// Warns if `root` has no password and this command has no client certificate, because the operator may just have
+/// locked themselves out. We can only warn after enabling authentication, since the API doesn't reveal a missing
+/// password before that.
 async fn warn_of_lockout(context: &Context, client: &Client) {
     if context.has_certificate() {
         return;
@@ -178,8 +179,8 @@ async fn warn_of_lockout(context: &Context, client: &Client) {
     }
 }
 
-/// Sends a request that changes a user or role. Depending on the output format, prints the whole response, its header
-/// fields, or just `line`.
+/// Sends a request that changes a user or role, and prints the result. The `simple` format prints `line`, the `fields`
+/// format prints the response header, and the other formats print the whole response.
 async fn change(
     context: &Context,
     method: &str,
@@ -192,7 +193,8 @@ async fn change(
         return Ok(());
     }
     if context.printer.format == Format::Fields {
-        // All of these responses have the header as their first field.
+        // Every auth response has the header as its first field, so we can decode any of them as an
+        // `AuthEnableResponse`.
         let answer: pb::AuthEnableResponse = decode(&answer)?;
         context.printer.header(answer.header.as_ref());
     } else {
@@ -384,7 +386,7 @@ async fn role_get(context: &Context, client: &Client, role: &str) -> Result<(), 
     if context.printer.format == Format::Fields {
         context.printer.header(found.header.as_ref());
         for perm in &found.perm {
-            // etcdctl also prints two spaces.
+            // The double space after the colon matches the output of etcd's etcdctl.
             say!("\"PermType\" :  {}", perm.perm_type().as_str_name());
             say!(
                 "\"Key\" : {}\n\"RangeEnd\" : {}",
@@ -433,7 +435,8 @@ fn perm_range(context: &Context, args: &[String]) -> Result<(Bytes, Bytes), Fail
     let key = args.first().map(String::as_bytes).unwrap_or_default();
     let end = match args.get(1) {
         _ if key.is_empty() && prefix && from_key => return Err(both()),
-        // The range [\0, open end) has all keys.
+        // An empty key becomes `\0`, the smallest key. With `--prefix` or `--from-key`, the range end is `\0` too,
+        // which means "no upper limit", so the range covers all keys.
         _ if key.is_empty() => {
             let end: &[u8] = if prefix || from_key { b"\0" } else { b"" };
             return Ok((Bytes::from_static(b"\0"), Bytes::copy_from_slice(end)));

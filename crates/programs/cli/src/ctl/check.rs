@@ -141,11 +141,11 @@ impl Outcome {
     }
 }
 
-/// A different key for each write: a random number, followed by zeros up to the length.
+/// Generates a unique key for a write. After `prefix` comes a random number, padded with zeros to `length` bytes.
 fn random_key(prefix: &str, length: usize) -> Bytes {
     let mut key = Vec::with_capacity(prefix.len() + length);
     key.extend_from_slice(prefix.as_bytes());
-    // A varint begins with the low bits, so the first bytes differ.
+    // A varint starts with the number's low bits, so the keys differ right from the first byte after the prefix.
     prost::encoding::encode_varint(fastrand::u64(..) >> 1, &mut key);
     key.resize(prefix.len() + length, 0);
     key.into()
@@ -192,8 +192,8 @@ impl Run {
         })
     }
 
-    /// Has all clients send the puts that `feed` queues in `requests`, until the channel closes. Calls `step` after
-    /// each write.
+    /// Runs the writes. `feed` produces put requests, which arrive through `requests`, and all clients send them
+    /// concurrently until that channel is closed. Calls `step` after each write.
     async fn write(
         &self,
         feed: impl Future<Output = ()>,
@@ -341,7 +341,8 @@ pub(super) async fn perf(context: &Context) -> Result<(), Failure> {
     judge(&outcome, took, load.limit)
 }
 
-/// Prints which limits were met. Fails if one was not.
+/// Prints whether the measured throughput and latencies pass the check's thresholds. Fails if any of them doesn't, or
+/// if a write has failed.
 fn judge(outcome: &Outcome, took: Duration, limit: u32) -> Result<(), Failure> {
     let mut good = outcome.errors.is_empty();
     if !good {

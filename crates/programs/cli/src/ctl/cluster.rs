@@ -186,7 +186,8 @@ pub(super) async fn defrag(context: &Context) -> Result<(), Failure> {
     failed.map_or(Ok(()), |failure| Err(already_reported(failure)))
 }
 
-/// The failure for a command that has already printed its errors. It keeps only the tip.
+/// Converts a failure whose message has already been printed. The result has no message, so that only the tip is
+/// printed on exit.
 fn already_reported(failure: Failure) -> Failure {
     Failure::new(EXIT_ERROR, "").with_tip(failure.tip)
 }
@@ -379,7 +380,8 @@ pub(super) async fn status(context: &Context) -> Result<(), Failure> {
     match context.printer.format {
         Format::Json => say!("{}", json::line(&Value::Array(shown))),
         Format::Fields | Format::Protobuf => {}
-        // Keep the old columns for a 3.5 cluster, whose scripts expect "is leader" in the fifth column.
+        // If all members run 3.5, print the columns of etcdctl 3.5, because scripts written for it expect "is leader"
+        // in the fifth column.
         Format::Simple if rows.iter().all(|row| row[2].starts_with("3.5.")) => {
             for row in &rows {
                 say!("{}", STATUS_COLUMNS_3_5.map(|at| row[at].as_str()).join(", "));
@@ -476,7 +478,8 @@ pub(super) async fn hashkv(context: &Context) -> Result<(), Failure> {
             .printer
             .rows(&["endpoint", "hash", "hash_revision"], &rows),
     }
-    // Unlike `status`, this command prints the error a second time (etcd: ep_command.go epHashKVCommandFunc).
+    // The error has already been printed once. etcd's `endpoint hashkv` prints it again on exit, unlike
+    // `endpoint status`, so we do the same (etcd: ep_command.go epHashKVCommandFunc).
     failed.map_or(Ok(()), |failure| Err(failure.with_code(EXIT_ERROR)))
 }
 

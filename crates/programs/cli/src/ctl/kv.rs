@@ -138,7 +138,8 @@ pub(super) async fn get(context: &Context) -> Result<(), Failure> {
     context.printer.get(&answer)
 }
 
-/// Reads a range as a stream and joins the chunks. The last chunk has the header, the count and `more`.
+/// Reads a range with the streaming API, and merges the chunks into a single response. The server sends the header,
+/// `count` and `more` in the last chunk.
 async fn get_stream(
     client: &client::Client,
     request: &pb::RangeRequest,
@@ -231,7 +232,7 @@ pub(super) fn get_request(parsed: &Parsed) -> Result<pb::RangeRequest, Failure> 
     })
 }
 
-/// Warns if there are more than two arguments.
+/// Warns that any arguments after the first two are ignored.
 fn warn_of_ignored(parsed: &Parsed, hint: &str) {
     if let [_, _, ignored @ ..] = parsed.args.as_slice()
         && !ignored.is_empty()

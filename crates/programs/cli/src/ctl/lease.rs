@@ -60,8 +60,9 @@ pub(super) fn parse_id(text: &str, what: &str) -> Result<LeaseId, Failure> {
     })
 }
 
-/// Prints a lease response as JSON, with the header fields at the top level as in Go's client. Returns `false` for the
-/// `simple` and `fields` formats, which the caller prints itself, and fails for the remaining formats.
+/// Prints a lease response if the output format is JSON, with the header fields at the top level as in Go's client.
+/// Returns `false` for the `simple` and `fields` formats, which the caller has to print itself. The `protobuf` and
+/// `table` formats are an error.
 fn raw(
     context: &Context,
     header: Option<&pb::ResponseHeader>,
@@ -230,7 +231,7 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
             .ok_or_else(|| Failure::from(api::error::LEASE_NOT_FOUND).with_code(EXIT_BAD_CONNECTION))?;
         return print_renewed(context, &lease);
     }
-    // etcd: client/v3/lease.go, firstKeepAliveTimeout.
+    // Allow as much time for the first renewal as etcd's client does (client/v3/lease.go, firstKeepAliveTimeout).
     let first = context.config(Vec::new()).dial_timeout + Duration::from_secs(1);
     keep(&connection, id, first, |lease| print_renewed(context, lease)).await?;
     if context.printer.format == Format::Simple {
@@ -240,9 +241,11 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
     Err(Failure::from(api::error::LEASE_NOT_FOUND))
 }
 
-/// Keeps a lease alive until it is gone, renewing it every third of its TTL and passing each response to `see`. Fails
-/// over to another member if necessary. `first` is the time allowed for the first renewal, after which the lease is
-/// presumed expired (etcd: client/v3/lease.go).
+/// Renews a lease at intervals of a third of its TTL, until the lease is gone. Each response is passed to `see`. If the
+/// member is lost, renewals continue at another member.
+///
+/// If the first renewal doesn't succeed within `first`, we assume that the lease has expired (etcd:
+/// client/v3/lease.go).
 pub(super) async fn keep(
     connection: &Connection<'_>,
     id: LeaseId,
@@ -259,7 +262,8 @@ pub(super) async fn keep(
                     .iter()
                     .any(|old| old.message == status.message);
                 match is_old_token && may_log_in {
-                    // Treat a stale token as a lost connection, because reconnecting logs in again.
+                    // Report an outdated auth token as a lost connection. That makes us reconnect, which also logs in
+                    // again and gets a new token.
                     true => CallError::Connection(status),
                     false => status.into(),
                 }
@@ -305,7 +309,8 @@ fn print_renewed(context: &Context, lease: &pb::LeaseKeepAliveResponse) -> Resul
     )
 }
 
-/// Prints a lease's ID and TTL, or `line` in the `simple` format. `error` is an extra field for JSON output.
+/// Prints a lease's ID and TTL in the selected format. The `simple` format prints `line` instead. `error` is an extra
+/// field for JSON output.
 fn print(
     context: &Context,
     header: Option<&pb::ResponseHeader>,

@@ -36,7 +36,7 @@ pub(super) const ELECT: Command = command(
 )
 .flags(&[switch("listen", "Print each new leader instead of standing for election").short('l')]);
 
-/// The TTL of a candidate's lease, and of a lock with `--ttl=0` (etcd: concurrency/session.go).
+/// The lease TTL for `elect`, and for `lock` with `--ttl=0` (etcd: concurrency/session.go).
 const SESSION_SECONDS: i64 = 60;
 
 /// How long a command that has lost its lock may take to exit before it is killed.
@@ -64,13 +64,14 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     }
     if let Some((program, args)) = command.split_first() {
         let status = run(program, args, &entry, revision, &mut kept).await;
-        // Drop the renewal future, which is no longer polled but might be holding the connection's mutex.
+        // Drop the future that renews the lease. We no longer poll it, so if it were holding the connection's mutex,
+        // our next request would wait forever.
         drop(kept);
         let Some(status) = status.transpose() else {
             return Err(expired());
         };
-        // Keep trying to release the lock for one TTL, after which it expires anyway. A failure only causes a warning,
-        // because the exit code belongs to the command that we ran.
+        // Keep trying to release the lock for up to one lease TTL, after which the lock expires anyway. If releasing
+        // fails we only print a warning, because our exit code must be that of the command that we ran.
         let left = tokio::select! {
             left = super::within(session.ttl, entry.leave(&connection)) => left,
             _ = signal => leave(context, &connection, &entry).await,
@@ -91,8 +92,8 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// Waits for the lock. Returns a read of our own key, which is empty if our lease has expired, and the revision at
-/// which we acquired the lock. A signal aborts the wait and removes us from the queue.
+/// Waits until we hold the lock. Returns the result of reading our own key, and the revision at which we acquired the
+/// lock. The read finds no key if our lease has expired. A signal aborts the wait and removes us from the lock's queue.
 async fn hold(
     context: &Context,
     connection: &Connection<'_>,
@@ -101,7 +102,8 @@ async fn hold(
 ) -> Result<(pb::RangeResponse, Revision), Failure> {
     let first = async {
         let has_waited = entry.wait(connection).await?;
-        // Read our key even if we didn't wait, because our lease may have expired and passed the lock on.
+        // Check that our key still exists, even if we didn't have to wait. Our lease may have expired, in which case
+        // another client can have the lock.
         let own = entry.read(connection).await?;
         let revision = match has_waited {
             true => Revision(own.header.unwrap_or_default().revision),
@@ -119,13 +121,14 @@ async fn hold(
     held
 }
 
-/// Leaves the queue within the timeout of the command. If that fails, the key remains until the lease expires.
+/// Deletes our key from the queue of the lock or election, within `--command-timeout`. If that fails, the key remains
+/// until our lease expires.
 async fn leave(context: &Context, connection: &Connection<'_>, entry: &QueueEntry) -> Result<(), Failure> {
     super::within(context.timeout(), entry.leave(connection)).await
 }
 
-/// Runs the command while holding the lock. If `lost` resolves first, the lease is gone and another client may take the
-/// lock, so this stops the command and its children and returns `None`.
+/// Runs the user's command while we hold the lock, and returns its exit status. The future `lost` completes if our
+/// lease is gone. Another client may then take the lock, so we stop the command and its children and return `None`.
 async fn run(
     program: &str,
     args: &[String],
@@ -147,7 +150,8 @@ async fn run(
         .env("ETCD_LOCK_REV", revision.to_string())
         .spawn()
         .map_err(failure)?;
-    // This does not reap the child, so its process ID cannot pass to another process before we have sent our signals.
+    // Wait for the child to exit without reaping it (`NOWAIT`). Its process ID then can't be reused by another process
+    // while we may still send signals to it.
     let (pid, options) = (
         Pid::from_child(&child),
         WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
@@ -163,12 +167,14 @@ async fn run(
         "The lease of the lock has ended or cannot be renewed, so the command is stopped. A longer --ttl outlasts longer outages."
     );
     process_tree::stop(pid, STOP_MAX).await;
-    // If the command belongs to another user, this reports that it could not be stopped.
+    // If the command runs as another user, our signals had no effect. `kill` then fails too, which tells the user that
+    // the command couldn't be stopped.
     child.kill().map_err(failure)?;
     child.wait().map(|_| None).map_err(failure)
 }
 
-/// Exits with the exit code of the command (etcd: lock_command.go getExitCodeFromError).
+/// Converts the exit status of the user's command into our own result, so that we exit with the same code (etcd:
+/// `lock_command.go`, getExitCodeFromError).
 pub(super) fn judge(status: ExitStatus) -> Result<(), Failure> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
@@ -235,7 +241,7 @@ pub(super) fn signal() -> Result<oneshot::Receiver<()>, Failure> {
     let (tell, told) = oneshot::channel();
     std::thread::Builder::new().name("signal".into()).spawn(move || {
         if signals.forever().next().is_some() {
-            // An error means that the command has ended.
+            // Sending fails if our own command has already finished and dropped the receiver, which is fine.
             let _ = tell.send(());
         }
     })?;

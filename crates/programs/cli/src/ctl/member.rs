@@ -167,8 +167,8 @@ async fn change(
     Ok(())
 }
 
-/// Prints a response as JSON or protobuf. Returns `false` if the caller has to print it, which is the case for the
-/// `simple` format, and for `fields` with the member list.
+/// Prints a member response if the output format is JSON or protobuf. Returns `false` if the caller has to print the
+/// response itself. That applies to the `simple` format, and to the `fields` format of `member list`.
 fn print_raw(context: &Context, name: &str, answer: &Bytes) -> Result<bool, Failure> {
     if context.printer.format == Format::Json && context.printer.hex {
         say!("{}", json::line(&hex_ids(json::message(name, answer)?)));

@@ -114,7 +114,8 @@ pub(super) async fn make_mirror(context: &Context) -> Result<(), Failure> {
     }
     let prefix = parsed.text("prefix");
     let start = Revision((parsed.int("rev") - 1).max(0));
-    // Keep the prefix unless told otherwise. etcd drops it when `--rev` is given, which can overwrite unrelated keys.
+    // By default, keys keep their prefix at the destination. etcd's etcdctl drops the prefix when `--rev` is given. We
+    // don't copy that behaviour, because it can overwrite unrelated keys.
     let to_prefix = match (remove, given) {
         (false, "") => prefix,
         _ => given,
@@ -243,7 +244,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// The key at the destination.
+    /// Maps a source key to its destination key, by replacing `prefix` with `to_prefix`.
     fn key(&self, key: &Bytes) -> Bytes {
         let rest = key.strip_prefix(self.prefix).unwrap_or(key);
         Bytes::from([self.to_prefix, rest].concat())
@@ -314,9 +315,12 @@ enum WatchError {
     Final(Failure),
 }
 
-/// Groups events into transactions, each paired with the source revision that is fully mirrored once it commits. A
-/// revision with more than `ops_max` events is split up. All parts but the last are then paired with the previous
-/// revision, so that an interrupted mirror repeats the whole revision.
+/// Groups events into transactions for the destination, one per source revision. Each transaction is paired with the
+/// source revision that will be fully mirrored once it commits.
+///
+/// A revision with more than `ops_max` events needs several transactions. Only the last of them is paired with that
+/// revision, and the others with the revision before. A mirror that is interrupted between them therefore repeats the
+/// whole revision.
 fn steps(events: &[Event], ops_max: usize, key: impl Fn(&Bytes) -> Bytes) -> Vec<(Revision, Vec<Request>)> {
     let mut steps: Vec<(Revision, Vec<Request>)> = Vec::new();
     let none = api::mvccpb::KeyValue::default();
@@ -338,7 +342,8 @@ fn steps(events: &[Event], ops_max: usize, key: impl Fn(&Bytes) -> Bytes) -> Vec
                 ops.push(op)
             }
             last => {
-                // The previous transaction does not complete this revision.
+                // If the previous transaction holds the first part of this same revision, it no longer completes the
+                // revision. Label it with the revision before.
                 if let Some((revision, _)) = last
                     && *revision == Revision(kv.mod_revision)
                 {
@@ -400,7 +405,7 @@ mod tests {
                 format!("{revision}:{ops}")
             })
             .collect();
-        // Only the last transaction completes revision 4.
+        // Revision 4 is split in two, so its first transaction (`+c+d`) is still labelled with revision 3.
         assert_eq!(told, ["2:+a+b", "3:-a", "3:+c+d", "4:+e"]);
     }
 }

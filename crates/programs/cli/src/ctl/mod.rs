@@ -340,7 +340,7 @@ async fn dispatch(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// The parts that all commands share.
+/// What every command needs: the parsed flags, the output format and the connection settings.
 #[derive(Clone)]
 pub(crate) struct Context {
     /// The name that the user typed: `etcdctl` or `mainstay ctl`.
@@ -460,7 +460,8 @@ impl Context {
         self.parsed.duration("command-timeout")
     }
 
-    /// Connects to the first endpoint with the best [`Fitness`].
+    /// Connects to the endpoint that is best able to serve requests (see [`Fitness`]). Among equally good endpoints,
+    /// the first one wins.
     pub(crate) async fn connect(&self) -> Result<Client, Failure> {
         let mut best = self.connect_to(self.endpoints()).await?;
         let mut fitness = self.fitness(&best).await;
@@ -511,7 +512,8 @@ impl Context {
         let deadline = Instant::now() + span;
         let connected = within(span, async {
             match Client::connect(&config, None).await {
-                // Tell the user what is wrong now, because the retries may go on until the command times out.
+                // Print the reason for the failed connection now, because the retries may go on until the command times
+                // out.
                 Err(client::Error::TimedOut { last }) => {
                     let hint = match self.parsed.given("endpoints") {
                         true => "",
@@ -535,9 +537,11 @@ impl Context {
         })
     }
 
-    /// Keeps trying until it is connected to a member that can serve requests. The lost member is tried last, because
-    /// it may be partitioned and still accept connections. The initial pause avoids a busy loop if that member rejects
-    /// every request immediately.
+    /// Reconnects after the connection `lost` has failed, and keeps trying until it finds a member that can serve
+    /// requests.
+    ///
+    /// The lost member is tried last, because it may be partitioned from the cluster and still accept connections. We
+    /// pause before each attempt, to avoid a busy loop if a member rejects every request immediately.
     async fn reconnect(&self, lost: &Client) -> Client {
         let mut config = self.config(self.endpoints_after(lost));
         loop {
@@ -552,8 +556,9 @@ impl Context {
         }
     }
 
-    /// Asks a member how well it can serve requests. With a single endpoint there is no choice, so we don't ask. A
-    /// timeout, or an error other than `Unavailable`, gets the benefit of the doubt and counts as `Serves`.
+    /// Asks a member for its status, to find out how well it can serve requests. If there is only one endpoint, we skip
+    /// the request, because we have no other choice anyway. If the request times out, or fails with an error other than
+    /// `Unavailable`, we assume that the member can serve requests.
     async fn fitness(&self, client: &Client) -> Fitness {
         if self.endpoints.len() == 1 {
             return Fitness::Serves;
@@ -561,7 +566,7 @@ impl Context {
         let call = client.unary("/etcdserverpb.Maintenance/Status", &StatusRequest {});
         let answer = match tokio::time::timeout(self.timeout(), call).await {
             Ok(Ok(answer)) => answer,
-            // A proxy that reaches no member returns this code.
+            // A gRPC proxy returns `Unavailable` when it can't reach any member.
             Ok(Err(status)) if status.code == Code::Unavailable => return Fitness::Unavailable,
             Ok(Err(_)) | Err(_) => return Fitness::Serves,
         };

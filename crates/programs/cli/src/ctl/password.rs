@@ -8,9 +8,11 @@ use client::Identity;
 /// The longest line that is read as a password.
 const BYTES_MAX: u64 = 4096;
 
-/// Builds the credentials from `--user`, which is `name` or `name:password`. A missing password is taken from
-/// `password`, or else prompted for. Returns `None` if the name or password is empty, because etcd's client skips the
-/// login in that case (client/v3/client.go getToken).
+/// Builds the credentials from `--user`, which is `name` or `name:password`. If `user` includes no password, we use
+/// `password`, or prompt for one if that is empty.
+///
+/// Returns `None` if the name or password ends up empty, because etcd's client skips the login in that case
+/// (client/v3/client.go getToken).
 pub(super) fn identity(user: &str, password: &str, prompt: &str) -> Result<Option<Identity>, Failure> {
     let (name, password) = match (user.split_once(':'), password) {
         (Some((name, password)), "") => (name, password.to_string()),
@@ -46,7 +48,8 @@ pub(super) fn from_input() -> Result<String, Failure> {
     }
 }
 
-/// Asks on the terminal. Without a terminal, reads a line, as etcd does.
+/// Prompts for a password on the terminal. If standard input isn't a terminal, reads a line from it instead, as etcd
+/// does.
 fn ask(prompt: &str) -> std::io::Result<String> {
     if std::io::stdin().is_terminal() {
         return rpassword::prompt_password(prompt);

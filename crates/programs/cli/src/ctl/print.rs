@@ -260,7 +260,8 @@ impl Printer {
     }
 }
 
-/// The response of a transaction as Go's client prints it in JSON: each response is in a field `Response`.
+/// Converts a transaction response to JSON as Go's client does, which wraps the result of each operation in a field
+/// called `Response`.
 fn txn_json(txn: &pb::TxnResponse) -> Result<Value, Failure> {
     use prost::Message;
     let mut shown = serde_json::Map::new();

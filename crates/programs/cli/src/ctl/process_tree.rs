@@ -10,7 +10,8 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
-/// How often we check which processes are left. It is short so that we forget a process ID before it can be reused.
+/// How often we check which processes are still running. The interval is short so that we notice an exit before the
+/// system can reuse the process ID, and don't signal an unrelated process.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Sends SIGTERM to `root` and its descendants, and SIGKILL to those that still run after `grace`. The caller must not
@@ -26,15 +27,18 @@ pub(super) async fn stop(root: Pid, grace: Duration) {
     signal_all(&mut tree, Signal::KILL);
 }
 
-/// Pauses the tree while it sends the signal, so that no process can start a child that we would miss.
+/// Sends `signal` to every process in `tree`. The processes are paused first, so that none of them can start a new
+/// child that would miss the signal.
 fn signal_all(tree: &mut HashSet<Pid>, signal: Signal) {
     let send = |tree: &HashSet<Pid>, signal| {
         for pid in tree {
-            // This fails if the process has ended or belongs to another user, and we can't change either.
+            // Ignore errors. They mean that the process has already ended or belongs to another user, and we can do
+            // nothing about either.
             let _ = kill_process(*pid, signal);
         }
     };
-    // The number of rounds is limited because a process of another user can't be paused, and may keep forking.
+    // Pause the processes and look for new children, until no more turn up. We limit the number of rounds, because we
+    // can't pause another user's process, and it might keep forking.
     for _ in 0..32 {
         send(tree, Signal::STOP);
         if !refresh(tree) {
@@ -45,8 +49,8 @@ fn signal_all(tree: &mut HashSet<Pid>, signal: Signal) {
     send(tree, Signal::CONT);
 }
 
-/// Removes the processes that have ended, and adds the children of the others. Returns whether it has added any.
-/// Without `/proc`, the tree stays as it is.
+/// Updates `tree` by removing the processes that have ended, and adding the children of those that are still running.
+/// Returns whether any children were added. Does nothing if `/proc` is unavailable.
 fn refresh(tree: &mut HashSet<Pid>) -> bool {
     let running = running_processes();
     if running.is_empty() {
@@ -68,7 +72,8 @@ fn running_processes() -> Vec<(Pid, Option<Pid>)> {
     let processes = entries.filter_map(|entry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         let stat = std::fs::read(entry.path().join("stat")).ok()?;
-        // The line is `ID (NAME) STATE PARENT ...`, and the name can contain any bytes.
+        // The line has the form `ID (NAME) STATE PARENT ...`. The name can contain anything, even parentheses, so we
+        // split at the last `) `.
         let stat = String::from_utf8_lossy(&stat);
         let mut fields = stat.rsplit_once(") ")?.1.split(' ');
         let (state, parent) = (fields.next()?, fields.next()?.parse().ok()?);

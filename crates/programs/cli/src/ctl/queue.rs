@@ -44,12 +44,12 @@ impl Session {
 
     /// Renews the lease. Returns when the lease is gone or can no longer be renewed.
     pub(super) async fn keep(&self, connection: &Connection<'_>) {
-        // The reason does not matter: without the lease, the client no longer has its key.
+        // Ignore why the renewals ended. Whatever the reason, the lease expires and takes our key in the queue with it.
         drop(lease::keep(connection, self.lease, self.ttl, |_| Ok(())).await);
     }
 }
 
-/// A key in the queue.
+/// This client's key in the queue for a lock or an election.
 pub(super) struct QueueEntry {
     prefix: Vec<u8>,
     pub(super) key: Bytes,
@@ -73,8 +73,8 @@ impl QueueEntry {
             lease: session.lease.0,
             ..Default::default()
         });
-        // Don't retry this request. A second attempt could find the key that the first attempt created, and mistake it
-        // for another client's.
+        // Don't retry this request after a lost connection. The first attempt may have succeeded, and the retry would
+        // then mistake our own key for another client's.
         let taken = match if_created_at(client, &key, Revision::ZERO, put).await {
             Ok(taken) => taken,
             Err(CallError::Connection(status)) => return Err(status.into()),
@@ -91,7 +91,7 @@ impl QueueEntry {
         })
     }
 
-    /// Waits until all earlier keys are deleted. Returns whether there were any.
+    /// Waits until all keys ahead of ours in the queue have been deleted. Returns whether we had to wait for any.
     pub(super) async fn wait(&self, connection: &Connection<'_>) -> Result<bool, Failure> {
         let mut waited = false;
         loop {
@@ -108,7 +108,8 @@ impl QueueEntry {
                 match watch.next().await {
                     Ok((_, events)) if events.iter().any(is_delete) => break,
                     Ok(_) => {}
-                    // After a failover, the watch may resume at a compacted revision, so read the queue again.
+                    // After a failover, the watch may try to resume at a revision that has been compacted. In that
+                    // case, start over by reading the queue again.
                     Err(failure) if failure.text == api::error::COMPACTED.message => break,
                     Err(failure) => return Err(failure),
                 }
@@ -116,7 +117,8 @@ impl QueueEntry {
         }
     }
 
-    /// Reads the key. A key that was deleted and created again has lost its place, and counts as missing.
+    /// Reads our own key in the queue. If the key has been deleted and created again, it has lost its place in the
+    /// queue, so we treat it as missing.
     pub(super) async fn read(&self, connection: &Connection<'_>) -> Result<pb::RangeResponse, Failure> {
         let request = pb::RangeRequest {
             key: self.key.clone(),

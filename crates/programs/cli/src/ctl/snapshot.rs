@@ -59,7 +59,8 @@ pub(super) async fn save(context: &Context) -> Result<(), Failure> {
     let version = version.map_err(|failure| failure.with_code(EXIT_INTERRUPTED))?;
     log::json_info("saved", &[("path", json!(path))]);
     if is_stream {
-        // The stream may be standard output, where any further text would become part of the snapshot.
+        // Print this to standard error. The snapshot may have been written to standard output, where any further text
+        // would become part of it.
         note!("Snapshot saved at {path}");
         return Ok(());
     }
@@ -70,8 +71,8 @@ pub(super) async fn save(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Where the snapshot is written: to a temporary file that replaces the destination when it is complete, or straight
-/// into a pipe or device, which a rename would destroy.
+/// Where the snapshot is written. Normally that is a temporary file, which is renamed to the destination once it is
+/// complete. If the destination is a pipe or a device, we write to it directly, because the rename would replace it.
 struct Output {
     file: File,
     path: PathBuf,
@@ -82,7 +83,7 @@ struct Output {
 impl Output {
     fn open(given: &Path) -> Result<Output, Failure> {
         let mut is_stream = given.metadata().is_ok_and(|found| !found.is_file());
-        // Replace the file that a symbolic link points to, and keep the link.
+        // Follow symbolic links, so that we replace the file that a link points to and leave the link itself in place.
         let mut resolved = given.to_owned();
         for _ in 0..LINKS_MAX {
             let Ok(target) = resolved.read_link() else { break };
@@ -163,8 +164,8 @@ impl Drop for Output {
     }
 }
 
-/// Creates and locks a new file that only its owner can read. Whatever has that name already is removed first: it may be
-/// readable by others, or be a link that somebody has planted in a shared directory such as `/tmp`.
+/// Creates and locks a new file that only its owner can read. An existing file at `path` is removed first, because it
+/// may be readable by others, or be a link that somebody has planted in a shared directory such as `/tmp`.
 fn create_private(path: &Path) -> std::io::Result<File> {
     let lock = |file: File| match file.try_lock() {
         Err(TryLockError::WouldBlock) => {
@@ -197,7 +198,8 @@ pub(crate) async fn request(client: &Client) -> Result<client::Stream, Failure> 
 /// Writes the snapshot to `output`, and checks its hash. Returns the storage version in the response.
 async fn fetch(client: &Client, output: &mut Output, endpoint: &str) -> Result<String, Failure> {
     let start = Instant::now();
-    // The stream ends with a 32-byte hash, so always keep the latest 32 bytes out of the digest.
+    // The stream ends with a 32-byte hash of everything before it. We hold the latest 32 bytes back in `tail`, so that
+    // this hash isn't fed into our own `digest`.
     let (mut digest, mut tail) = (Sha256::new(), Vec::new());
     log::json_info("fetching snapshot", &[("endpoint", json!(endpoint))]);
     let mut stream = request(client).await?;

@@ -67,7 +67,8 @@ fn parse_operation(line: &str) -> Result<pb::RequestOp, Failure> {
     let words = split_words(line)
         .ok_or_else(|| invalid().with_tip("close each quote. Keys and values must be UTF-8 here"))?;
     if words.len() < 2 {
-        // This is an operation, but etcd's message calls it a comparison (txn_command.go parseRequestUnion).
+        // The line is a malformed operation, but we report it as an invalid comparison, because that is what etcd does
+        // (txn_command.go parseRequestUnion).
         return Err(invalid_compare(line));
     }
     if !["get", "put", "del"].contains(&words[0].as_str()) {
@@ -87,7 +88,7 @@ fn invalid_compare(line: &str) -> Failure {
     Failure::new(EXIT_INVALID_INPUT, format!("invalid txn compare request: {line}"))
 }
 
-/// Parses a comparison such as `mod("key") > "0"`. Targets have a long and a short name.
+/// Parses a comparison such as `mod("key") > "0"`. The field to compare can be given by its long or its short name.
 fn parse_compare(line: &str) -> Result<pb::Compare, Failure> {
     let malformed = || {
         let tip = match line.split(' ').next() {

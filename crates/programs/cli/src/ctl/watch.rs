@@ -106,7 +106,8 @@ impl From<Failure> for WatchError {
 }
 
 impl From<Status> for WatchError {
-    /// The watch requires a leader, so the server cancels it if there is none.
+    /// Classifies the error that ended a watch. We ask the server for a watch that requires a leader, so a "no leader"
+    /// error means that the server has cancelled the watch.
     fn from(status: Status) -> WatchError {
         if status.message == NO_LEADER.message {
             return WatchError::Canceled(Some(status.message.into_owned()));
@@ -118,8 +119,8 @@ impl From<Status> for WatchError {
     }
 }
 
-/// Opens the watch and prints its events. Advances the start revision in `create` as it goes, so that a new watch after
-/// a failover doesn't repeat them.
+/// Opens the watch and prints its events. The start revision in `create` is advanced past each event, so that reopening
+/// the watch after a failover doesn't print the same events again.
 async fn follow(
     context: &Context,
     client: &Client,
@@ -152,8 +153,8 @@ async fn follow(
     }
 }
 
-/// The revision at which to resume after this response, or `None` if it is unchanged (etcd: client/v3/watch.go
-/// serveSubstream).
+/// The revision at which the watch should resume if it is interrupted after the response `answer`. Returns `None` if
+/// `start` is still the right revision (etcd: client/v3/watch.go serveSubstream).
 pub(super) fn next_revision(start: Revision, answer: &pb::WatchResponse) -> Option<Revision> {
     let revision = Revision(answer.header.as_ref().map_or(0, |header| header.revision));
     match answer.events.last() {
@@ -265,7 +266,8 @@ fn print(context: &Context, answer: &[u8], exec: &[String]) -> Result<(), Failur
 /// Reads lines with `watch ...` or `progress`, and prints events at the same time. All watches share one stream.
 async fn interactive(context: &Context, mut stream: Stream, from_env: &[String]) -> Result<(), Failure> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    // The command to run for each watch: queued in order until the server confirms the watch, then kept by watch ID.
+    // Each watch can have a command to run for its events. The commands wait in `unconfirmed`, in request order, until
+    // the server confirms the watch and assigns its ID. They then move to `commands`, keyed by that ID.
     let (mut unconfirmed, mut commands) = (VecDeque::new(), BTreeMap::<i64, Vec<String>>::new());
     loop {
         tokio::select! {

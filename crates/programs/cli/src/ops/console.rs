@@ -62,12 +62,12 @@ struct Proxy {
     link: Mutex<Option<String>>,
     /// The value of the browser's cookie.
     secret: String,
-    /// A random prefix for all paths. Browsers don't scope cookies by port, so only the cookie's path keeps it from
-    /// being sent to other servers on this machine.
+    /// A random path prefix for all of the proxy's URLs. Browsers send a cookie to every port of a host, so we restrict
+    /// our cookie to this path to keep it from reaching other servers on this machine.
     prefix: String,
 }
 
-/// One member, with the cookie of its session.
+/// The member that the proxy forwards to, and the cookie of our console session there.
 struct Upstream {
     config: Config,
     cookie: Mutex<Option<HeaderValue>>,
@@ -163,7 +163,8 @@ impl Proxy {
         let path = has_cookie
             .then(|| head.uri.path().strip_prefix(&self.prefix))
             .flatten();
-        // Reject `..`, which the member would resolve, giving access to its other endpoints.
+        // Forward only console paths. That excludes paths with `..`, because the member would resolve them, and the
+        // browser could then reach its other HTTP endpoints.
         let Some(path) = path.filter(|path| ::console::is_console(path) && !path.contains("..")) else {
             return Err(Error::new(
                 Refusal::Denied,
@@ -187,12 +188,14 @@ impl Proxy {
         })
     }
 
-    /// Exchanges the token of the link for a cookie.
+    /// If the request carries the token from the one-time link, invalidates that token and responds with a cookie that
+    /// authorizes the browser.
     async fn redeem(&self, request: &Parts) -> Option<Response<Bytes>> {
         let given = request.uri.query()?.strip_prefix("token=")?;
         self.link.lock().await.take_if(|link| is_same(given, link))?;
         let Proxy { secret, prefix, .. } = self;
-        // `SameSite=Strict` would drop the cookie on the redirect if the link is clicked in a web-based terminal.
+        // We can't use `SameSite=Strict`. If the link is clicked in a web-based terminal, the browser would then not
+        // send the cookie when it follows this redirect.
         Response::builder()
             .status(StatusCode::SEE_OTHER)
             .header(

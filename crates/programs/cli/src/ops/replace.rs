@@ -126,7 +126,8 @@ impl Run<'_> {
         }
     }
 
-    /// Tries to observe the cluster until `limit` has passed since the last change.
+    /// Reads the current state of the cluster. Temporary errors are retried until the replacement has made no progress
+    /// for `limit`.
     async fn observe(&mut self, limit: Duration) -> Result<Observation, Error> {
         loop {
             match self.admin.observe(None).await {

@@ -52,7 +52,7 @@ pub(crate) const TOP: Command = command(
 /// The pause between two requests while the member counts its keys.
 const COUNT_PAUSE: Duration = Duration::from_millis(500);
 
-/// A title, a JSON pointer into a row, and the format of the value.
+/// A table column: its title, the JSON pointer to its value within a row, and a function that formats the value.
 type Column = (&'static str, &'static str, fn(&Value) -> String);
 
 const CLIENT: Column = ("CLIENT", "/client/label", plain);
@@ -131,8 +131,8 @@ async fn show(session: &mut Session<'_>, view: &str, columns: &[Column]) -> Resu
         ),
     };
     let (interval, mut has_waited) = (parsed.duration("interval"), false);
-    // Accept any count that started after our first request. If the store keeps growing, every count is marked as
-    // outdated, and we would wait forever.
+    // Accept a key count that the member started after our first request, even if it is marked as outdated. While the
+    // store keeps growing, every count is marked as outdated, so we would otherwise wait forever.
     let mut first_ms = None;
     let mut is_outdated = |response: &Value| {
         let first_ms = *first_ms.get_or_insert(response["at"].as_u64());

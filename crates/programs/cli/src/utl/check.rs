@@ -104,7 +104,8 @@ pub(crate) fn for_doctor(dir: &str, wal_dir: &str) -> Result<doctor::Files, Fail
     })
 }
 
-/// Looks for data that etcd accepts and Mainstay refuses. It takes no lock, so the member may be running.
+/// For `doctor --preflight`, looks for data in a member's files that etcd accepts but Mainstay refuses. This takes no
+/// lock, so it also works while the member is running.
 pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Files {
     let (disk, mut files) = (RealDisk::shared(), doctor::Files::default());
     if !matches!(wal::exists(&*disk, wal_dir), Ok(false)) {
@@ -112,7 +113,8 @@ pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doc
         let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
         let found = look().or_else(|_| look());
         files.refusals.extend(found.unwrap_or_else(|error| match error {
-            // `recover` has left a marker in place of the WAL.
+            // `recover --join` has replaced the WAL with a marker that tells the member to join a cluster. That is fine
+            // if the member is configured to join.
             wal::Error::MustJoin(_) if joins => None,
             wal::Error::MustJoin(_) | wal::Error::Exchanging(_) => Some(error.to_string()),
             _ => Some(format!(
@@ -123,13 +125,14 @@ pub(crate) fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doc
     files
 }
 
-/// Whether the member left the marker file which says that it stopped because the leader's history diverged from its
-/// own.
+/// Whether the member stopped itself because its history had diverged from the leader's. A member that does so leaves a
+/// marker file behind.
 pub(crate) fn has_met_other_history(data_dir: &Path) -> bool {
     data_dir.join("member/other-history").exists()
 }
 
-/// Reports keys of the v2 API in the newest snapshot file, and writes of that API in the WAL after it.
+/// Looks for data of etcd's v2 API, both in the newest snapshot file and in the WAL entries after that snapshot.
+/// Returns a description if it finds any.
 fn v2_data(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path) -> Result<Option<String>, wal::Error> {
     let newest = wal::valid_snapshot_records(disk, wal_dir)?
         .0
@@ -152,7 +155,8 @@ fn v2_data(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path) -> Result<Option<St
     )))
 }
 
-/// `wal_dir` is empty if the WAL is in the data directory.
+/// Locates the files of the member whose data directory is `dir`. Pass an empty `wal_dir` if the WAL is in its default
+/// place inside the data directory.
 fn files_of(dir: &str, wal_dir: &str) -> Result<Files, Failure> {
     let member_dir = Path::new(dir).join("member");
     if !member_dir.is_dir() {
@@ -174,7 +178,7 @@ fn files_of(dir: &str, wal_dir: &str) -> Result<Files, Failure> {
 
 impl Report {
     fn to_json(&self) -> serde_json::Value {
-        // `last entry` becomes `lastEntry`.
+        // Converts a fact's name to camel case for JSON output, so that `last entry` becomes `lastEntry`.
         let field = |name: &str| match name.split_once(' ') {
             Some((first, second)) => format!("{first}{}{}", second[..1].to_uppercase(), &second[1..]),
             None => name.to_owned(),
@@ -206,7 +210,8 @@ impl Report {
 /// Checks the files. An error means that no check was possible.
 fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
     let mut report = Report::default();
-    // A running member holds the data file's lock, so taking it also keeps a member from starting during the check.
+    // Opening the data file locks it. That fails if the member is running, and also keeps the member from starting
+    // during the check.
     let options = Options {
         read_only: true,
         ..Options::default()
@@ -227,8 +232,8 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
         },
         Ok(_) => {
             let db = files.db.display();
-            // If the WAL still has its initial snapshot record at index 0, it is complete and can recreate the data
-            // file.
+            // The data file is missing. If the WAL still has its initial snapshot record at index 0, it holds every
+            // entry since the cluster began, so the member can recreate the data file.
             match wal::snapshot_record_before(&*files.disk, &files.wal_dir, LogIndex::ZERO) {
                 Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
                     report.problems.push(format!(
@@ -325,7 +330,8 @@ fn check_snapshot_files(files: &Files, report: &mut Report) -> Result<(), Failur
     for entry in listed.iter().filter(|entry| entry.name.ends_with(".snap")) {
         let path = files.snap_dir.join(&entry.name);
         if path.metadata().is_ok_and(|file| file.len() == 0) {
-            // A crash between the creation and the first write leaves such a file.
+            // An empty snapshot file is harmless. It is left behind by a crash between creating the file and writing to
+            // it.
             let note = format!("{} is empty; the member starts without it", path.display());
             report.notes.push(note);
         } else if let Err(error) = snapfile::read(&*files.disk, &path) {
@@ -379,7 +385,7 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
         ));
     }
     let names = rows.buckets(Wait::Block).map_err(|error| error.to_string())?;
-    // Other buckets are created when they are needed.
+    // Only these two buckets have to exist. The member creates the others when it needs them.
     for name in [schema::KEY, schema::META] {
         if !names.iter().any(|found| found == name.as_bytes()) {
             return Err(format!("the bucket {name:?} is missing; {REPAIR}"));
@@ -438,7 +444,8 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
     Ok(())
 }
 
-/// Checks that the WAL has all entries that the data file lacks, and that both belong together.
+/// Checks that the WAL and the data file belong together, and that the WAL has every entry that the data file hasn't
+/// applied yet.
 fn compare(
     files: &Files,
     log: &Log,
@@ -540,7 +547,7 @@ mod tests {
 
     use super::*;
 
-    /// Creates a member whose WAL has five entries, of which the data file has three.
+    /// Creates a member's files, with five entries in the WAL, of which the data file has applied three.
     fn create(dir: &Path, term: u64) -> Files {
         let disk = RealDisk::shared();
         let snap_dir = dir.join("member/snap");
@@ -625,7 +632,8 @@ mod tests {
         file.set_len(offset).unwrap();
     }
 
-    /// Damages the files of a member. The check must report this text, or no problem if it is empty.
+    /// Applies `damage` to a member's files, and asserts that the check reports a problem containing `expected`. If
+    /// `expected` is empty, the check must find no problems.
     fn check(damage: impl FnOnce(&Files), expected: &str) {
         let dir = tempfile::tempdir().unwrap();
         let files = create(dir.path(), 1);

@@ -171,8 +171,8 @@ fn open_for_reading(parsed: &Parsed, path: &str) -> Result<Db, Failure> {
     open_waiting(parsed, Path::new(path), options)
 }
 
-/// Opens a snapshot, or a data file, and makes sure that `snapshot restore` wouldn't reject its hash. Scripts take our
-/// success as proof that a backup is good.
+/// Opens a snapshot or a data file, and verifies the snapshot's hash as `snapshot restore` would. We have to check the
+/// hash here too, because scripts take a successful exit as proof that a backup is good.
 fn open_snapshot(parsed: &Parsed, path: &str) -> Result<Db, Failure> {
     let source = Path::new(path);
     if !source.exists() {
@@ -252,7 +252,8 @@ fn exactly<const N: usize>(parsed: &Parsed) -> Result<&[String; N], Failure> {
     args.map_err(|_| failed(format!("accepts {N} arg(s), received {}", parsed.args.len())))
 }
 
-/// Fails unless all these flags are set. Pass the names sorted, since the error lists them in that order as etcd does.
+/// Fails unless all the flags in `names` are set. The error lists the missing flags in the order of `names`, so pass
+/// them in alphabetical order to match etcd's message.
 fn require(parsed: &Parsed, names: &[&str]) -> Result<(), Failure> {
     let missing = names.iter().filter(|name| !parsed.given(name));
     let missing: Vec<String> = missing.map(|name| format!("{name:?}")).collect();
@@ -376,8 +377,8 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
         return Err(failed(format!("stat {path}: no such file or directory")));
     }
     let db = open_waiting(parsed, &path, Options::default())?;
-    // Remove temporary files from a killed run, whose rows would otherwise end up in our copy. This is safe because we
-    // hold the lock, so no member is using them.
+    // Remove the temporary files of an earlier run that was killed. Otherwise their contents could end up in our copy.
+    // No member can be using these files, because we hold the data file's lock.
     wal::snapfile::remove_leftovers(&*disk, &snap_dir).map_err(failed)?;
     let start = Instant::now();
     let before = (db.size(), db.size_in_use());
@@ -455,7 +456,8 @@ mod tests {
         let snap_dir = dir.path().join("member/snap");
         std::fs::create_dir_all(&snap_dir).unwrap();
         write(&snap_dir.join("db"), "a");
-        // In a container, every run may have the same process ID.
+        // Leave a temporary file with our own process ID in its name. A killed run can leave such a file in a
+        // container, where every run may have the same process ID.
         let leftover = snap_dir.join(format!("db.tmp.{}", std::process::id()));
         write(&leftover, "b");
 

@@ -156,21 +156,22 @@ fn write_member(
         ..plan.membership.clone()
     };
     new_cluster::write_wal(disk, &membership, plan.own_id, &plan.wal_dir, &snap_dir).map_err(failed)?;
-    // Commit the members and the new consistent index last, once the WAL exists. Until then the data file has no
-    // members, and still has the snapshot's consistent index.
+    // Write the new members and the new consistent index to the data file last, now that the WAL exists. Until this
+    // commit, the data file lists no members and still has the snapshot's consistent index.
     new_cluster::put_members(&mut batch, &plan.membership);
     db.commit(&batch).map_err(failed)?;
     Ok(())
 }
 
-/// The fields of the first and the last log line (etcd: snapshot/v3_snapshot.go).
+/// The fields of the log lines at the start and the end of a restore (etcd: `snapshot/v3_snapshot.go`).
 fn fields(
     source: &str,
     plan: &Plan,
     snap_dir: &Path,
     map_bytes: i64,
 ) -> [(&'static str, serde_json::Value); 5] {
-    /// The size that etcd logs when the flag is 0. We only repeat it in the log, since Mainstay doesn't map the file.
+    /// The memory map size that etcd logs if its flag for that size is 0. We log the same number, although Mainstay
+    /// doesn't map the file into memory.
     const MAP_BYTES: i64 = 10 << 30;
     let path = |path: &Path| json!(path.display().to_string());
     [
@@ -310,7 +311,8 @@ fn unusable(dir: &Path) -> Option<String> {
     }
 }
 
-/// Whether a file of this size ends with a digest. A data file is a whole number of sectors, so the remainder tells.
+/// Whether a file of this size ends with a digest. A data file always consists of whole sectors, so a snapshot has a
+/// digest if exactly `DIGEST_BYTES` are left over.
 pub(crate) fn has_digest(bytes: u64) -> bool {
     bytes % SECTOR_BYTES == DIGEST_BYTES
 }
@@ -331,7 +333,7 @@ pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> R
         let is_data_file = from.read_exact(&mut start).is_ok() && bbolt::is_meta_page(&start);
         let source = source.display();
         return Err(match is_data_file {
-            // The size of a data file is a multiple of a sector.
+            // A file that consists of whole sectors is a plain copy of a data file, which never has a digest.
             true if size % SECTOR_BYTES == 0 => failed(format!(
                 "snapshot missing hash but --skip-hash-check=false: {source} is a copy of a data file, which has none"
             ))
@@ -363,8 +365,8 @@ pub(super) fn verify(source: &Path, file: &SnapshotFile) -> Result<(), Failure> 
     }
 }
 
-/// The error for a snapshot that doesn't end with a digest. It checks whether the data is still complete, which it
-/// often is, for example when a script has appended a message to the file.
+/// Builds the error for a snapshot that doesn't end with a digest. The message says whether the data itself is still
+/// complete. That is often the case, for example when a script has appended some text to the file.
 fn without_digest(subject: &str, file: &SnapshotFile) -> Failure {
     let options = Options {
         read_only: true,

@@ -11,7 +11,8 @@ use tempfile::NamedTempFile;
 use crate::text::of_system;
 use crate::{EXIT_ERROR, Failure};
 
-/// The formats that we recognise: the offset and bytes of their signature, their name, and what to do.
+/// The file formats that we recognise. Each entry has the offset of the format's signature, the signature itself, a
+/// description of the format, and advice on how to unpack it.
 #[rustfmt::skip]
 const FORMATS: [(usize, &[u8], &str, &str); 12] = [
     (0, b"PK\x03\x04", "a zip archive", "unpack it with 'unzip'"),
@@ -24,11 +25,11 @@ const FORMATS: [(usize, &[u8], &str, &str); 12] = [
     (0, b"age-encryption.org/", "encrypted with age", "decrypt it with 'age -d -i KEY_FILE'"),
     (0, b"-----BEGIN AGE", "encrypted with age", "decrypt it with 'age -d -i KEY_FILE'"),
     (0, b"Salted__", "encrypted with OpenSSL", "decrypt it with 'openssl enc -d'"),
-    // How the first page of a data file and the gzip signature begin in base64.
+    // These two signatures are the base64 encodings of the start of a data file and of the start of a gzip file.
     (0, b"AAAAAAAAAAAEAAAAAAAAAO3a", "encoded in base64", "decode it with 'base64 -d'"),
     (0, b"H4sI", "encoded in base64", "decode it with 'base64 -d'"),
 ];
-/// A page header and the magic number, which identify the first page of a data file.
+/// How many bytes we need to recognise the first page of a data file. They hold the page header and the magic number.
 const META_START_BYTES: usize = 20;
 const GZIP: &[u8] = b"\x1f\x8b\x08";
 

@@ -120,8 +120,8 @@ pub(super) fn describe(archive: &Archive, entry: &Entry) -> Value {
     })
 }
 
-/// Prints each backup with the reasons for keeping it, or with the label `expired` if there are none. `log` holds lines
-/// about the log archive, both as JSON and as text.
+/// Prints a table of backups, each with the reasons why it is kept. A backup without any reason gets the label
+/// `expired` instead. `log` holds additional lines about the log archive, each as JSON and as text.
 fn print_plan(backups: &Backups<'_>, plan: &[(&Entry, Vec<Reason>)], expired: &str, log: &[(Value, String)]) {
     let row = |(entry, reasons): &(&Entry, Vec<Reason>)| {
         let mut value = describe(&backups.archive, entry);

@@ -185,8 +185,8 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
     context.printer.get(&response.encode_to_vec())
 }
 
-/// Fails if the key has changed in the cluster since the end of the archive, because `--before-change` would then
-/// silently pick an older change.
+/// Fails if `key` has changed in the cluster since the last archived write. `--before-change` only sees archived
+/// changes, so it would silently pick an older change than the user meant.
 fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Result<(), Failure> {
     let (context, request) = (
         backups.context,
@@ -225,7 +225,8 @@ fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Resul
     }
 }
 
-/// The data that the flags of `get` select, and the revision to read from it.
+/// Loads the backup or point in time that the flags of `backup get` select, and returns it with the revision to read
+/// at.
 fn select(backups: &Backups<'_>) -> Result<(Snapshot, Revision), Failure> {
     let parsed = &backups.context.parsed;
     let wanted = Some(parsed.int("rev"))

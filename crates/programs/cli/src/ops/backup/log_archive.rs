@@ -34,14 +34,16 @@ impl Backups<'_> {
         }
     }
 
-    /// Like [`Backups::moment`], but defaults to the end of the log archive, if there is one and `--from` isn't given.
+    /// Like [`Backups::moment`], but if the flags select no point in time, defaults to the end of the log archive.
+    /// There is no default if the target has no log archive, or if `--from` selects a backup.
     pub(super) fn moment_or_latest(&self) -> Result<Option<Moment>, Failure> {
         let has_log = !self.inventory.spans().is_empty() || self.inventory.stranded().is_some();
         let is_latest = !self.context.parsed.given(FROM.name) && has_log;
         Ok(self.moment()?.or(is_latest.then_some(Moment::Latest)))
     }
 
-    /// Restores exactly this moment, and prints the notes.
+    /// Restores the data as of `moment`, and prints any notes from the restore. Fails if the restore can't get all the
+    /// way to `moment`.
     pub(super) fn restore(&self, moment: &Moment) -> Result<Restored, Failure> {
         let restored = self
             .with_restorer(|restorer| restorer.restore(moment))?
@@ -100,7 +102,8 @@ pub(super) fn summary(backups: &Backups<'_>) -> Vec<(Value, String)> {
         .collect()
 }
 
-/// Replays the end of the log archive, or all of it. Returns rows for `backup verify`.
+/// Verifies the log archive by replaying it, and returns the rows that `backup verify` prints. Replays the whole
+/// archive if `is_whole` is set, and otherwise only its most recent part.
 pub(super) fn verify(backups: &Backups<'_>, is_whole: bool) -> Result<Vec<(Value, Vec<String>)>, Failure> {
     let row = |from, to: Point, state: &str, problem: String, compared: usize| {
         let value = json!({
@@ -135,7 +138,7 @@ pub(super) fn verify(backups: &Backups<'_>, is_whole: bool) -> Result<Vec<(Value
             },
         );
     }
-    // Without `--all`, only report lost files since the second most recent scheduled backup.
+    // Without `--all`, we report a lost log file only if it is newer than the second most recent scheduled backup.
     let scheduled = inventory
         .catalog
         .complete()

@@ -60,7 +60,8 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
             "the formats of backup commands are simple, table and json",
         ));
     }
-    // If the target comes from the locally installed member, connect to that member too.
+    // If we take the backup target from the settings of the member installed on this machine, we use that member's
+    // connection settings as well.
     let needs_cluster = command == "now" || (command == "get" && context.parsed.is("put"));
     let is_installed = needs_cluster && installed_settings(context).is_some();
     let installed = is_installed.then(|| super::doctor::installed::connection(context).0);
@@ -189,7 +190,8 @@ fn location(context: &Context) -> Result<Location, Failure> {
     Ok(Location::open(&url)?)
 }
 
-/// The public keys to encrypt a new backup with. When we use the installed member's target, we default to its keys too.
+/// The public keys to encrypt a new backup with. If none are given and the backup target comes from the settings of the
+/// member installed on this machine, we use that member's keys.
 fn encrypt_to(context: &Context) -> String {
     match setting(context, "backup-encrypt-to") {
         given if !given.is_empty() => given,
@@ -197,8 +199,10 @@ fn encrypt_to(context: &Context) -> String {
     }
 }
 
-/// The backup settings of the member that is installed on this machine, and where they were found, unless the operator
-/// has given a target. A server that was started by hand doesn't count, because it may belong to a test or to another user.
+/// Returns the backup settings of the member installed on this machine, and where they were found. Returns `None` if
+/// the operator has specified a backup target.
+///
+/// A server that was started by hand doesn't count as installed, because it may belong to a test or to another user.
 fn installed_settings(context: &Context) -> Option<(config::Backup, String)> {
     if !setting(context, TARGET.name).is_empty() {
         return None;

@@ -39,9 +39,11 @@ pub(crate) const NOW: Command = command(
 
 /// Timeout for a hash or for the next snapshot chunk, unless `--command-timeout` is longer.
 const RESPONSE_MAX: Duration = Duration::from_secs(120);
-/// How many times to try a URL that reaches the wrong member, in case it is a load balancer.
+/// How many times we connect to a URL that leads to a different member than the one we want. The URL may be a load
+/// balancer, in which case another attempt can reach the right member.
 const URL_TRIES: usize = 8;
-/// The higher limit that applies once different members have answered at the URL, which shows that it is shared.
+/// Replaces `URL_TRIES` once several different members have answered at a URL, which shows that it really is a load
+/// balancer.
 const SHARED_URL_TRIES: usize = 60;
 
 pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
@@ -99,7 +101,7 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A cluster behind its client URLs.
+/// A running cluster that we back up through its client API.
 struct Remote<'a> {
     context: &'a Context,
     runtime: &'a Runtime,
@@ -107,7 +109,7 @@ struct Remote<'a> {
     /// The member whose data is copied.
     source: Voter,
     voters: Vec<Voter>,
-    /// Whether the source has all writes that were acknowledged before this command.
+    /// Whether the `source` member is known to have every write that was acknowledged before this command started.
     is_current: bool,
 }
 
@@ -160,8 +162,8 @@ impl<'a> Remote<'a> {
         })
     }
 
-    /// Connects to this particular member, and verifies its ID. Otherwise two URLs that lead to the same member would
-    /// make its hash count twice.
+    /// Connects to `voter`, and checks that the member that answers really has its ID. Without this check, two URLs
+    /// could lead to the same member, whose hash would then be counted twice.
     async fn connect(&self, voter: &Voter) -> Result<Client, Failure> {
         let mut first_failure = None;
         for url in &voter.urls {
@@ -224,8 +226,8 @@ impl Cluster for Remote<'_> {
 
     fn hash(&self, voter: &Voter, revision: Revision) -> Result<MemberHash, String> {
         if !self.is_current {
-            // The source may be stale. The other members would still confirm its old revision, and wrongly verify the
-            // backup.
+            // The source member may have stale data, so don't ask for hashes. The other members would confirm the hash
+            // of its old revision, and the outdated backup would be marked as verified.
             return Err(format!("not asked, as {} has no quorum", self.source.name));
         }
         let response = self.wait(async {

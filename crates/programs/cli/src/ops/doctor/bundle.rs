@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::{Failure, json};
 
-/// Lists the content on standard error, and writes the file. Never replaces a file.
+/// Writes the bundle to `path`, after telling the user on standard error what it contains. Never overwrites an existing
+/// file.
 pub(super) fn write(path: &Path, cluster: &Cluster, report: &Report) -> Result<(), Failure> {
     note!(
         "Writing {}: the findings, and for each member its name, URLs, status, metrics, file paths, limits and selected settings.\n\

@@ -29,12 +29,13 @@ use crate::{Cause, EXIT_ERROR, Failure};
 const PATIENCE: Duration = Duration::from_secs(2);
 /// How long to wait for the locally installed member before contacting its peers as well.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// The observation window during an outage, when the operator is in a hurry. It is just long enough for a running
-/// member's heartbeats to show up in the metrics.
+/// How long we observe the members' metrics during an outage, when the operator is in a hurry. This is just long enough
+/// for a running member's heartbeats to show up in the metrics.
 const SHORT_WINDOW: Duration = Duration::from_secs(1);
-/// How many times to retry a URL while some members haven't been found, in case it is a load balancer.
+/// How many more times we contact a URL while some members haven't been found yet. The URL may be a load balancer, in
+/// which case another attempt can reach a different member.
 const REPEATS: usize = 6;
-/// The higher retry limit for a URL that is known to lead to several members.
+/// Replaces `REPEATS` for a URL at which several different members have already answered.
 const SHARED_REPEATS: usize = 40;
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 256;
@@ -64,8 +65,8 @@ pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Fai
     Ok((context, cluster))
 }
 
-/// Sweeps the given endpoints, or else those of the locally installed member. If the installed member is down, sweeps
-/// its peers instead, and also returns its installation.
+/// Contacts the endpoints that the operator gave, or else the member installed on this machine. If the installed member
+/// is down, contacts its peers instead. In that case, the result also includes the installed member's `Installation`.
 async fn find_cluster(
     context: &Context,
     start: Instant,
@@ -157,8 +158,8 @@ async fn examine(
         .members
         .iter()
         .all(|member| member.status.is_some() || member.name.is_empty());
-    // Mention silent endpoints only if all members responded. Otherwise a silent endpoint probably belongs to a missing
-    // member, which the findings already report.
+    // Mention endpoints that didn't respond, but only if all members did. If a member is missing, such an endpoint
+    // probably belongs to it, and the findings already report the missing member.
     for url in context.endpoints.iter().filter(|_| is_whole) {
         let is_advertised = cluster
             .members
@@ -194,8 +195,9 @@ async fn examine(
     let observations = join_all(observed).await;
     let has_quorum = observations.iter().any(|seen| seen.has_quorum);
     for (contact, seen) in contacts.iter().zip(&observations) {
-        // We read this commit index after a linearizable read that followed all status requests, so Raft guarantees
-        // that it is at least as high as any commit index in those statuses.
+        // Take the leader's commit index from its metrics. They were read after a linearizable read, which in turn came
+        // after all our status requests. Raft therefore guarantees that this index is at least as high as the commit
+        // index in any member's status.
         let commit = seen
             .after
             .as_ref()
@@ -226,7 +228,8 @@ async fn examine(
         .find(|(contact, seen)| seen.has_quorum && contact.client.is_some());
     if let Some((contact, _)) = usable {
         let asked = within(limited(patience), ask_cluster(context, contact, &mut cluster)).await;
-        // Don't report a failed login twice: the member's own obstacle already explains it.
+        // If `contact.obstacle` is set, it already explains the failure (such as a failed login), so don't report it a
+        // second time.
         if let Some(failure) = asked.err().filter(|_| contact.obstacle.is_none()) {
             cluster.obstacles.push(format!(
                 "The alarms or leases were not checked: {}.",
@@ -259,11 +262,13 @@ async fn examine(
     Ok(cluster)
 }
 
-/// Reads a member's certificate expiry and, if it runs etcd, its unsafe flags. Neither needs Mainstay's own API.
+/// Reads when a member's certificate expires. If the member runs etcd, also reads which unsafe flags it was started
+/// with. Both work without Mainstay's own API.
 async fn ask_pages(context: &Context, member: &mut Member, sweep: &Sweep, limit: Duration) {
     let advertised = context.config(member.client_urls.clone());
     let switches = async {
-        // The page doesn't identify its member, so use only URLs that have led to this member and no other.
+        // `/debug/vars` doesn't say which member served it, so we only read it at URLs where this member, and no other,
+        // has answered.
         let own = sweep
             .responders
             .iter()
@@ -284,8 +289,9 @@ async fn ask_pages(context: &Context, member: &mut Member, sweep: &Sweep, limit:
 }
 
 impl Sweep {
-    /// Contacts the endpoints and all URLs that they reveal. Deadlines are capped relative to `began`, the time when
-    /// the command first contacted a member, which may have been in an earlier sweep.
+    /// Contacts the endpoints, and all URLs in the member lists that they return. `began` is when the command first
+    /// contacted any member, possibly in an earlier call of this function. All deadlines are limited relative to that
+    /// time.
     async fn run(context: &Context, began: Instant, patience: Duration) -> Sweep {
         let (mut sweep, start) = (Sweep::default(), Instant::now());
         // Members whose facts we already have. If another URL leads to such a member, we only record its ID.
@@ -370,8 +376,8 @@ impl Sweep {
                 "first start the stopped members, or give the client URLs of all members in --endpoints",
             ));
         }
-        // Fail if the endpoints lead to two clusters that both have a leader, as happens after restoring members with
-        // different settings. A report on just one cluster would hide the split.
+        // Fail if the endpoints lead to two different clusters that both have a leader. That happens when members were
+        // restored with different settings, and a report on just one of the clusters would hide the split.
         let led = given
             .iter()
             .filter(|contact| contact.status.as_ref().is_some_and(|status| status.leader != 0));
@@ -393,7 +399,8 @@ impl Sweep {
         }
     }
 
-    /// Builds the error for when no member has responded. `tip` is the fallback if no failure has a tip of its own.
+    /// Builds the error for when no member has responded. If none of the individual failures has a tip for the user,
+    /// the error gets `tip`.
     fn failure(&mut self, tip: &str) -> Failure {
         let mut failures: Vec<Failure> = std::mem::take(&mut self.failures).into_values().collect();
         if let Some(at) = failures
@@ -496,7 +503,7 @@ fn listed(contacts: &[Contact]) -> Cluster {
 
 /// The second reading of a member, taken at the end of the observation window.
 struct Observation {
-    /// Whether a linearizable read has succeeded just before `after` was read.
+    /// Whether a linearizable read succeeded just before we read the metrics in `after`.
     has_quorum: bool,
     after: Result<Metrics, Failure>,
 }
@@ -524,7 +531,8 @@ async fn observe(
     let read = async {
         match contact.ask::<pb::RangeResponse>("KV/Range", &request, true).await {
             Ok(_) => true,
-            // The URL may serve only HTTP, and the health page needs no login.
+            // The gRPC read can fail because the URL serves only HTTP or requires a login. The `/health` page works in
+            // both cases, so check the quorum there.
             Err(_) if pages::has_quorum(context, &config).await => true,
             // A permission error also proves a quorum, because permissions are checked after the read is confirmed.
             Err(failure) => reach::is_refusal(&failure),
@@ -537,8 +545,8 @@ async fn observe(
     }
 }
 
-/// Copies a contact's facts into its member. A member may have been reached in several ways, such as on its gRPC and
-/// HTTP ports, in which case the contact with the most facts wins.
+/// Copies the facts that we gathered at one URL (`contact`) into `member`. A member may have been reached at several
+/// URLs, such as its gRPC and HTTP ports. In that case, we keep the contact with the most facts.
 fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
     let host = contact.facts.as_ref().and_then(|facts| facts.host.clone());
     let metrics = contact.metrics.clone().zip(seen.after.as_ref().ok().cloned());
@@ -551,7 +559,8 @@ fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
             "it stopped responding during the checks: {}",
             failure.text
         )),
-        // This is only an HTTP port, but that's no obstacle, since the member's gRPC port answered at another URL.
+        // This URL of an etcd member serves only HTTP, so it couldn't give us all facts. That isn't worth reporting,
+        // because the member has answered over gRPC at another URL.
         (Some(_), Ok(after))
             if !after.is_mainstay()
                 && contact.cluster_id.is_none()
@@ -590,8 +599,12 @@ fn judge_silent_members(cluster: &mut Cluster, sweep: &Sweep, contacts: &[Contac
         let is_heard = windows
             .iter()
             .any(|window| window.after.received_from(id) > window.before.received_from(id));
-        // An open peer connection isn't enough, because a frozen process keeps its connections for a while. But
-        // followers don't talk to each other, so if there is a leader, we need its metrics to judge silence.
+        // The member counts as running only if a peer has an open connection to it (`is_active`). A frozen process
+        // keeps its connections for a while, though. So if our own request to the member timed out, a peer must also
+        // have received data from it (`is_heard`).
+        //
+        // Followers only talk to the leader. If the cluster has a leader but we lack its metrics, we can't expect to
+        // see such data, and the open connection has to be enough.
         member.is_connected =
             is_active && (is_heard || !sweep.has_timed_out(member) || (has_quorum && !sees_leader));
         if member.is_connected && !member.name.is_empty() {
@@ -603,7 +616,7 @@ fn judge_silent_members(cluster: &mut Cluster, sweep: &Sweep, contacts: &[Contac
     }
 }
 
-/// Asks for the facts that all members share.
+/// Asks one member for the cluster-wide facts: the alarms, the number of leases, and whether authentication is on.
 async fn ask_cluster(context: &Context, contact: &mut Contact, cluster: &mut Cluster) -> Result<(), Failure> {
     contact.log_in(context).await;
     let list: pb::AlarmResponse = contact

@@ -18,7 +18,8 @@ const CONNECTION_FLAGS: [&str; 9] = [
     "insecure-discovery",
 ];
 
-/// Replaces `etcdctl` with the program that the operator has run, and adds the same connection settings.
+/// Adapts a suggested command so that the operator can paste it. `etcdctl` is replaced with the program name that the
+/// operator typed, and the operator's connection settings are added.
 pub(super) fn complete(context: &Context, command: &str) -> String {
     let typed = quote(&std::env::args().next().unwrap_or_default());
     let is_mainstay = context.program.ends_with(" ctl");
@@ -31,7 +32,8 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
     let (parsed, mut variables, mut flags) = (&context.parsed, before.to_owned(), String::new());
     let files = &context.security.info;
     for name in CONNECTION_FLAGS {
-        // The endpoints and the files may come from the installed member rather than from a flag.
+        // Take the endpoints and TLS files from `context` instead of the flags, because they may have come from the
+        // settings of the member installed on this machine.
         let value = match name {
             "endpoints" if !before.is_empty() || parsed.given("discovery-srv") => continue,
             "endpoints" if !parsed.given(name) && context.endpoints == parsed.list(name) => continue,
@@ -48,8 +50,9 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
             continue;
         }
         let value = quote(&value);
-        // If the setting came from a variable, repeat the variable. A flag would conflict with it, and we can't omit
-        // it, since it may have been set for this one command only.
+        // If the operator gave this setting as an environment variable, set the same variable in the suggested command.
+        // A flag would conflict with the variable if that is still set. We can't leave the setting out either, because
+        // the variable may have been set only for the `doctor` command.
         let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
         match is_set(&variable) {
             true => variables += &format!("{variable}={value} "),
@@ -57,7 +60,8 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
         }
     }
     match &context.identity {
-        // The variable may also contain the password, so let the shell reuse it if it is still set.
+        // `ETCDCTL_USER` may contain the password too, which we must not print. So the suggested command reuses the
+        // variable if it is still set, and falls back to just the user name.
         Some(Identity::User(name, _)) if is_set("ETCDCTL_USER") => {
             variables += &format!("ETCDCTL_USER=${{ETCDCTL_USER:-{}}} ", quote(name))
         }

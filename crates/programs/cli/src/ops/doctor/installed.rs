@@ -23,8 +23,8 @@ pub(super) fn find() -> Result<Option<Installation>, Failure> {
     }
 }
 
-/// Adds the installed member's client URLs and certificates, unless the operator has given endpoints. Also returns that
-/// member if its settings were used.
+/// Returns a context for reaching the cluster. If the operator gave no endpoints, it uses the client URLs and
+/// certificates of the member installed on this machine, and that installation is returned too.
 pub(crate) fn connection(context: &Context) -> (Context, Option<Installation>) {
     let found = match has_endpoints(context) {
         true => None,
@@ -45,7 +45,8 @@ fn has_endpoints(context: &Context) -> bool {
         .any(|flag| context.parsed.given(flag))
 }
 
-/// Adds the client URLs and certificates of a member with these settings, unless the operator has given endpoints.
+/// Returns a copy of `context` with the client URLs and certificates from the member settings in `config`. They are
+/// only used if the operator gave no endpoints.
 pub(super) fn reaching(context: &Context, config: &Config) -> Context {
     let mut context = context.clone();
     let has_tls_flags = ["cert", "cacert", "insecure-skip-tls-verify"]
@@ -87,8 +88,9 @@ pub(super) fn reaching(context: &Context, config: &Config) -> Context {
     context
 }
 
-/// Finds the other members' client URLs, for when the installed member doesn't respond. They normally come from its
-/// data file. If that file is lost, or locked by a hanging member, we ask the peers in `--initial-cluster`.
+/// Finds the other members' client URLs, for when the member installed on this machine doesn't respond. We normally
+/// read them from that member's data file. If the file is lost, or is locked because the member hangs, we ask the peers
+/// in `--initial-cluster`.
 pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<String> {
     let rows = preflight::data_file(config).and_then(|db| mvcc::schema::members(&db.snapshot()).ok());
     let mut members: Vec<Member> = rows.into_iter().flatten().map(Member::from_row).collect();
@@ -123,8 +125,8 @@ pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<S
     urls
 }
 
-/// Reports an installed member that is down and no longer in the cluster's member list, as after a recovery or removal.
-/// The checks wouldn't notice it, because they only look at listed members.
+/// Reports if the member installed on this machine is down and no longer in the cluster's member list, as happens after
+/// a recovery or a removal. The regular checks would miss this, because they only look at listed members.
 pub(super) fn note_if_unlisted(cluster: &mut Cluster, installed: &Installation) {
     let config = &installed.config;
     let has_list = cluster.members.iter().any(|member| !member.peer_urls.is_empty());
@@ -143,8 +145,8 @@ fn is_installed(member: &doctor::Member, config: &Config) -> bool {
     member.name == config.name || own.any(|url| member.peer_urls.contains(&url.to_string()))
 }
 
-/// Marks the installed member if it stopped itself because the other members have lost data that it still has. Only its
-/// local marker file reveals this.
+/// Records whether the member installed on this machine has stopped itself because the other members lost data that it
+/// still has. We can only learn this from a marker file in its data directory.
 pub(super) fn note_other_history(cluster: &mut Cluster) {
     let mut stopped = cluster
         .members

@@ -67,7 +67,7 @@ pub(crate) const DOCTOR: Command = command(
 /// The exit code when a finding is at least as severe as `--fail-on`.
 const EXIT_FINDINGS: u8 = 7;
 
-/// How the user selects each scope.
+/// The command line that selects each `Scope` of checks.
 const SCOPES: [(Scope, &str); 4] = [
     (Scope::Cluster, "doctor"),
     (Scope::Preflight, "doctor --preflight"),
@@ -121,7 +121,8 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
     }
     match report.findings.iter().any(|finding| finding.severity >= fail_on) {
         true => Err(Failure::new(EXIT_FINDINGS, "")),
-        // A member that was not checked must not pass for a healthy one.
+        // Fail if the report is incomplete, even without findings. Otherwise a member that we couldn't check would
+        // appear to be healthy.
         false if report.is_incomplete() => Err(Failure::new(
             EXIT_ERROR,
             "not everything could be checked; the report says why",
@@ -222,7 +223,8 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
         for step in &finding.steps {
             match step.command.is_empty() {
                 true => say!("         {}", step.text),
-                // The explanation is a shell comment, so the rest of the line can be pasted as a whole.
+                // Print the explanation as a shell comment after the command, so that the operator can paste both
+                // together.
                 false => say!("         $ {}    # {}", step.command, step.text),
             }
         }

@@ -13,12 +13,14 @@ use types::{LogIndex, MemberId};
 use crate::Failure;
 use crate::ctl::{Context, within};
 
-/// The `Date` header has a resolution of one second, so we read it this many times to find when it ticks over.
+/// How many times we read a server's `Date` header to measure its clock. The header only has whole seconds, so we need
+/// several readings to find the moment when the second changes.
 const CLOCK_READINGS: u32 = 10;
 
 /// Reads when the server's certificate expires, or returns `None` if the endpoint doesn't use TLS.
 pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Option<Certificate>, Failure> {
-    // Check for TLS first, because `insecure_skip_verify` below would turn it on for an endpoint without a scheme.
+    // Return early if the endpoint doesn't use TLS. This has to come before we set `insecure_skip_verify` below,
+    // because that setting turns on TLS for an endpoint without a scheme.
     if config
         .security
         .for_endpoints(&config.endpoints, "http/1.1")?
@@ -35,7 +37,8 @@ pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Op
     }))
 }
 
-/// The alarm that `/health` names. The page does not say which member has raised it, so the member ID is 0.
+/// Reads the active alarm from the `/health` page. The page doesn't say which member raised the alarm, so we report
+/// member ID 0.
 pub(super) async fn alarms(context: &Context, url: &str) -> Option<Vec<(MemberId, AlarmType)>> {
     let config = context.config(vec![url.to_owned()]);
     let page = fetch(context, &config, "/health?serializable=true").await.ok()?;
@@ -47,15 +50,17 @@ pub(super) async fn alarms(context: &Context, url: &str) -> Option<Vec<(MemberId
     Some(alarm.map(|alarm| (MemberId::NONE, alarm)).into_iter().collect())
 }
 
-/// Whether a linearizable read succeeds. A leader that has lost its quorum still reports itself for a while.
+/// Whether the member can serve a linearizable read, which proves that its cluster has a quorum. Asking for the leader
+/// wouldn't be enough, because a leader that has lost its quorum still calls itself the leader for a while.
 pub(crate) async fn has_quorum(context: &Context, config: &Config) -> bool {
     let page = fetch(context, config, "/health?exclude=NOSPACE&exclude=CORRUPT").await;
     page.is_ok_and(|page| page.is_ok())
 }
 
-/// Returns the commit index of the leader, if it is among these members. The index covers everything committed before
-/// this call, because the preceding linearizable read fails on a deposed leader and waits for a new leader's first
-/// commit.
+/// Returns the leader's commit index, if the leader is among `members`.
+///
+/// The index covers everything that was committed before this call, because we make a linearizable read first. That
+/// read fails on a deposed leader, and on a newly elected leader it waits for the first commit.
 pub(crate) async fn leader_commit(context: &Context, members: Vec<Config>) -> Option<LogIndex> {
     let asked = members.into_iter().map(|config| async move {
         if !has_quorum(context, &config).await {

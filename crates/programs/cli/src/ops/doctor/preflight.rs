@@ -30,8 +30,9 @@ const DISK_TEST_MAX: Duration = Duration::from_secs(5);
 /// The disk test's file. Its name is fixed so that the next run can clean up after an interrupted run.
 const TEST_FILE: &str = ".mainstay-preflight";
 
-/// Collects the facts for the preflight checks. The first member in the result is the local one, and its peers have
-/// only a name and a clock offset. Also returns the connection settings for the suggested commands.
+/// Collects the facts for the preflight checks. In the returned `Cluster`, the first member is the local one, and the
+/// others only have a name and a clock offset. The returned `Context` has the connection settings to use in suggested
+/// commands.
 pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
     let installed = match context.args() {
         [] => super::installed::find()?,
@@ -52,8 +53,8 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
         Some(_) => running_versions(context, &config).await,
         None => None,
     };
-    // Accept the running process as this member's predecessor only if it reports its version. Otherwise its ports and
-    // files are reported as being in use.
+    // A process may already be running this member, such as the etcd that Mainstay is about to replace. We only accept
+    // it as such a predecessor if it tells us its version. Otherwise we report its ports and files as being in use.
     let predecessor = process.filter(|_| running.is_some());
     let (release, cluster_version) = match running {
         Some((release, cluster_version)) => (Some(release), cluster_version),
@@ -174,8 +175,9 @@ pub(super) fn data_file(config: &Config) -> Option<bbolt::Db> {
     .ok()
 }
 
-/// The process that is currently running this member. It must hold both the data file and the peer port, because a
-/// process with only the data file is a different member.
+/// Finds the process that is currently running this member, if any. A process must be using the data file, and the
+/// member's peer port must be taken. If the port is free, the process that has the data file is running a different
+/// member.
 fn predecessor(config: &Config) -> Option<String> {
     let is_taken = |url| bind(url).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
     let has_port = config.listen_peer_urls.iter().filter(is_tcp).any(is_taken);
@@ -201,7 +203,8 @@ async fn running_versions(context: &Context, config: &Config) -> Option<(Version
     None
 }
 
-/// Whether a release applies some requests differently from Mainstay. docs/tutorials/migrate-from-etcd.md has the reasons.
+/// Whether this etcd release is too old to share a cluster with Mainstay, because it applies some requests differently.
+/// See docs/tutorials/migrate-from-etcd.md for the reasons.
 fn is_outdated(release: Version) -> bool {
     let oldest = [
         Version::new(3, 5, 36),
@@ -277,7 +280,8 @@ fn contradictions(config: &Config, listed: &[(String, Url)]) -> Vec<String> {
     found
 }
 
-/// Opens all TCP listeners together, so that two flags with the same port are found. Returns the URLs that fail.
+/// Tries to listen on all of the member's TCP addresses, and returns the URLs that fail. The listeners are all open at
+/// the same time, so that we also notice when two flags use the same port.
 fn try_listeners(config: &Config, is_running: bool) -> Vec<(String, String)> {
     let (mut open, mut failed) = (Vec::new(), Vec::new());
     for urls in [
@@ -286,7 +290,7 @@ fn try_listeners(config: &Config, is_running: bool) -> Vec<(String, String)> {
         &config.listen_client_http_urls,
         &config.listen_metrics_urls,
     ] {
-        // URLs of one flag that differ only in their scheme share a listener.
+        // Bind each address only once per flag, because URLs that differ only in their scheme share a listener.
         let mut seen = BTreeSet::new();
         for url in urls
             .iter()
@@ -310,8 +314,8 @@ fn bind(url: &Url) -> io::Result<TcpListener> {
     TcpListener::bind(url.address().replace("localhost", "127.0.0.1"))
 }
 
-/// Writes a small object, reads it back and deletes it. A member that doesn't prune needs no permission to delete, so the
-/// object may stay in that case.
+/// Tests the backup bucket by writing a small object, reading it back and deleting it. A failure to delete is only an
+/// error if the member prunes old backups, since it needs no permission to delete otherwise.
 fn try_bucket(settings: &backup::Settings) -> Result<(), String> {
     let (target, name) = (
         &settings.location.target,
@@ -348,7 +352,8 @@ fn try_backups(config: &Config) -> Result<Vec<String>, backup::Error> {
         reasons.extend(try_bucket(&settings).err());
     }
     let target = settings.location.url.strip_prefix("file://").map(Path::new);
-    // The member creates its target and its data directory, but no other work directory.
+    // The member creates a missing backup target itself, so we check the target's nearest existing ancestor. A work
+    // directory has to exist already, unless it is the default inside the data directory.
     let work_dir = Some(settings.work_dir).filter(|dir| *dir != config.data_dir.join("member"));
     for dir in target
         .map(doctor_host::existing_ancestor)

@@ -18,7 +18,8 @@ use super::pages;
 use crate::ctl::{Context, decode};
 use crate::{Cause, EXIT_BAD_CONNECTION, EXIT_ERROR, Failure};
 
-/// How often a page is requested from a URL that keeps leading to other members.
+/// How many times we request a page if the URL keeps leading to other members than the one we want, as a load balancer
+/// can.
 const PAGE_TRIES: usize = 12;
 
 const LOGIN: &str =
@@ -29,14 +30,15 @@ const LOGIN: &str =
 pub(super) struct Contact {
     pub url: String,
     pub id: MemberId,
-    /// `None` at a URL that serves only HTTP.
+    /// The member's cluster ID. `None` if the URL serves only HTTP and not gRPC.
     pub cluster_id: Option<u64>,
     pub status: Option<pb::StatusResponse>,
     pub members: Vec<Listed>,
     pub facts: Option<PageFacts>,
     pub metrics: Option<Metrics>,
     pub clock: Option<ClockOffset>,
-    /// Why some facts are missing, phrased to complete a sentence.
+    /// Why some of this member's facts are missing. The text is a sentence fragment that the report inserts into a
+    /// longer message.
     pub obstacle: Option<String>,
     pub client: Option<Client>,
     token: Option<String>,
@@ -70,12 +72,13 @@ pub(super) async fn contact(
     Ok(contact)
 }
 
-/// Whether the operator has to correct the command before a report is of any use.
+/// Whether a failure is a mistake in the command line, namely a wrong password or an endpoint that is a proxy. The
+/// operator has to fix that before a report can be of any use.
 pub(super) fn is_fatal(failure: &Failure) -> bool {
     failure.text == AUTH_FAILED.message || failure.cause == Cause::Proxy
 }
 
-/// Whether the member has refused a request because of its user.
+/// Whether the member refused a request because we aren't logged in, or our user lacks the permission.
 pub(super) fn is_refusal(failure: &Failure) -> bool {
     [USER_EMPTY, PERMISSION_DENIED]
         .iter()
@@ -90,7 +93,8 @@ impl Contact {
         is_known: impl Fn(MemberId) -> bool,
     ) -> Result<(), Failure> {
         let mut config = context.config(vec![self.url.clone()]);
-        // Don't log in, which would hang without a quorum. We need no dial timeout, since `deadline` covers that.
+        // Connect without logging in, because a login would hang if the cluster has no quorum. We need no dial timeout
+        // either, since `deadline` already limits the wait.
         (config.identity, config.dial_timeout) = (None, Duration::ZERO);
         let mut failure = None;
         match Client::connect(&config, None).await.map_err(Failure::from) {
@@ -324,7 +328,8 @@ impl Contact {
             .as_ref()
             .ok_or_else(|| Failure::new(EXIT_ERROR, "its URL serves no gRPC"))?;
         let mut stream = client.stream(method, metadata).await?;
-        // A server that refuses the call may already have closed the stream, and its response says why.
+        // Ignore errors while sending. A server that refuses the call may already have closed the stream, and the
+        // response that we read next says why.
         let _ = stream.send(request).and_then(|()| stream.finish());
         stream
             .next()

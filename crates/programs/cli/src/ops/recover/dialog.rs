@@ -18,7 +18,7 @@ use crate::ops::backup::failed;
 
 pub(super) const GIVE_SETTINGS: &str = "give the settings of this member: export its ETCD_ variables, or add its flags or its --config-file after --";
 
-/// The default prefixes of well-known clients, and what each needs after a recovery.
+/// The default key prefixes of well-known etcd clients, each with advice on what that client needs after a recovery.
 const CLIENTS: [(&str, &str); 3] = [
     (
         "/registry/",
@@ -260,8 +260,9 @@ impl Recovery<'_> {
         }
     }
 
-    /// If an earlier recovery has finished but its cluster hasn't started yet, prints the next steps again, since that
-    /// run may have been killed before printing them. We recognize such a cluster because it is still in term 1.
+    /// Prints the next steps again if an earlier recovery has finished here but its cluster has never been started. The
+    /// earlier run may have been killed before it could print them. We recognize this state by a single-member cluster
+    /// that is still in raft term 1.
     pub(super) fn show_finished_recovery(&self) {
         let local = &self.seen.local;
         let is_new = matches!(&local.files, Files::Intact(survivor) if survivor.last().1 == Term(1));
@@ -278,7 +279,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Takes the answers from the flags, or else from one line of standard input.
+    /// Gets the operator's confirmation of the plan, from `--gone` and `--confirm`. If neither flag is given, reads the
+    /// answers from one line of standard input.
     pub(super) fn ask(&self, plan: &Plan) -> Result<Answers, Failure> {
         let parsed = &self.context.parsed;
         let (mut gone, mut cluster_id) = (parsed.list("gone").join(","), parsed.text("confirm").to_owned());
@@ -422,7 +424,7 @@ impl Recovery<'_> {
         self.show(format!("Start this member:  {start}"));
     }
 
-    /// Ends a preview with the commands that carry it out.
+    /// Prints the commands that carry out the plan, at the end of a preview.
     pub(super) fn show_how_to_proceed(&self) {
         if self.seen.local.files == Files::InUse {
             self.show("This member is running, so its files can only be checked, and compared with the backup, once it has stopped.");

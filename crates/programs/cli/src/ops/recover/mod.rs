@@ -99,8 +99,8 @@ struct Recovery<'a> {
     /// The locked data directory, once it exists. The lock keeps out other runs of this command.
     lock: Option<File>,
     seen: Situation,
-    /// Member IDs of successor clusters: other clusters that answer at the old cluster's URLs, or that the backup
-    /// target records as having been recovered from it.
+    /// The member IDs of clusters that have replaced the old cluster. A cluster counts as a replacement if it answers
+    /// at the old cluster's URLs, or if the backup target records that it was recovered from the old cluster.
     successor_members: Vec<MemberId>,
     /// The client URLs in the member lists of all peers that respond.
     listed_urls: Vec<String>,
@@ -201,8 +201,8 @@ impl Recovery<'_> {
         self.seen.plan().map_err(|refusal| self.refuse(refusal))
     }
 
-    /// Records the new cluster in the backup target as the successor, and commits the file swap if the plan still
-    /// holds.
+    /// Records in the backup target that the new cluster replaces the old cluster. Then checks that the plan still
+    /// holds, and commits the switch from the old files to the new files.
     fn commit_as(&mut self, successor: &Successor, plan: &Plan) -> Result<(), Failure> {
         if let Some(archive) = &self.sources.archive
             && let Err(error) = archive.add_successor(successor)
@@ -293,7 +293,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// The URLs to join: from `--join`, or else from the member's settings, or else those of the other known members.
+    /// The client URLs of the cluster to join. They come from the `--join` flag, or failing that from the member's
+    /// settings. As a last resort, we use the URLs of the other members that we know of.
     fn urls_to_join(&mut self) -> Result<String, Failure> {
         if let Some(urls) = self.configured_urls_to_join() {
             return Ok(urls);
@@ -307,7 +308,8 @@ impl Recovery<'_> {
             .iter()
             .filter(is_other)
             .flat_map(|member| &member.client_urls);
-        // A running member knows its cluster better than our files do, which may be from before a recovery.
+        // Prefer the URLs that running members have listed. The member list in our own files may date from before a
+        // recovery.
         let mut urls = if self.listed_urls.is_empty() {
             known.cloned().collect()
         } else {
@@ -334,8 +336,8 @@ impl Recovery<'_> {
             .find(|urls| !urls.is_empty())
     }
 
-    /// Checks that it is safe to discard the local files and join the cluster that responded with `joined`. If the
-    /// member's old cluster is still running, that is the only cluster it may join.
+    /// Checks that it is safe to discard the local files and join a running cluster. `joined` is that cluster's
+    /// response to our probe. If the member's old cluster is still running, the member may not join any other cluster.
     fn check_old_cluster(&self, joined: &Response) -> Result<(), Failure> {
         let seen = &self.seen;
         let id = format!("{:x}", seen.cluster_id.unwrap_or_default());
@@ -359,8 +361,9 @@ impl Recovery<'_> {
             }
             return Ok(());
         }
-        // Intact files may still hold wrong data, as after a CORRUPT alarm, so the operator can confirm replacing them.
-        // A removed member needs no confirmation, because its files can never be used again.
+        // The member is rejoining its own cluster. Files that look intact can still hold wrong data, as after a CORRUPT
+        // alarm, so we allow replacing them if the operator confirms it. A member that was removed from the cluster
+        // needs no confirmation, because its files can never be used again.
         if needs_confirmation && !self.is_removed() {
             self.show_observations();
             return Err(self.refuse(Refusal::HasLeader).with_tip(format!(
@@ -421,7 +424,8 @@ impl Recovery<'_> {
                 opened.map_err(|error| Failure::of_file(path, &error).with_tip("run the command as root"))?
             }
         };
-        // Some network file systems cannot lock a directory. That must not prevent a recovery.
+        // Fail only if another process holds the lock. We ignore other errors, because some network file systems can't
+        // lock a directory, and that must not prevent a recovery.
         if let Err(TryLockError::WouldBlock) = dir.try_lock() {
             return Err(failed(format!("another recovery runs on {}", path.display()))
                 .with_tip("wait for it, or end it"));
@@ -440,8 +444,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Catches a forgotten `--wal-dir`. The overlooked WAL would have writes that the data file lacks, and could later
-    /// bring the old member back.
+    /// Fails if there is a data file but no WAL directory, which suggests that the operator forgot `--wal-dir`. The
+    /// overlooked WAL would have writes that the data file lacks, and could later bring the old member back.
     fn check_wal_dir(&self) -> Result<(), Failure> {
         let wal_dir = self.dirs.wal_dir();
         if self.seen.local.files != Files::InUse && self.dirs.data_file().exists() && !wal_dir.exists() {
@@ -455,8 +459,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Catches a `--data-dir` that is one level too high or too low. The old member would keep its data, and could
-    /// later form a quorum with other old members.
+    /// Fails if `--data-dir` points one directory level above or below the member's real data directory. The old member
+    /// would otherwise keep its data, and could later form a quorum with other old members.
     fn check_data_dir(&self) -> Result<(), Failure> {
         if self.seen.local.files != Files::Empty {
             return Ok(());
@@ -481,8 +485,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Catches a run without the member's settings, which would use the wrong directory or store a wrong peer URL. Also
-    /// rejects `--force-new-cluster`.
+    /// Fails if the command seems to be running without the member's settings, because it would then use the wrong
+    /// directory or store a wrong peer URL. Also rejects `--force-new-cluster`.
     fn check_settings(&self) -> Result<(), Failure> {
         let urls = &self.seen.peer_urls;
         if self.config.force_new_cluster {

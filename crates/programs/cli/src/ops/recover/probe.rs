@@ -18,7 +18,7 @@ use crate::text::of_system;
 
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 64;
-/// The second round probes the members that we learned about in the first.
+/// The number of probing rounds. The second round probes the members that we only learned about in the first round.
 const ROUNDS: usize = 2;
 /// Labels for URLs that came from the operator's flags, shown in place of a member name.
 const JOIN: &str = "--join";
@@ -74,7 +74,8 @@ impl Recovery<'_> {
                 self.seen.probes.push(probe);
             }
         }
-        // A URL that the operator has typed gets its member's name as soon as a member list reveals it.
+        // URLs from `--endpoints` are labelled with the flag's name at first. Replace that label with the member's
+        // name, if we now know which member the URL belongs to.
         for probe in self
             .seen
             .probes
@@ -116,7 +117,8 @@ impl Recovery<'_> {
         }
         add(&config.name, &self.seen.peer_urls, Port::Peer);
         let initial = preflight::initial_cluster(&config.initial_cluster).unwrap_or_default();
-        // Skip ourselves, because without `--initial-cluster` the list has this member with a default URL.
+        // Skip this member's own entry. If `--initial-cluster` isn't set, the list defaults to this member with a
+        // default URL.
         for (name, url) in initial.iter().filter(|(name, _)| *name != config.name) {
             add(name, &[url.to_string()], Port::Peer);
         }
@@ -140,7 +142,8 @@ impl Recovery<'_> {
             .iter()
             .take(MEMBERS_MAX)
             .filter_map(|member| Member::from_json(member.to_string().as_bytes()).ok());
-        // This page makes a linearizable read (etcd: etcdserver/server.go, downgradeEnabledHandler).
+        // Request this page to find out whether the peer has a leader. It only succeeds with a leader, because it makes
+        // a linearizable read (etcd: etcdserver/server.go, downgradeEnabledHandler).
         let read = timeout(config.dial_timeout, page::get(&config, "/downgrade/enabled")).await;
         Ok((
             Response::Member {
@@ -152,7 +155,8 @@ impl Recovery<'_> {
         ))
     }
 
-    /// Connects with the certificates of `--cert` and `--cacert`, or else as a member with `--join` does.
+    /// The settings for connecting to a client URL. They use `--cert` and `--cacert` if the operator gave TLS flags,
+    /// and otherwise the certificates that the member itself would use for `--join`.
     fn as_client(&self, url: &str) -> client::Config {
         let mut config = self.context.config(vec![url.to_owned()]);
         if !["cert", "cacert", "insecure-skip-tls-verify"]
@@ -194,8 +198,8 @@ impl Recovery<'_> {
             })
     }
 
-    /// Fetches a page. Only a failure to open a plain connection counts as "no response", so that a certificate problem
-    /// can't make a running member look stopped.
+    /// Fetches a page from a member. We first open a plain socket, and only report "no response" if that fails. This
+    /// way, a certificate problem can't make a running member look stopped.
     async fn fetch(&self, config: &client::Config, path: &str) -> Result<Page, Response> {
         let connected = timeout(config.dial_timeout, connect(&config.endpoints[0])).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed)));

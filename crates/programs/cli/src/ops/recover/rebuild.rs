@@ -25,7 +25,8 @@ impl Recovery<'_> {
         if !self.seen.local.has_damaged_data_file || self.seen.backup_is_selected {
             return Ok(false);
         }
-        // A member of a cluster that has been replaced must not be started again.
+        // Look for running members first. If another cluster has replaced this member's cluster, we must not rebuild
+        // the member, because it must never start again.
         self.probe();
         if matches!(self.seen.check_stopped(), Err(Refusal::OtherCluster(_))) {
             return Ok(false);
@@ -46,7 +47,8 @@ impl Recovery<'_> {
                     lost.start()
                 ),
             );
-            // A member that has forgotten entries must not vote again, because it could elect a leader that lacks them.
+            // The rebuilt member would have lost log entries, so we only continue if it is the cluster's only member.
+            // Otherwise it could vote for a leader that lacks those entries.
             self.dirs.add_members_in_wal(&mut self.seen.members)?;
             if self
                 .seen
@@ -56,7 +58,8 @@ impl Recovery<'_> {
             {
                 return Ok(false);
             }
-            // The backup may have the entries that a rebuild would lack.
+            // Don't rebuild if there is a backup, because the backup may have the entries that the damaged WAL has
+            // lost.
             self.read_sources()?;
             if self.seen.backup.is_some() {
                 return Ok(false);
@@ -98,7 +101,8 @@ impl Recovery<'_> {
         Ok(true)
     }
 
-    /// Sets damaged `.snap` files aside if the cluster needs no recovery. Returns whether there were any.
+    /// Moves damaged `.snap` files out of the way, if that is the only repair that the member needs. Returns whether
+    /// there were any such files.
     pub(super) fn repair_snapshot_files(&self) -> Result<bool, Failure> {
         let only_needs_start = matches!(
             self.seen.plan(),
@@ -138,7 +142,8 @@ impl Recovery<'_> {
             return Ok(Some(Base::Received(path)));
         }
         self.read_sources()?;
-        // `read_sources` sets `backup_is_selected` if the backup is from another cluster, which is no use as a base.
+        // Only a backup of this member's own cluster can be the base for the rebuild. If the backup is from another
+        // cluster, `read_sources` has set `backup_is_selected`.
         let own_backup = self.seen.backup.filter(|_| !self.seen.backup_is_selected);
         Ok(match own_backup {
             Some(end) if self.seen.successors.is_empty() && self.dirs.wal_continues(end)? => {

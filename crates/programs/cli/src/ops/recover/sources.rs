@@ -28,7 +28,7 @@ pub(super) struct Sources {
     pub successors: Vec<Successor>,
     /// The restored backup. `None` with `--snapshot`.
     pub snapshot: Option<Snapshot>,
-    /// The entries that continue the restored backup, if the local files are damaged.
+    /// The entries in a damaged member's WAL that come after the end of the restored backup.
     pub remains: Option<Remains>,
     /// A description of the backup or snapshot file, shown in the plan.
     pub description: String,
@@ -36,7 +36,8 @@ pub(super) struct Sources {
     pub loses_authentication: bool,
 }
 
-/// Whether the flags select a source. Refuses flags that exclude each other.
+/// Whether the flags say where to recover from: a point in time, a backup, a snapshot file or a cluster to join. Fails
+/// if the flags conflict with each other.
 pub(super) fn is_selected(parsed: &Parsed) -> Result<bool, Failure> {
     let flags = [
         moment::parse(parsed)?.is_some(),
@@ -130,8 +131,9 @@ impl Recovery<'_> {
         let Some(archive) = self.open_archive()? else {
             return Ok(());
         };
-        // Log indexes of different clusters can't be compared, so another cluster's backup counts as an explicit
-        // choice.
+        // If the backup is from a different cluster than the local files, treat it as if the operator had selected it
+        // explicitly. We couldn't tell which of the two is newer, because log indexes of different clusters can't be
+        // compared.
         self.seen.backup_is_selected |=
             *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
         let inventory = archive.inventory()?;
@@ -180,8 +182,8 @@ impl Recovery<'_> {
         restored
     }
 
-    /// Refuses a point in time that may lie beyond the end of the archive, if the local member has writes that were
-    /// never uploaded.
+    /// Fails if the requested point in time may be later than the end of the log archive, and the local member has
+    /// writes that were never archived. The restore would then miss those writes.
     fn check_archived(&self, cluster_id: u64) -> Result<(), Failure> {
         let local = &self.seen.local;
         let Some(end) = self
@@ -210,8 +212,8 @@ impl Recovery<'_> {
         )))
     }
 
-    /// Adds advice to a restore error. For example, a point in time from before an earlier recovery is stored under the
-    /// old cluster's ID.
+    /// Adds advice to a restore error. For example, if the requested point in time can't be found, it may date from
+    /// before an earlier recovery, and so be stored under the previous cluster's ID.
     fn not_restored(&self, error: backup::Error) -> Failure {
         let may_be_older = self.seen.backup_is_selected && !self.context.parsed.given(CLUSTER_ID.name);
         match error {
@@ -224,8 +226,8 @@ impl Recovery<'_> {
         }
     }
 
-    /// Whether the local WAL contains this archived entry. We look for the entry itself, because the commit index in
-    /// the WAL often lags behind.
+    /// Whether the local WAL contains the archived log entry at `point`. We search for the entry itself instead of
+    /// comparing commit indexes, because the commit index in the WAL often lags behind.
     fn has_entry(&self, point: &Point) -> bool {
         let is_same = |entry: &wal::Entry| {
             entry.index == point.index && backup::fingerprint(entry) == point.fingerprint
@@ -372,8 +374,9 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Checks the target again for new successors and new data. New data means that the old cluster is still running
-    /// somewhere that this machine can't reach.
+    /// Reads the backup target again, to see whether another recovery has been recorded or new data has been archived
+    /// since we first looked. New data is an error, because it means that the old cluster is still running somewhere
+    /// that this machine can't reach.
     pub(super) fn check_target_again(&mut self, new_id: u64) -> Result<(), Failure> {
         let Some(archive) = &self.sources.archive else {
             return Ok(());

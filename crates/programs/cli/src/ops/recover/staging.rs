@@ -20,12 +20,14 @@ use crate::{Failure, text};
 
 const BATCH_ENTRIES: usize = 1000;
 
-/// How long to wait after releasing the old data file. An etcd that was started during the recovery retries its lock
-/// every 50 ms, so it will have the lock by then, and the file swap can detect it.
+/// How long we wait after unlocking the old data file, before the files are swapped. If etcd was started during the
+/// recovery, it tries to lock that file every 50 ms. The pause lets it take the lock, so that the swap notices the
+/// running etcd.
 const LOCK_PAUSE: Duration = Duration::from_millis(300);
 
 impl Recovery<'_> {
-    /// Runs `work` with empty staging directories, and removes them if it does not commit.
+    /// Runs `work` with empty staging directories for the new files. The directories are removed again unless `work`
+    /// commits the swap with the old files.
     pub(super) fn with_staging<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, Failure>,
@@ -52,7 +54,8 @@ impl Recovery<'_> {
         done
     }
 
-    /// Stages the new cluster. Also returns the advice for its clients.
+    /// Writes the new cluster's files to the staging directories. Returns a record of the new cluster, and advice for
+    /// the well-known clients whose keys it holds.
     pub(super) fn stage(&mut self, source: Source) -> Result<(Successor, Vec<&'static str>), Failure> {
         let path = self.dirs.staged_snap_dir().join("db");
         let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
@@ -75,7 +78,8 @@ impl Recovery<'_> {
             return Err(failed(format!("the data is invalid at {violation}")).with_tip(self.other_sources()));
         }
         let alarms = mvcc::schema::alarms(&db.snapshot()).map_err(failed)?;
-        // The alarm has member ID 0 if the corruption check couldn't tell which member is wrong, so it may be this one.
+        // Find the alarms that may concern this member. That includes alarms with member ID 0, which the corruption
+        // check uses when it can't tell which member has the wrong data.
         let mut own = alarms.iter().filter(|alarm| {
             [Some(MemberId::NONE), self.seen.local.member_id].contains(&Some(alarm.member_id))
         });
@@ -157,9 +161,12 @@ impl Recovery<'_> {
         let highest = local
             .max(self.sources.newest.as_ref().map(|newest| newest.revision))
             .unwrap_or(Revision::ZERO);
-        // A higher log index doesn't prove that our data is newer: a cluster that lost all its data and restarted keeps
-        // its ID and reuses the same indexes. So compare revisions too, unless the WAL continues the backup, in which
-        // case there is only one history and the plan has already named the lost entries.
+        // We chose the source with the higher log index, but that doesn't prove that its data is newer. A cluster that
+        // loses all its data and restarts keeps its ID and reuses the same indexes. So we also fail if the other source
+        // has a higher revision.
+        //
+        // This check isn't needed if the local WAL continues the backup. Both then have the same history, and the plan
+        // has already told the operator which entries are lost.
         if staged < highest && !self.seen.backup_is_selected && !self.seen.wal_continues_backup {
             let text = format!(
                 "this member and the backup have different histories, with revisions {staged} and {highest}"
@@ -169,8 +176,8 @@ impl Recovery<'_> {
         }
         let successors = self.sources.successors.iter().map(|successor| successor.revision);
         let known = successors.fold(highest.max(staged), Revision::max);
-        // Reject an absurd revision, because a cluster that starts near the maximum would soon refuse its own data
-        // file.
+        // Refuse an implausibly high revision. The new cluster would start near the maximum revision, and would soon
+        // refuse to open its own data file.
         if known > staged.max(Revision(mvcc::REVISION_MAX.0 / 2)) {
             let text = format!(
                 "a file claims the revision {known}, which no cluster can reach; nothing was changed"

@@ -129,7 +129,7 @@ pub(super) fn run(words: &[&str], parsed: &Parsed) -> Result<(), Failure> {
     }
 }
 
-/// The arguments, if there are enough.
+/// Returns the command's arguments, or fails if there are fewer than `count`.
 fn at_least(parsed: &Parsed, count: usize) -> Result<&[String], Failure> {
     let given = parsed.args.len();
     if given < count {

@@ -58,7 +58,7 @@ fn page_numbers(texts: &[String]) -> Result<Vec<u64>, Failure> {
         .collect()
 }
 
-/// The first page that was never used.
+/// Returns the file's high-water mark, which is the ID of the first page that has never been used.
 fn high_water(file: &RawFile) -> Result<u64, PageError> {
     Ok(match file.newest_meta()? {
         Some((_, meta)) => meta.high_water.min(file.pages()),
@@ -66,7 +66,8 @@ fn high_water(file: &RawFile) -> Result<u64, PageError> {
     })
 }
 
-/// Lists all pages. If the free pages can't be determined in a damaged file, they are shown with their former type.
+/// Lists all pages. If the file is too damaged to tell which pages are free, a free page is shown with the type that it
+/// had when it was last in use.
 pub(super) fn list(parsed: &Parsed) -> Result<(), Failure> {
     let [path] = exactly(parsed)?;
     let db = open(parsed, path)?;
@@ -124,7 +125,7 @@ pub(super) fn show(parsed: &Parsed) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints a page, or the reason why that is impossible. Returns the number of pages that it covers.
+/// Prints a page, or the reason why it can't be read. Returns how many pages it occupies, including its overflow pages.
 fn print(file: &RawFile, id: u64, format: &str) -> u64 {
     let printed = file.page(id).map_err(failed).and_then(|page| {
         let header = page.header();

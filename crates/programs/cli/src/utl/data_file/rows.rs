@@ -139,7 +139,8 @@ struct Sums {
 
 fn sum(usage: &[BucketUsage], prefix: &str) -> (usize, Sums) {
     let (mut count, mut sums) = (0, Sums::default());
-    // Each selected bucket's depth in tree levels, counted from its top-level bucket. `None` if it isn't selected.
+    // For each selected bucket, the number of B+tree levels from the root of its top-level bucket down to its own
+    // leaves. `None` for buckets that aren't selected.
     let mut levels: Vec<Option<u64>> = vec![None; usage.len()];
     for (at, bucket) in usage.iter().enumerate() {
         let above = match bucket.parent {

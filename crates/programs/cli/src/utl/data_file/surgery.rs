@@ -119,8 +119,9 @@ pub(super) fn run(words: &[&str], parsed: &Parsed) -> Result<(), Failure> {
     }
 }
 
-/// Copies the file to `--output` and applies `change` to the copy, which is removed again on failure. `names` holds the
-/// command's name as it appears in errors about copying and about changing.
+/// Copies the file `source` to `--output`, and applies `change` to the copy. If that fails, the copy is removed.
+/// `names` holds two spellings of the command's name for error messages, the first for a failed copy and the second for
+/// a failed change.
 fn on_copy<T>(
     parsed: &Parsed,
     source: &str,
@@ -180,7 +181,8 @@ fn revert_meta(parsed: &Parsed, path: &str) -> Result<(), Failure> {
             false => (0, 1),
         };
         let is_valid = |id: usize| metas[id].defect().is_none();
-        // An invalid page must never replace a valid one.
+        // Copy the older meta page over the newer one, but only if the older page is valid. We must never overwrite a
+        // valid meta page with an invalid one.
         let (from, to) = match (is_valid(older), is_valid(newer)) {
             (true, _) => (older, newer),
             (false, true) => {
@@ -263,7 +265,8 @@ fn clear(parsed: &Parsed, path: &str, names: (&str, &str), start: i64, end: i64)
             let lost_pages = before.kind == PageKind::Branch || left.header().overflow != before.overflow;
             return Ok(lost_pages && has_freelist(copy)?);
         }
-        // The page is already empty. This call only checks that it is a kind of page that can hold elements.
+        // The page is already empty, so there is nothing to remove. We call `without` only because it fails for a kind
+        // of page that can't hold elements.
         page.without(0..0, copy.page_size()).map_err(failed)?;
         Ok(false)
     })?;

@@ -19,7 +19,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The only permitted exception, needed because the peer protocol carries Raft messages.
+/// The only dependency that may break the layering. `rafthttp` needs `raft` because the peer protocol carries Raft
+/// messages.
 const EXCEPTION: (&str, &str) = ("rafthttp", "raft");
 
 /// The only crates outside the `programs` layer that may depend on `member`. We keep this list short because `member`
@@ -72,7 +73,7 @@ fn dependencies(manifest: &str) -> impl Iterator<Item = &str> {
     let tables = manifest.split("\n[").filter_map(|table| table.split_once("]\n"));
     tables
         .filter(|(header, _)| header.contains("dependencies") && !header.contains("dev-dependencies"))
-        // `[dependencies.name]` has the name in its header.
+        // A table of the form `[dependencies.name]` has the dependency's name in its header.
         .flat_map(|(header, body)| body.lines().chain(header.rsplit('.').next()))
         .filter_map(|line| line.split(['.', ' ', '=']).next())
 }

@@ -95,7 +95,7 @@ impl ReleaseLine {
         }
     }
 
-    /// The highest cluster and storage version that a member of this line accepts, `X.Y.0`.
+    /// The highest cluster and storage version that a member of this release line accepts, in the form `X.Y.0`.
     pub const fn version(self) -> Version {
         self.release().minor_only()
     }

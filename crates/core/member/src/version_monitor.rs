@@ -75,7 +75,7 @@ impl VersionMonitor {
         is_due
     }
 
-    /// Whether to check now if a downgrade is complete.
+    /// Returns whether it is time to check for a completed downgrade, and if so schedules the next check.
     pub(crate) fn is_downgrade_check_due(&mut self, now: Instant) -> bool {
         let is_due = !self.downgrade_interval.is_zero() && self.next_downgrade_check <= now;
         if is_due {
@@ -90,8 +90,8 @@ impl VersionMonitor {
     }
 
     /// Records the versions of the peers that answered. `leads_in` is the current term if this member leads. Returns
-    /// true if the cluster is new, and its first cluster version can now be set without waiting any longer for other
-    /// members.
+    /// true if `term_started` has been called for that term. In that case we stop waiting for other members, so a new
+    /// cluster can now set its first cluster version.
     pub(crate) fn peers_answered(
         &mut self,
         others: BTreeMap<MemberId, Version>,
@@ -165,7 +165,7 @@ struct MemberVersions {
 }
 
 impl MemberVersions {
-    /// Only this member's own version is known.
+    /// Creates the initial state, in which only this member's own version is known.
     fn own(id: MemberId, line: ReleaseLine) -> MemberVersions {
         MemberVersions {
             by_id: BTreeMap::from([(id, line.version())]),
@@ -180,7 +180,7 @@ impl MemberVersions {
         }
     }
 
-    /// The lowest version that a member runs; `None` if one is unknown.
+    /// The lowest version that any member runs, or `None` if some member's version is unknown.
     fn lowest(&self, membership: &Membership) -> Option<Version> {
         let versions = membership.members.keys().map(|id| self.by_id.get(id).copied());
         versions.collect::<Option<Vec<Version>>>()?.into_iter().min()

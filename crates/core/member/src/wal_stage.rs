@@ -26,7 +26,7 @@ use crate::peer;
 use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
 
-/// How long to wait before the next attempt on a full disk.
+/// How long to wait before retrying a write that failed because the disk was full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// How long to wait before trying again after failing to create a segment or a spare segment.
@@ -50,16 +50,17 @@ pub struct WalStage {
     /// Set at shutdown: the deadline until which a leader keeps waiting for disk space so that it can transfer
     /// leadership.
     stopping: Option<Instant>,
-    /// Whether a job creates a spare segment.
+    /// Whether a background job is currently creating a spare segment, which is a preallocated file for the next
+    /// segment.
     spare_in_progress: bool,
-    /// No spare segment is created before this moment.
+    /// The earliest time at which we may create a spare segment.
     spare_at: Instant,
-    /// No new segment is begun before this moment.
+    /// The earliest time at which we may start a new WAL segment.
     segment_at: Instant,
     /// When to next check that the WAL's segment files haven't been moved or deleted. Each sync does this check too.
     check_at: Instant,
     failures: Failures,
-    /// The number of the last write that was appended and is not synced yet.
+    /// The sequence number of the last write that has been appended but not yet synced.
     unsynced: Option<u64>,
     /// Peer messages to send after the next sync.
     messages: Vec<raft::Message>,
@@ -69,7 +70,8 @@ pub struct WalStage {
     received: LogIndex,
 }
 
-/// Which failures have already been logged. These actions are retried often, so each logs only once until it succeeds.
+/// Records which failures have already been logged. The failing actions are retried often, so we log a failure once and
+/// then stay quiet until that action has succeeded.
 #[derive(Debug, Default)]
 struct Failures {
     segment: bool,
@@ -198,8 +200,8 @@ impl WalStage {
         !leads || is_alone || now >= until
     }
 
-    /// Closes the WAL without the batches that a full disk refuses. They were never acknowledged, because they were not
-    /// synced.
+    /// Closes the WAL and drops the batches that couldn't be written because the disk is full. They were never
+    /// acknowledged, because they were not synced.
     fn give_up(&mut self, router: &dyn Router) {
         router.log(
             LogLine::warn("stopping without space for the log; the refused writes were never acknowledged")
@@ -209,7 +211,8 @@ impl WalStage {
         self.stop(router);
     }
 
-    /// Appends a batch. Returns it if the disk is full.
+    /// Appends a batch. If the disk is full or we are out of file descriptors, returns the batch as the error so that
+    /// it can be retried.
     fn append(&mut self, mut batch: SaveBatch, router: &dyn Router) -> Result<(), SaveBatch> {
         if let Some(snapshot) = &batch.snapshot {
             match self.save_received(snapshot, batch.hard_state.as_ref()) {
@@ -346,7 +349,7 @@ impl WalStage {
                 router.log(LogLine::info("created a new WAL segment"));
             }
             Err(error) if error.is_poison() => return self.fail(&error, router),
-            // The old segment continues to grow. A later batch tries again.
+            // Keep appending to the old segment for now. We try to start a new segment again after a later batch.
             Err(error) => {
                 self.segment_at = now + SPARE_RETRY;
                 warn_once(&mut self.failures.segment, router, || {
@@ -453,7 +456,8 @@ impl WalStage {
         Ok(())
     }
 
-    /// A received snapshot is installed, so older files are no longer needed.
+    /// Releases the files older than the snapshot at `index`. Called once that snapshot, received from the leader, has
+    /// been installed, because the older files are then no longer needed.
     fn release(&mut self, index: LogIndex, router: &dyn Router) {
         let Some(wal) = &mut self.wal else { return };
         invariant!(
@@ -791,7 +795,8 @@ mod tests {
         }
     }
 
-    /// Whichever writes find the disk full, a follower that stops acknowledges only entries that survive a power failure.
+    /// A follower that is shutting down must acknowledge only entries that survive a power failure, no matter at which
+    /// write the disk fills up.
     #[test]
     fn a_stop_on_a_full_disk_acknowledges_nothing_that_is_not_synced() {
         for room in 0..4 {
@@ -866,7 +871,8 @@ mod tests {
         }
     }
 
-    /// The member created its own snapshot file while a newer snapshot of the leader was being received.
+    /// Covers the case where the member creates its own snapshot file while it is receiving a newer snapshot from the
+    /// leader.
     #[test]
     fn a_snapshot_older_than_a_received_one_is_refused() {
         let disk = MemDisk::new();

@@ -22,7 +22,7 @@ use crate::driver::{Driver, config};
 
 const EIO: i32 = 5;
 
-/// Takes a snapshot after each applied entry.
+/// Returns a configuration in which the member takes a snapshot after each applied entry.
 fn always_snapshots() -> Config {
     Config {
         snapshot_count: 0,
@@ -278,7 +278,7 @@ fn a_failure_on_a_full_disk_is_logged_once() {
         segment_bytes: 30_000,
         ..config()
     };
-    // There is space for the last segment to grow, but not for another one.
+    // The disk has enough space for the last segment to grow, but not enough for a new segment.
     let segment = ("failed to begin a new WAL segment", "created a new WAL segment");
     check_logged_once(&small, 28_000, 10_000, segment.0, segment.1);
     let spare = "failed to preallocate a WAL segment";
@@ -859,7 +859,8 @@ fn a_received_data_file_replaces_an_older_one() {
     assert_eq!(revision(&driver), Revision(2));
 }
 
-/// A start removes leftover files, such as the temporary file of an interrupted defragmentation (etcd issue 11613).
+/// At startup, a member removes leftover files, such as the temporary file of an interrupted defragmentation (etcd
+/// issue 11613).
 #[test]
 fn leftover_files_are_removed_at_the_start() {
     let disk = MemDisk::new();
@@ -983,7 +984,7 @@ fn a_member_without_requests_in_its_wal_does_not_reuse_ids() {
 }
 
 /// A member starts twice at the same wall-clock time, and writes no request to the WAL in between. Neither the clock
-/// nor the WAL can tell the two starts apart, so it takes the `last-start` file to give them different request IDs.
+/// nor the WAL can tell the two starts apart, so the `last-start` file is needed to give them different request IDs.
 #[test]
 fn the_next_start_knows_the_ids_and_the_release_line_of_the_last() {
     let (disk, config) = (

@@ -43,7 +43,8 @@ impl Leader {
         leader
     }
 
-    /// The leader is the only voter, so all its entries are committed and applied.
+    /// Returns the index of the leader's last entry. This equals its applied index, because the leader is the only
+    /// voter, so all its entries are committed and applied.
     fn last_index(&self) -> LogIndex {
         self.driver.member.shared.applied()
     }
@@ -85,7 +86,7 @@ impl Leader {
         self.change(ConfChangeType::ConfChangeAddNode, true)
     }
 
-    /// The learner acknowledges all entries up to this index.
+    /// Makes the learner acknowledge all entries up to `index`.
     fn learner_has(&mut self, index: u64) {
         let shared = &self.driver.member.shared;
         let kind = MessageKind::AppendResponse;

@@ -19,7 +19,8 @@ pub(crate) fn end_of(prefix: &Bytes) -> Bytes {
     api::keys::prefix_end(prefix).into()
 }
 
-/// The key of a lease: the prefix and the lease ID in hexadecimal. Go formats the ID as a signed number.
+/// Builds the lock or election key for the holder of `lease`: the prefix followed by the lease ID in hexadecimal. As in
+/// Go, the ID is formatted as a signed number.
 pub(crate) fn key_of(prefix: &Bytes, lease: LeaseId) -> Bytes {
     let sign = if lease.0 < 0 { "-" } else { "" };
     let digits = format!("{sign}{:x}", lease.0.unsigned_abs());
@@ -43,7 +44,7 @@ pub(crate) fn oldest(prefix: &Bytes) -> RangeRequest {
     }
 }
 
-/// The newest key that is older than `created`.
+/// Builds a request for the newest key under `prefix` that was created before revision `created`.
 pub(crate) fn predecessor(prefix: &Bytes, created: Revision) -> RangeRequest {
     RangeRequest {
         sort_order: SortOrder::Descend.into(),
@@ -59,7 +60,7 @@ pub(crate) fn delete(key: &Bytes) -> Op {
     })
 }
 
-/// Watches the changes of a key after a revision.
+/// Builds a request to watch `key` for changes made after the revision `after`.
 pub(crate) fn changes(key: &Bytes, after: Revision) -> WatchCreateRequest {
     WatchCreateRequest {
         key: key.clone(),
@@ -68,7 +69,8 @@ pub(crate) fn changes(key: &Bytes, after: Revision) -> WatchCreateRequest {
     }
 }
 
-/// True if `key` was last written at `revision`. Revision 0 stands for a key that does not exist.
+/// Builds a comparison that succeeds if `key` was last written at `revision`. Revision 0 stands for a key that does not
+/// exist.
 pub(crate) fn written_at(key: &Bytes, revision: Revision) -> Compare {
     Compare {
         target: CompareTarget::Mod.into(),
@@ -87,7 +89,7 @@ pub(crate) fn created_at(key: &Bytes, revision: Revision) -> Compare {
     }
 }
 
-/// True if no key of the queue is older than `created`.
+/// Builds a comparison that succeeds if no key in the queue was created before revision `created`.
 pub(crate) fn none_older(prefix: &Bytes, created: Revision) -> Compare {
     Compare {
         result: CompareResult::Greater.into(),

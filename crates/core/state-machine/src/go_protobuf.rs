@@ -95,7 +95,7 @@ impl<'a> Level<'a> {
         Level { rest, txn, op }
     }
 
-    /// Reads one field of the current operation, or else of the txn.
+    /// Reads the next field of the operation that is being decoded or, between operations, of the transaction itself.
     fn step(&mut self) -> Result<Step<'a>, String> {
         if let Some(op) = &mut self.op {
             if let Some(field) = op.rest.next() {
@@ -132,8 +132,8 @@ impl<'a> Level<'a> {
 }
 
 impl<'a> Op<'a> {
-    /// Reads one field of an operation. As in a protobuf oneof, a repeat of the same request type is merged, and a
-    /// different type replaces it.
+    /// Reads one field of an operation. As in a protobuf oneof, a second request of the same type is merged into the
+    /// first, while a request of a different type replaces the first.
     fn read(&mut self, field: (u32, Payload<'a>)) -> Result<Step<'a>, String> {
         let (number, Payload::Bytes(bytes)) = field else {
             return Ok(Step::Stay);
@@ -174,7 +174,7 @@ fn delete_of(delete: DeleteRangeRequest, bytes: &[u8]) -> Result<Request, String
     Ok(Request::RequestDeleteRange(delete))
 }
 
-/// Merges the valid fields of encoded bytes into a message.
+/// Decodes the valid fields in `data`, and merges them into `message`. `name` is the message's protobuf type name.
 fn merge<M: Message>(name: &str, mut message: M, data: &[u8]) -> Result<M, String> {
     let mut clean = Vec::with_capacity(data.len());
     keep_known(&format!(".etcdserverpb.{name}"), data, &mut clean)?;

@@ -40,7 +40,7 @@ impl From<mvcc::Error> for Stop {
     }
 }
 
-/// The stored pair that a put replaces. `None` if it does not exist or is not needed.
+/// The stored key-value pair that a put replaces. `None` if the key does not exist or the pair is not needed.
 type Previous = Option<Bytes>;
 
 /// Validates a put. Also reads the key-value pair that it would replace, if the put or its response needs that pair. As
@@ -88,7 +88,8 @@ impl ResponseBudget {
         ResponseBudget { used: 0, max }
     }
 
-    /// Adds pairs to the response. Returns whether they fit.
+    /// Adds the encoded size of `kvs` to the size of the response. Returns whether the response is still within the
+    /// limit.
     pub(crate) fn charge<'a>(&mut self, kvs: impl IntoIterator<Item = &'a Bytes>) -> bool {
         let lens = kvs.into_iter().map(|kv| message_len(2, kv.len()));
         self.used = lens.fold(self.used, usize::saturating_add);

@@ -46,8 +46,8 @@ pub fn minimal_version(index: LogIndex, kind: EntryKind, data: &Bytes) -> Result
     Ok(used.map(|(_, since)| since).fold(V3_0.max(test), Version::max))
 }
 
-/// For each field with a version annotation in etcd's .proto files, whether the request uses it and which release added
-/// it.
+/// Returns one pair for each field that has a version annotation in etcd's .proto files: whether the request uses the
+/// field, and the release that added the field.
 fn uses(request: &InternalRequest) -> Vec<(bool, Version)> {
     let mut uses = vec![
         (request.lease_checkpoint.is_some(), V3_4),

@@ -268,8 +268,9 @@ fn deleted_roles_disappear_from_their_users() {
     );
     // The stored row of user `a` lists only the roles that the user still has.
     assert_eq!(row(&rows, "a"), b"\n\x01a\x12\x01a\x1a\x01r\x22\x00");
-    // The permission for `a` to `c` came first, and was updated in place. The one for `a` to `d` appears twice, because
-    // etcd only looks at the first permission with a matching key.
+    // The permission for the range from `a` to `c` was granted first, and was later updated in place. The permission
+    // for the range from `a` to `d` appears twice, because etcd only looks at the first permission with the same start
+    // key when it decides whether to update or add.
     let expected = [
         &b"\n\x01r"[..],
         b"\x12\x08\x08\x02\x12\x01a\x1a\x01c",
@@ -352,8 +353,8 @@ fn permissions_are_checked_when_an_entry_is_applied() {
     ));
 }
 
-/// For a range that ends before it begins, the result depends on the shape of etcd's interval tree, which changed in
-/// 3.7. All members must decide alike, using a tree built from the current permissions.
+/// If a range ends before it begins, the result of its permission check depends on the shape of etcd's interval tree,
+/// which changed in 3.7. All members must decide alike, using a tree built from the current permissions.
 #[test]
 fn ranges_are_permitted_as_by_the_release_of_all_members() {
     check(&format!(
@@ -381,9 +382,9 @@ fn ranges_are_permitted_as_by_the_release_of_all_members() {
     ));
 }
 
-/// When no client is waiting, etcd 3.6 and earlier remove a transaction's ranges before checking permissions. The other
-/// members may therefore execute a transaction that the client's member refuses, so that member has to store its writes
-/// too (etcd issue 18667).
+/// etcd 3.6 and earlier remove a transaction's range reads before checking permissions, except on the member where the
+/// client is waiting. That member may therefore refuse a transaction that the other members execute. To keep the same
+/// data as they do, it has to store the transaction's writes anyway (etcd issue 18667).
 #[test]
 fn a_refused_txn_is_stored_as_on_members_without_a_waiting_client() {
     let revision = |script: &str| run(script, false).machine.store().revision();
@@ -513,7 +514,7 @@ fn users_and_roles_are_listed_as_by_etcd() {
         permission(1, "e", ""),
     ];
     assert_eq!(permissions("r"), expected);
-    // The role root permits everything, whatever is stored for it.
+    // The `root` role permits everything, regardless of which permissions are stored for it.
     assert_eq!(permissions("root"), [permission(2, "", "\0")]);
 }
 

@@ -20,7 +20,8 @@ pub const RESERVED: u64 = 150;
 /// for wake-ups. etcd doesn't have this per-thread cost, because all its threads share one Go runtime.
 const FRONT_DESCRIPTORS: u64 = 3;
 
-/// The descriptor limit of the process leaves none for clients. The text is etcd's (embed/etcd.go).
+/// The error for a file descriptor limit so low that no descriptors are left for clients. The message is the same as
+/// etcd's (embed/etcd.go).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("file descriptor limit of etcd process is too low; please set higher")]
 pub struct TooLow {
@@ -30,7 +31,7 @@ pub struct TooLow {
 
 /// The limit on peer connections is never lower than this. Each other member opens about ten connections to us.
 const MEMBERS_MIN: u64 = 64;
-/// Upper bound of the limit on peer connections, which is more than any cluster needs.
+/// The limit on peer connections is never higher than this. No cluster needs that many.
 const MEMBERS_MAX: u64 = 4096;
 /// Lower bound of [`ConnectionLimits::forwarded`].
 const FORWARDED_MIN: u64 = 16;

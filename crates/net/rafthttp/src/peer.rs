@@ -14,9 +14,9 @@ use types::MemberId;
 use crate::callbacks::{Count, RaftHandler};
 use crate::send_queue::{PipelineQueue, Pushed, StreamQueue};
 
-/// The most messages in the queue of a stream: rafthttp/stream.go, streamBufSize.
+/// The maximum number of messages in a stream's queue (etcd: rafthttp/stream.go, streamBufSize).
 const STREAM_MESSAGES_MAX: usize = 4096;
-/// The most messages in the queue of the pipeline: rafthttp/pipeline.go, pipelineBufSize.
+/// The maximum number of messages in the pipeline's queue (etcd: rafthttp/pipeline.go, pipelineBufSize).
 const PIPELINE_MESSAGES_MAX: usize = 64;
 
 /// The pipeline's name in the server log.
@@ -42,7 +42,7 @@ impl StreamKind {
         }
     }
 
-    /// The path at which a member opens such a stream. The member's ID follows.
+    /// The URL path at which a member opens a stream of this kind. The member's ID must be appended to it.
     pub(crate) fn path(self) -> &'static str {
         match self {
             StreamKind::MsgAppV2 => "/raft/stream/msgapp/",
@@ -55,7 +55,7 @@ impl StreamKind {
 pub(crate) struct Peer {
     pub(crate) id: MemberId,
     /// Whether this peer is a *remote*, which is a sender that we don't know as a cluster member yet. We don't open
-    /// streams to a remote, and send it each message in a POST request (the pipeline).
+    /// streams to a remote. Instead, we send it each message in a POST request (the pipeline).
     pub(crate) is_remote: bool,
     local_id: MemberId,
     handler: Arc<dyn RaftHandler>,
@@ -73,8 +73,8 @@ pub(crate) struct Peer {
 #[derive(Default)]
 struct Activity {
     since: Option<Instant>,
-    /// Set once this peer has been replaced or removed. It keeps a request that is still in flight from reporting the
-    /// peer as active again when it succeeds.
+    /// Set once this peer has been replaced or removed. Without this flag, a request that was still in flight could
+    /// succeed and report the peer as active again.
     is_forgotten: bool,
 }
 
@@ -85,7 +85,8 @@ struct Urls {
 }
 
 impl Peer {
-    /// Makes an inactive peer. `urls` must not be empty. `local_id` and `handler` are those of this member.
+    /// Creates a peer that starts out inactive. `urls` must not be empty. `local_id` and `handler` belong to the local
+    /// member, not to the peer.
     pub(crate) fn new(
         id: MemberId,
         urls: Vec<Url>,

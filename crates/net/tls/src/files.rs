@@ -1,4 +1,4 @@
-//! Reads certificates, keys and authorities from PEM files, as Go's `tls.X509KeyPair` and etcd's `NewCertPool` do.
+//! Reads certificates, keys and CA certificates from PEM files, as Go's `tls.X509KeyPair` and etcd's `NewCertPool` do.
 
 use std::fs;
 use std::io::Read;

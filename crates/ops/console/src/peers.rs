@@ -40,7 +40,8 @@ struct Round {
 }
 
 impl Peers {
-    /// Asks all other members in parallel, unless the last round is recent.
+    /// Asks all other members in parallel for the report called `name`. If the last round of requests was recent,
+    /// returns its results instead.
     pub fn ask<R: DeserializeOwned>(&self, member: &dyn Member, name: &'static str) -> Vec<PeerReport<R>> {
         let round = lock(&self.0).entry(name).or_default().clone();
         let mut round = lock(&round);

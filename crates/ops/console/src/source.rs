@@ -43,7 +43,7 @@ pub trait Member: Sync {
     /// What this member knows about saved snapshots and backups.
     fn snapshots(&self) -> Snapshots;
 
-    /// Whether the certificate for clients is valid for a host name.
+    /// Whether the certificate that this member presents to clients is valid for `host`.
     fn has_certificate_for(&self, host: &str) -> bool;
 
     /// Runs a unary gRPC call, with the usual permission checks, as a user that the console has authenticated.
@@ -71,13 +71,13 @@ pub struct Examined {
 /// One sample for the time series: counters since the member started, and current values.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
-    /// The durations of the puts, deletes and writing transactions of its clients.
+    /// The durations of the puts, deletes and write transactions that this member's clients requested.
     pub writes: doctor::Buckets,
-    /// The number of range reads and read-only transactions by its clients.
+    /// The number of range reads and read-only transactions that this member's clients requested.
     pub reads: u64,
     /// The durations of WAL syncs.
     pub wal_syncs: doctor::Buckets,
-    /// The part of the data file that counts for the quota.
+    /// The number of bytes in the data file that count towards the quota.
     pub used_bytes: u64,
     /// The number of watchers.
     pub watchers: u64,
@@ -101,7 +101,7 @@ pub struct Connection {
     pub tls: bool,
     /// The client's IP address, or `None` on a Unix socket.
     pub address: Option<IpAddr>,
-    /// The common name of the verified client certificate, with `--client-cert-auth`.
+    /// The common name of the verified client certificate. Only set with `--client-cert-auth`.
     pub common_name: Option<Arc<str>>,
     /// The memory budget of the connection. The server charges it for each response.
     pub memory: budget::Budget,

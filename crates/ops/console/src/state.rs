@@ -15,7 +15,7 @@ use crate::sessions::Sessions;
 pub(crate) struct State {
     pub sessions: Mutex<Sessions>,
     pub series: Mutex<Series>,
-    /// When this member lost its connection to each member that is down.
+    /// For each member that is down, the time at which this member lost its connection to it.
     pub down_since_ms: Mutex<BTreeMap<MemberId, u64>>,
     /// The last survey of the cluster, and when it ended.
     pub survey: Mutex<Option<(Instant, serde_json::Value)>>,

@@ -15,7 +15,7 @@ pub struct Host {
     pub boot_id: String,
     /// The file systems of the data directory and of the WAL.
     pub file_systems: Vec<FileSystem>,
-    /// Private keys and directories with data that every user of the machine can read.
+    /// The paths of any private keys and data directories that every user of the machine can read.
     pub exposed_paths: Vec<String>,
     /// The memory that the kernel can't reclaim, as a share of the cgroup's limit. `None` if there is no limit.
     pub memory_bytes: Option<Share>,
@@ -44,9 +44,10 @@ pub struct Host {
     pub advertised_peer_urls: Vec<String>,
     /// `--listen-peer-urls`.
     pub listen_peer_urls: Vec<String>,
-    /// `--backup-target`, which can't hold credentials, and the cluster ID under which the backups are filed there.
+    /// The value of `--backup-target`, and the cluster ID under which the backups are stored in that target. The value
+    /// is safe to share because it can't contain credentials.
     pub backup_target: Option<(String, u64)>,
-    /// The file system of a backup target that is a directory.
+    /// The file system that holds the backup target, if the target is a directory.
     pub backup_file_system: Option<FileSystem>,
     /// The path of a marker file which shows that the member used to make backups. It is only set if the member no
     /// longer makes them.
@@ -139,7 +140,8 @@ pub struct Preflight {
     pub contradictions: Vec<String>,
     /// The process that is still running this member, such as the etcd that is about to be replaced.
     pub predecessor: Option<String>,
-    /// The release of that process, if it is an etcd that applies some requests differently from Mainstay.
+    /// The etcd release that `predecessor` runs. Only set if that release applies some requests differently from
+    /// Mainstay.
     pub outdated_release: Option<String>,
     /// The URLs on which the member cannot listen.
     pub unusable_urls: Vec<(String, String)>,
@@ -151,7 +153,7 @@ pub struct Preflight {
     pub unreachable_peers: Vec<(String, String)>,
     /// Whether the member joins a running cluster.
     pub joins: bool,
-    /// The 99th percentile of the syncs in a test of the WAL disk, in seconds.
+    /// The 99th percentile of the sync latency, in seconds, measured in a test of the WAL disk.
     pub sync_seconds: Option<f64>,
 }
 

@@ -18,7 +18,7 @@ pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
-    /// Only the IDs that etcd's response headers reveal too.
+    /// Sees only the IDs, which etcd's response headers reveal anyway.
     Anonymous,
     /// Everything that `Anonymous` sees, plus the member list, the alarms and the metrics.
     User,
@@ -33,13 +33,14 @@ pub enum Access {
 pub struct PageFacts {
     /// The member list.
     pub members: Vec<Listed>,
-    /// Member IDs, each with the number of an `AlarmType`.
+    /// The active alarms, each as a member ID and the numeric value of an `AlarmType`.
     pub alarms: Vec<(MemberId, i32)>,
     /// Whether clients must log in.
     pub needs_login: bool,
-    /// The machine of the member that serves the page. Only root gets it.
+    /// Facts about the machine of the member that serves the page. They are only sent to root.
     pub host: Option<Host>,
-    /// What fills the store. Only root gets it, and only from [`EXAMINE_METHOD`].
+    /// A breakdown of what takes up space in the store. It is only sent to root, and only in the response to
+    /// [`EXAMINE_METHOD`].
     pub space: Option<Space>,
 }
 
@@ -56,7 +57,7 @@ pub struct Listed {
 }
 
 impl PageFacts {
-    /// The cluster, without facts about the state of its members.
+    /// Builds a `Cluster` from this page. It lists the members, but has no facts about their state yet.
     pub fn cluster(&self) -> Cluster {
         let members = self.members.iter().cloned().map(|listed| Member {
             id: listed.id,

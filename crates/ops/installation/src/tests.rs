@@ -1,4 +1,4 @@
-//! Searches machines that consist of a temporary directory.
+//! Tests the search for an installed member. A temporary directory stands in for each machine's file system.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -41,7 +41,7 @@ impl Host {
         host
     }
 
-    /// A machine that was set up by docs/tutorials/first-cluster.md.
+    /// A machine that was set up as described in docs/tutorials/first-cluster.md.
     fn by_the_docs() -> Host {
         Host::with(&[
             ("etc/systemd/system/etcd.service", UNIT),

@@ -1,8 +1,8 @@
-//! The counters of one row of traffic.
+//! The request and byte counters that make up one row of the traffic statistics.
 
 use serde::{Deserialize, Serialize};
 
-/// Requests and their bytes, or their rates.
+/// Counts of requests and bytes. The same struct is also used for the rates at which these counts grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts<T = u64> {
     /// All requests that are not writes.
@@ -18,7 +18,7 @@ pub struct Counts<T = u64> {
 }
 
 impl<T: Copy> Counts<T> {
-    /// Combines each counter with the same one of `other`.
+    /// Combines each counter with the corresponding counter in `other`.
     #[inline]
     pub fn zip<U, R>(self, other: Counts<U>, combine: impl Fn(T, U) -> R) -> Counts<R> {
         Counts {

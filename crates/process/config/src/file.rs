@@ -103,8 +103,8 @@ fn flag_of(key: &str) -> &str {
     }
 }
 
-/// A map's entries with lower-cased keys, because etcd ignores case. If two keys differ only in case, etcd prefers the
-/// lower-case spelling, so we sort that one last.
+/// Returns a map's entries with lower-cased keys, because etcd ignores case. If two keys differ only in case, etcd
+/// prefers the lower-case spelling, so we sort that one last, where it overrides the other.
 fn entries_of(map: &Hash) -> Vec<(String, &Yaml)> {
     let mut entries = Vec::new();
     merge(map, &mut entries);
@@ -208,7 +208,7 @@ fn unknown(key: &str) -> Notice {
     Notice::warn("unknown setting in the configuration file").with("key", key)
 }
 
-/// Reads one setting. Like in etcd, an unknown key is no error.
+/// Reads one setting. As in etcd, an unknown key is not an error.
 fn apply_one(
     key: &str,
     flag: &str,

@@ -176,7 +176,7 @@ pub enum Loaded {
 /// Why the settings are not usable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// The command line is invalid. The usage follows the text, and the exit code is 2.
+    /// The command line is invalid. The usage help is printed after this message, and the exit code is 2.
     #[error("{0}")]
     Usage(String),
     /// Both a variable and its flag are set. The exit code is 1.
@@ -341,8 +341,8 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
         _ => variable("config-file"),
     };
     let from_file = path.is_some();
-    // Refuse flags for missing features right away if they are on the command line. They can't be forgotten leftovers
-    // there, because newer etcd releases would have rejected them.
+    // If the command line has a flag for a feature that we don't support, refuse it right away. On the command line,
+    // such a flag can't be a forgotten leftover from an old setup, because newer etcd releases would have rejected it.
     for (name, (replacement, value)) in given
         .retired
         .iter()
@@ -797,7 +797,7 @@ mod tests {
         assert_eq!(discovery.dial_timeout, Duration::from_secs(2));
     }
 
-    /// The expected texts are those of embed/config.go Validate.
+    /// The expected error messages come from etcd's `Validate` in embed/config.go.
     #[test]
     fn contradictory_settings_get_the_errors_of_etcd() {
         for (line, error) in [

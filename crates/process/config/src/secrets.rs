@@ -3,8 +3,8 @@
 /// The placeholder shown instead of a secret.
 pub(crate) const HIDDEN: &str = "********";
 
-/// A flag's value with its secrets hidden. Some of the hidden flags aren't meant to take a secret, but operators put a
-/// password or private key into them by mistake.
+/// Returns a flag's value with its secrets hidden. We also hide the values of some flags that aren't meant to take a
+/// secret, because operators put a password or private key into them by mistake.
 pub fn shown_value(flag: &str, value: &str) -> String {
     let hidden = [
         "password",

@@ -73,12 +73,12 @@ pub fn commands() -> [clap::Command; 2] {
     ]
 }
 
-/// Prints the completion script of a program for the shell that `args` name.
+/// Prints the shell completion script for `program`. `args` selects the shell.
 pub fn complete(program: clap::Command, args: &[String]) -> ExitCode {
     finish(completion::print(program, args))
 }
 
-/// The exit code of a program that SIGPIPE ends: 128 plus the number of the signal.
+/// The exit code of a program that is killed by SIGPIPE: 128 plus the signal number.
 const EXIT_PIPE: i32 = 141;
 
 fn say_line(line: std::fmt::Arguments<'_>) {
@@ -205,7 +205,7 @@ impl Failure {
         Failure::new(EXIT_BAD_ARGS, text)
     }
 
-    /// An error of the operating system, with the name of its file.
+    /// Builds a failure from an I/O error and the path of the file that it concerns.
     fn of_file(path: &std::path::Path, error: &std::io::Error) -> Failure {
         let error = gocompat::of_system(error);
         Failure::new(EXIT_ERROR, format!("{}: {error}", path.display()))

@@ -1,5 +1,5 @@
-//! Finds the members for a proxy by the SRV records of a domain (etcdmain/util.go, discoverEndpoints). Without
-//! `--insecure-discovery`, only members with a certificate for the domain are used.
+//! Finds the members that a proxy should connect to, by looking up a domain's SRV records (etcdmain/util.go,
+//! discoverEndpoints). Without `--insecure-discovery`, only members with a certificate for the domain are used.
 
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ pub struct Discovery<'a> {
 
 /// Looks up the members in the domain's SRV records. The result is empty if no domain is configured.
 ///
-/// # Errors If there are no records. The message is meant to be printed on standard error.
+/// # Errors
+/// If the lookup finds no records. The message is meant to be printed on standard error.
 pub fn discover(discovery: &Discovery<'_>, log: &Log) -> Result<Found, String> {
     let domain = discovery.domain;
     if domain.is_empty() {

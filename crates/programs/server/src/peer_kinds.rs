@@ -27,8 +27,8 @@ pub struct PeerKinds(Arc<Mutex<BTreeMap<MemberId, Peer>>>);
 
 #[derive(Default)]
 struct Peer {
-    /// Identifies the peer connection on which we last asked this member, by the time it was established. We ask again
-    /// after each reconnection, because the member's binary may have been swapped.
+    /// The time at which the peer connection that we last asked on was established. This serves to identify that
+    /// connection: we ask again after each reconnection, because the member's binary may have been swapped.
     asked_for: Option<Instant>,
     follows_rules: bool,
     attempts: usize,

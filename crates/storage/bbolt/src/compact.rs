@@ -9,9 +9,9 @@ use crate::{Batch, Db, Error};
 const KEYS_MAX: usize = 10_000;
 const BYTES_MAX: usize = 16 << 20;
 
-/// Copies all buckets and keys of `src` into `dst`, which should be a new file. Memory use is bounded, and
-/// the pages of the copy are nearly full. Nested buckets are an error: etcd has none. Calls `progress` with the number of
-/// bytes of each commit except the last.
+/// Copies all buckets and keys of `src` into `dst`, which should be a new file. Memory use is bounded, and the pages of
+/// the copy are nearly full. Fails if `src` has nested buckets, which etcd never creates. For each commit except the
+/// last, calls `progress` with that commit's size in bytes.
 pub fn compact(src: &Snapshot, dst: &Db, progress: &mut dyn FnMut(u64)) -> Result<(), Error> {
     let mut batch = Batch::new();
     let mut bytes = 0;

@@ -32,9 +32,9 @@ use crate::stream::Stream;
 use crate::tree::Edit;
 use crate::{Batch, Error, Violation, Wait};
 
-/// The longest key: MaxKeySize in bbolt's bucket.go.
+/// The maximum length of a key (bbolt: bucket.go, MaxKeySize).
 const KEY_BYTES_MAX: usize = 32_768;
-/// The longest value: MaxValueSize in bbolt's bucket.go.
+/// The maximum length of a value (bbolt: bucket.go, MaxValueSize).
 const VALUE_BYTES_MAX: usize = (1 << 31) - 2;
 /// The maximum number of bytes to truncate in one call. Syncs of other files may stall while the device discards them.
 const TRUNCATE_BYTES_MAX: u64 = 4 << 20;
@@ -260,9 +260,9 @@ impl Db {
             }
             (self.snapshot(), writer.space.unused())
         };
-        // We are looking for pages that were freed before the file was opened, which are those that are neither
-        // reachable from this snapshot nor in `known`. The walk needs no lock, because concurrent commits can't
-        // allocate these pages until we add them to the allocator below.
+        // We are looking for pages that were freed before the file was opened. Those pages are neither reachable from
+        // this snapshot nor in `known`. The walk needs no lock, because concurrent commits can't allocate these pages
+        // until we add them to the allocator below.
         let high_water = snapshot.pin.state.meta.high_water;
         let reached = free_pages::reached(&self.inner.pager, &snapshot.pin.state.meta)?;
         let mut writer = lock(&self.inner.writer);
@@ -399,9 +399,8 @@ impl Inner {
 
     /// Makes the meta page that we found when opening the file durable, if a full disk has prevented that so far.
     ///
-    /// This must happen before any commit, because a commit may overwrite pages of the state before that meta page's
-    /// state. If a crash then lost the meta page, the file would fall back to that older state and find its pages
-    /// overwritten.
+    /// This must happen before any commit. If a crash lost that meta page, the file would fall back to the previous
+    /// state, whose pages a new commit may already have overwritten.
     fn settle(&self, writer: &mut Writer) -> Result<(), Error> {
         let Some(found) = &writer.unsettled else {
             return Ok(());

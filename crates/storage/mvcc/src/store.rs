@@ -42,7 +42,7 @@ impl Default for StoreOptions {
 pub struct Published {
     /// The new view. [`ViewSource::load`] returns it as well.
     pub view: Arc<View>,
-    /// The events since the last publication.
+    /// The events since the previous call of `publish`.
     pub events: Arc<EventBatch>,
 }
 
@@ -66,7 +66,8 @@ struct InFlight {
     pending: Pending,
 }
 
-/// All revisions of all keys, and the rows of the other buckets. One thread owns it.
+/// The store, which holds all revisions of all keys, as well as the rows of the data file's other buckets. It is owned
+/// by a single thread.
 pub struct Store {
     db: bbolt::Db,
     options: StoreOptions,
@@ -204,7 +205,7 @@ impl Store {
         });
     }
 
-    /// The revision of the last compaction, or -1.
+    /// The revision of the last compaction, or -1 if there has been none.
     pub fn compact_revision(&self) -> Revision {
         self.compact_revision
     }
@@ -293,7 +294,7 @@ impl Store {
         }
     }
 
-    /// How much has changed that has not been handed to a commit job yet.
+    /// Measures the changes that have not been handed to a commit job yet.
     pub fn pending(&self) -> Pending {
         Pending {
             ops: self.pending.ops + self.backend.pending_len(),

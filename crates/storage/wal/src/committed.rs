@@ -21,7 +21,8 @@ pub struct CommittedReader {
     bookmark: Option<(LogIndex, Position)>,
 }
 
-/// Maps indexes to terms: the first index of each term together with that term, in ascending order.
+/// Maps indexes to terms. It holds one pair for each term, in ascending order: the index of the term's first entry, and
+/// the term.
 type Terms = Vec<(LogIndex, Term)>;
 
 impl CommittedReader {

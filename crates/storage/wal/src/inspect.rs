@@ -61,7 +61,7 @@ pub fn snapshot_record_before(
             Err(Error::Gap { .. }) => return Ok(None),
             result => result?,
         }
-        // Check that the log is continuous across any later snapshot record, which it is if we have replayed an entry
+        // Check that the log is continuous across any later snapshot record. For that, we must have replayed an entry
         // with the snapshot's index and term. If we haven't, the snapshot came from a leader, and the entries before it
         // may be missing or stale.
         if located.kind == wire::SNAPSHOT

@@ -305,7 +305,7 @@ fn released_segments_are_purged_oldest_first() {
         wal.save(Some(&state(1, 1, index)), &[entry(1, index, "x")])
             .unwrap();
     }
-    // The names of the segments have the indexes 0, 2, 3, 4, 5, 6 and 7.
+    // The segments' file names now contain the indexes 0, 2, 3, 4, 5, 6 and 7.
     let purge = |max| wal::purge(&memory, dir(), max).unwrap().len();
     assert_eq!(purge(1), 0, "all segments are locked");
     wal.release_to(LogIndex::ZERO);

@@ -17,7 +17,7 @@ const MAINSTAY: Program = Program::Mainstay("3.7");
 /// How much the anonymous memory of the sender and of the receiver may grow, in kB.
 const GROWTH_KILOBYTES_MAX: u64 = 64 << 10;
 
-/// The highest memory use of a server until `is_over` returns true.
+/// Samples a server's anonymous memory until `is_over` returns true, and returns the highest value in kB.
 fn peak_memory(server: &Server, is_over: impl Fn() -> bool) -> u64 {
     let mut peak_memory = 0;
     while !is_over() {

@@ -193,7 +193,7 @@ fn the_slow_disk_of_another_member_is_blamed() {
         ..harness.clone()
     };
     let mut cluster = Cluster::new(&harness, "console-disk", &[OURS; 3], &[]);
-    // Turn off fsync on the other members, so that a slow test machine can't get them blamed too.
+    // Turn off fsync on the other members, so that their disks aren't also reported as slow on a slow test machine.
     (0..2).for_each(|at| cluster.spawn(at, &["--unsafe-no-fsync"]));
     cluster.harness = &slow;
     cluster.spawn(2, &[]);

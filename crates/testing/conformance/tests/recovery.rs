@@ -368,8 +368,8 @@ fn the_data_file_of_another_cluster_counts_as_damage() {
     refuses(&cluster, 0, "", "belongs to another cluster");
 }
 
-/// The member must notice that its data file belongs to another cluster. It can't tell from its absence in the file's
-/// member list, because the file of a member that has just joined may not list that member yet either.
+/// The member must notice that its data file belongs to another cluster. Being missing from the file's member list
+/// doesn't prove this, because a member that has just joined may be missing from its own file's list too.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_has_joined_refuses_the_data_file_of_another_cluster() {
@@ -686,7 +686,7 @@ fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
     // stops.
     cluster.ctl_until_success(0, &["get", "a"]);
     cluster.stop(0, Stop::Term);
-    // Expired and not yet valid certificates also stand in for a wrong clock.
+    // Create one certificate that has expired and one that isn't valid yet. They also simulate a wrong clock.
     keys.pair_with("expired", &ca, |params| {
         params.not_after = rcgen::date_time_ymd(2001, 1, 1)
     });
@@ -862,8 +862,8 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     keys.pair("foreign", &keys.authority("other"), "");
     (cluster.scheme, cluster.flags) = ("https", keys.server("peer-", "ca", "member"));
     cluster.start_all();
-    // Give the original cluster a much longer raft log than the empty cluster that we start later will get from its
-    // elections.
+    // Make the original cluster's raft log long. It must be much longer than the log of the empty cluster that we start
+    // later, which only grows through elections.
     (0..60).for_each(|_| cluster.put(0, "a"));
     let old = all_keys(&cluster, 0);
     cluster.stop(0, Stop::Term);

@@ -8,11 +8,11 @@ use std::process::{Command, Stdio};
 use conformance::cluster::{Cluster, FREQUENT_SNAPSHOTS};
 use conformance::{Harness, Member, Program, Stop, eventually};
 
-/// Mainstay without an emulated version, so that it follows the cluster that it joins.
+/// Mainstay without `--emulated-version`, so that it adopts the version of the cluster that it joins.
 const JOINER: Program = Program::Mainstay("");
 
-/// The (leader, follower) combinations to test. etcd leads on each release line, and long runs add combinations in
-/// which Mainstay leads.
+/// The (leader, follower) combinations to test. The leader is etcd, in each of its release lines except 3.8. Long runs
+/// add one combination in which Mainstay leads.
 fn leaders_and_followers(harness: &Harness) -> Vec<(Program, Program)> {
     let mut pairs = harness.pairs().to_vec();
     pairs.retain(|(etcd, _)| etcd.line() != "3.8");
@@ -43,14 +43,14 @@ fn wait_for_log(cluster: &mut Cluster<'_>, at: usize, text: &str) {
     });
 }
 
-/// Starts a server, and kills it when its log has the text.
+/// Starts a server, and kills it as soon as `text` appears in its log.
 fn run_until(cluster: &mut Cluster<'_>, at: usize, flags: &[&str], text: &str) {
     cluster.spawn(at, flags);
     wait_for_log(cluster, at, text);
     cluster.servers[at] = None;
 }
 
-/// Waits until exactly these members are listed, all vote, and all have the same data.
+/// Waits until the member list consists of exactly these members, and they are all voters with the same data.
 fn expect_voters(cluster: &Cluster<'_>, voters: &[usize]) {
     for &through in voters {
         eventually(&format!("{voters:?} of {:?} vote", cluster.programs), || {
@@ -65,7 +65,8 @@ fn expect_voters(cluster: &Cluster<'_>, voters: &[usize]) {
     cluster.agree(voters);
 }
 
-/// `mainstay member replace`, with the peer URL of the server `new`.
+/// Builds a `mainstay member replace` command that replaces the member `old` with the server `new`, and connects to the
+/// member `through`.
 fn replace(cluster: &Cluster<'_>, through: usize, old: &str, new: usize) -> Command {
     let mut command = Command::new(&cluster.harness.mainstay);
     command

@@ -12,7 +12,8 @@ const KV_RANGE: &str = "etcdserverpb.KV/Range";
 const STATUS: &str = "etcdserverpb.Maintenance/Status";
 const DOWNGRADE: &str = "etcdserverpb.Maintenance/Downgrade";
 
-/// The responses without the fields that differ between two runs of one program.
+/// Sends the requests to `member`. Returns the responses, minus the fields that can differ even between two runs of the
+/// same program.
 fn facts(harness: &Harness, member: &Member, questions: &[(&str, &str)]) -> Vec<Value> {
     let questions: Vec<Question> = questions
         .iter()
@@ -513,7 +514,7 @@ fn a_snapshot_taken_under_load_is_complete() {
     server.stop(Stop::Term);
 }
 
-/// Log messages above the level `info`, from two starts with a few writes.
+/// Starts the server twice, making a few writes each time. Returns the messages that it logged above the `info` level.
 fn warnings(harness: &Harness, member: &Member, program: Program) -> Vec<Value> {
     let mut said = Vec::new();
     for _ in 0..2 {

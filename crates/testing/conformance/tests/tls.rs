@@ -69,7 +69,8 @@ fn start(harness: &Harness, member: &Member, program: Program, flags: &[String])
     server
 }
 
-/// Runs etcdctl of one of the two programs. Returns whether it succeeded, and its output from both streams.
+/// Runs either etcd's or Mainstay's etcdctl, as chosen by `client`. Returns whether it succeeded, and its stdout and
+/// stderr combined.
 fn ctl(
     harness: &Harness,
     client: Program,
@@ -410,7 +411,7 @@ fn generated_certificates_are_reused() {
         [MAINSTAY, ETCD, MAINSTAY, MAINSTAY],
     ] {
         let member = Member::new("tls-auto");
-        // The client listener has TLS on one URL and none on the other.
+        // Listen for clients on the same address both with and without TLS.
         let (client, peer) = (member.endpoint(), secure(&member.peer()));
         let flags = [
             format!("--listen-client-urls={},{client}", secure(&client)),

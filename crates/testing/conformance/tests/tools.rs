@@ -30,7 +30,8 @@ fn run(harness: &Harness, which: Program, name: &str, line: &str, setup: impl Fn
     output_of(&mut command, line)
 }
 
-/// The exit code, the output and the error of a command with these arguments and this input.
+/// Runs `command` with the arguments in `line`, passing any text after ` <<< ` as its input. Returns its exit code,
+/// output and error message as one string.
 fn output_of(command: &mut Command, line: &str) -> String {
     let (words, input) = line.split_once(" <<< ").unwrap_or((line, ""));
     let words = words
@@ -526,7 +527,7 @@ const BBOLT: &[&str] = &[
     "surgery meta validate updated",
 ];
 
-/// `etcdutl bbolt` prints the same as the tool of bbolt, also for a damaged file.
+/// `etcdutl bbolt` must print the same output as bbolt's own command-line tool, even for a damaged file.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdutl_bbolt_prints_the_same_as_bbolt() {

@@ -35,7 +35,7 @@ pub struct Client {
     pub front: usize,
     pub pending: Option<PendingRequest>,
     pub account: Account,
-    /// Whether the client is only active around faults. It then only reads and writes keys.
+    /// Whether the client is only active around the time of a fault. A client of this kind only reads and writes keys.
     pub sends_bursts: bool,
     name: usize,
     values: u64,
@@ -58,8 +58,8 @@ pub struct PendingRequest {
     /// The newest revision that any client had seen when the request was sent. The response's revision must not be
     /// lower.
     pub floor: Revision,
-    /// The lowest revision allowed if this is a serializable read. It is the highest revision that the same process had
-    /// returned for such a read when the request was sent.
+    /// The lowest revision allowed in the response if this is a serializable read. At the time that the request was
+    /// sent, this was the highest revision that the same process had returned for any serializable read.
     pub serializable_floor: Revision,
     /// This request's entry in the key's linearizability history, or `None` if the key isn't checked for
     /// linearizability.

@@ -21,8 +21,8 @@ const DURABILITY_CHECK_ONE_IN: u8 = 16;
 /// Writes sent during load bursts get the durability check this many times less often than other writes. There are many
 /// of them, and each check reads every member's WAL.
 const BURST_SAMPLE_ONE_IN: u8 = 64;
-/// How many entries before a write the durability check searches for a membership change, which may have been committed
-/// in the same step as the write.
+/// When checking that a write is durable, we look back at most this many entries for a membership change, which may
+/// have been committed in the same step as the write.
 const COMMITTED_TOGETHER_MAX: usize = 16;
 
 impl Simulation {
@@ -341,7 +341,8 @@ impl Simulation {
         }
     }
 
-    /// Checks for a sample of the acknowledged writes that they would survive a power failure of all machines.
+    /// Checks that an acknowledged write would survive a power failure of all machines. Only a random sample of the
+    /// writes is checked.
     fn check_durable(&mut self, revision: Revision) -> Result<(), String> {
         if self.rng.u8(0..DURABILITY_CHECK_ONE_IN) > 0 {
             return Ok(());
@@ -362,9 +363,10 @@ impl Simulation {
             // A removed member's disk no longer exists, so give it the benefit of the doubt.
             None => true,
         };
-        // The write counts as durable if it is on a quorum of the membership before this entry, at this entry, or now.
-        // We accept all three because the membership can change before an entry commits, and because the old members
-        // can commit a membership change together with the entries that follow it.
+        // The write counts as durable if a quorum of voters holds it in any of three memberships: the one before this
+        // entry, the one at this entry, or the current one. We accept all three because the membership can change
+        // before an entry commits, and because the old members can commit a membership change together with the entries
+        // that follow it.
         let model = &self.state_checker.model;
         let then = model.cluster_state_at(index).map(|cluster| &cluster.membership);
         let before = LogIndex(1)

@@ -9,7 +9,7 @@ use api::clock::Instant;
 use gocompat::log::{Log, LogLine};
 use member::{Fatal, Job, Router, ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal};
 
-/// The jobs, by the time of their next step.
+/// The background jobs in progress, ordered by the time of their next step.
 #[derive(Default)]
 pub struct JobPool {
     steps: BTreeMap<(Instant, u64), Step>,

@@ -280,7 +280,7 @@ impl Running {
             Stage::Front(front) | Stage::FrontJob(front) if front >= self.fronts.len() => (false, None),
             Stage::Front(front) => (
                 // Reading one watch stream can wake another. That wake-up is queued in `replies`, so the stage also
-                // needs a turn while it has entries there.
+                // needs a turn while `replies` has entries for this front thread.
                 !queues.fronts[front].borrow().is_empty() || self.replies.iter().any(|(of, ..)| *of == front),
                 self.fronts[front].next_tick(),
             ),
@@ -406,7 +406,7 @@ pub struct Node {
     pub incarnation: u64,
     /// The global time at which the process started.
     pub started: Instant,
-    /// The rate of the process' clock.
+    /// The speed of the process's clock relative to simulation time.
     pub rate: f64,
     /// The process's clock rate before drift was turned off at the end of the faults.
     pub rate_before: f64,
@@ -426,7 +426,7 @@ pub struct Node {
     pub health: DiskHealth,
     /// An old version of the data file that will replace the present one.
     pub old_data_file: Option<OldDataFile>,
-    /// The member may exit or refuse to start until this time, because of a disk fault.
+    /// Until this time, a disk fault is a valid reason for the member to exit or refuse to start.
     pub may_fail_until: Instant,
     /// The release line to go back to if the member refuses to start after an upgrade or downgrade.
     pub previous_line: Option<ReleaseLine>,

@@ -10,13 +10,15 @@ use crate::simulation::Simulation;
 /// accounts for 256 values.
 const WRAP_MS: u64 = 1 << 40;
 
-/// Some runs start up to this many milliseconds before the time of day at which request IDs wrap around.
+/// Some runs start shortly before request IDs wrap around. This is the longest time, in milliseconds, between such a
+/// start and the wrap-around.
 const LATE_MS: u64 = 30_000;
 
 const HOUR_MS: i64 = 3_600_000;
 const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
 
-/// The time of day at the beginning of a run: a day in 2023, 1970, or shortly before request IDs wrap around.
+/// Draws the wall-clock time at which a run begins, in Unix milliseconds. It is either a fixed time in 2023, the start
+/// of 1970, or a time shortly before request IDs wrap around.
 pub fn draw_start_time(rng: &mut fastrand::Rng) -> u64 {
     match rng.u8(0..12) {
         0 => 0,
@@ -63,7 +65,7 @@ pub(crate) fn set_up(sim: &mut Simulation) {
     sim.trace.count(Counter::RequestIdsExhausted);
 }
 
-/// Kills a process and changes the wall clock that its successor will see.
+/// Kills a node's process, and changes the wall clock that the node will have after it restarts.
 pub(crate) fn set(sim: &mut Simulation, node_index: usize) {
     let rng = &mut sim.rng;
     let wall_clock = match rng.u8(0..8) {

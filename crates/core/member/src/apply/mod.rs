@@ -92,7 +92,7 @@ pub struct ApplyStage {
     next_index: LogIndex,
     leadership: Leadership,
     replies: Replies,
-    /// The authors of the revisions since the last report.
+    /// The authors of the revisions that were created after we last reported authors.
     authors: Vec<Author>,
     proposals: InternalProposals,
     commits: CommitSchedule,

@@ -7,7 +7,7 @@ use bbolt::{Snapshot, Wait};
 use mvcc::{Error, Record, Rev, RevKey, View, schema};
 use types::{LogIndex, Revision, Term};
 
-/// How many rows of the received file we check before our own revision, and how many after it.
+/// We check at most this many rows of the received data file on each side of our own revision.
 const ROWS_MAX: usize = 64;
 
 /// Whether a store comes from a restore and no leader has changed it since. Term 1 only adds the initial members, so a

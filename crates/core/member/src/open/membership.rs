@@ -24,7 +24,7 @@ use crate::config::Config;
 use crate::convert::raft_conf_state;
 use crate::error::Error;
 
-/// The members according to the files.
+/// The cluster membership as recorded in this member's files.
 pub(super) struct KnownMembers {
     /// The consistent index and term of the data file.
     pub(super) applied: LogIndex,
@@ -168,7 +168,7 @@ fn changes(entries: &[wal::Entry]) -> impl Iterator<Item = raftpb::ConfChange> {
     changes.filter_map(|entry| raftpb::ConfChange::decode(entry.data.clone()).ok())
 }
 
-/// Whether an entry removes a member.
+/// Whether `entry` removes the member `member_id`.
 pub(super) fn removes(entry: &wal::Entry, member_id: MemberId) -> bool {
     changes(std::slice::from_ref(entry)).any(|change| {
         MemberId(change.node_id()) == member_id
@@ -176,14 +176,15 @@ pub(super) fn removes(entry: &wal::Entry, member_id: MemberId) -> bool {
     })
 }
 
-/// Whether an add-node change really promotes an existing learner.
+/// Whether an add-node change is in fact a request to promote an existing learner.
 fn is_promotion(change: &raftpb::ConfChange) -> bool {
     let context = change.context.as_deref().unwrap_or_default();
     ChangeContext::from_json(context).is_ok_and(|context| context.is_promote)
 }
 
-/// Applies the membership changes in `entries` to the voters and learners. Changes that etcd would reject on their IDs
-/// alone are skipped (etcd: `membership/cluster.go`, `ValidateConfigurationChange`).
+/// Applies the membership changes in `entries` to the voters and learners. Skips any change that etcd would reject
+/// based on its member ID alone, such as adding an existing member (etcd: `membership/cluster.go`,
+/// `ValidateConfigurationChange`).
 fn changed(
     mut voters: BTreeSet<MemberId>,
     mut learners: BTreeSet<MemberId>,
@@ -253,9 +254,9 @@ impl KnownMembers {
         )
     }
 
-    /// Whether the files could belong to a joining member that stopped before the entry that adds it reached its WAL.
-    /// Such a member's WAL mentions every member that is in its data file. The WAL may mention others too, whose
-    /// addition was rejected.
+    /// Whether the files could belong to a joining member that stopped before it had written its own addition to its
+    /// WAL. In that case, the WAL mentions every member that is in the data file. It may also mention other members,
+    /// whose addition was rejected.
     fn joins(&self, entries: &[wal::Entry], start: &SnapshotRecord) -> bool {
         let state = start.conf_state.iter();
         let named = state.flat_map(|state| state.voters.iter().chain(&state.learners).copied());

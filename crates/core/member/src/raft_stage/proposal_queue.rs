@@ -30,7 +30,8 @@ pub(super) enum Target {
     AnyLeader,
     /// Only this member. If raft does not accept the proposal at once, it is refused rather than kept.
     ThisMember,
-    /// Any leader other than the given member in the given term, which the proposal has already failed to reach.
+    /// The proposal has already failed to reach the given leader in the given term, so it must wait for another leader
+    /// or another term.
     Except(MemberId, Term),
 }
 

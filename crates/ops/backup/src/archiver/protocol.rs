@@ -22,7 +22,7 @@ pub(super) const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A backup or log file dated more than this far into the future is assumed to come from a wrong clock.
 pub(super) const FUTURE_SECONDS_MAX: i64 = 3600;
 
-/// The settings that the decisions depend on.
+/// The settings that the archiver's decisions depend on.
 #[derive(Clone, Debug)]
 pub struct ArchiverOptions {
     /// The cluster ID, which determines the offset of the backup periods.
@@ -51,8 +51,9 @@ impl ArchiverOptions {
             cluster_id,
             schedule: settings.schedule,
             log_schedule: settings.log_schedule,
-            // The member whose turn is last uses twice this threshold. With a quarter, even that member starts its
-            // upload when only half of the WAL space that it may retain is used.
+            // Members take turns to upload, and the last in line waits for twice this threshold. We use a quarter of
+            // the WAL space that may be retained, so that even the last member starts its upload when only half of that
+            // space is used.
             backlog_bytes: settings.log_hold_bytes.max(wal::SEGMENT_BYTES) / 4,
             member: settings.options.member.clone(),
             recipients: settings
@@ -148,7 +149,7 @@ pub enum Output {
     HoldWal(LogIndex),
     /// The log archive is known to be intact up to this point.
     Archived(Point),
-    /// This member has begun a new chain of log files here.
+    /// This member has begun a new chain of log files at this point in the log.
     ChainStarted(Point),
     /// The log archive has a gap.
     Gap(Gap),
@@ -187,7 +188,7 @@ pub enum Action {
     ListAll,
     /// Takes a backup. Yields [`Outcome::BackedUp`].
     BackUp,
-    /// Deletes what has expired at this time, in seconds since 1970. Yields [`Outcome::Pruned`].
+    /// Deletes the files that have expired by the given Unix time, in seconds. Yields [`Outcome::Pruned`].
     Prune(i64),
 }
 

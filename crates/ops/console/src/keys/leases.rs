@@ -24,7 +24,8 @@ use crate::wire::{Id, Key, escape};
 const ROWS_MAX: usize = 100;
 const LEASE_KEYS_MAX: usize = 5;
 const WAITERS_MAX: usize = 20;
-/// One API call sends at most this many requests to the leader, and stops sending after this long.
+/// Limits on asking the leader how long leases have left. One API call sends at most `LIFETIME_REQUESTS_MAX` requests,
+/// and stops sending after `LIFETIME_DURATION_MAX`.
 const LIFETIME_REQUESTS_MAX: usize = 300;
 const LIFETIME_DURATION_MAX: Duration = Duration::from_secs(1);
 
@@ -83,7 +84,7 @@ impl<'a> Lifetimes<'a> {
     }
 }
 
-/// The leases of the readable keys, by ID. Root also sees leases without keys.
+/// Lists, in order of ID, the leases attached to keys that the user may read. Root also sees leases without keys.
 pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Json, Error> {
     let store = Store::new(context);
     let mut lifetimes = Lifetimes::new(context);
@@ -146,7 +147,8 @@ struct Party {
     key: Key,
     created: Revision,
     lease: LeaseId,
-    /// The start of the key's masked value, which names a candidate in an election. Lock keys have an empty value.
+    /// The candidate's name in an election, taken from the start of the key's value with any secrets hidden. `None` for
+    /// a lock, whose keys have empty values.
     name: Option<String>,
 }
 

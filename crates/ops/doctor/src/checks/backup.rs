@@ -265,7 +265,8 @@ pub(super) const LOG_LATE: Check = Check {
     run: |cluster| {
         once(cluster, || {
             let limit = 3.0 * highest(cluster, "mainstay_backup_log_interval_seconds")? + 300.0;
-            // The archive is up to date as long as one member reaches the target, so the smallest lag counts.
+            // The archive is up to date as long as any one member can reach the backup target, so we use the smallest
+            // lag.
             let lags = cluster
                 .measured()
                 .filter_map(|(_, metrics)| metrics.now("mainstay_backup_log_lag_seconds"));
@@ -327,7 +328,8 @@ fn highest(cluster: &Cluster, metric: &str) -> Option<f64> {
         .reduce(f64::max)
 }
 
-/// Builds a backup command that names the members' target, because the operator's shell doesn't have that setting.
+/// Builds a `backup` command for the operator to run. It includes the backup target that the members use, because the
+/// operator's shell doesn't have that setting.
 fn command(cluster: &Cluster, words: &str) -> String {
     let mut command = format!("mainstay ctl backup {words}");
     if let Some((target, id)) = cluster.hosts().find_map(|(_, host)| host.backup_target.as_ref()) {

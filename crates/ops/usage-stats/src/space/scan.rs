@@ -8,14 +8,14 @@ use super::census::Census;
 
 /// A step of a scan ends after this many units of work. Reading one row costs one unit.
 const STEP_UNITS: i64 = 20_000;
-/// Reading this many bytes costs one unit.
+/// Reading this many bytes costs one unit of work (see `STEP_UNITS`).
 const BYTES_PER_UNIT: u64 = 2048;
 /// The cost of finding and reading a replaced row.
 const REPLACED_UNITS: i64 = 4;
 
 pub(super) struct Scan {
     census: Census,
-    /// The previous scan covered the rows up to this revision. It is 0 for a full scan.
+    /// The revision up to which the previous scan has already counted the rows, or 0 if this is a full scan.
     counted: Revision,
     /// For the first scan, this is the revision at which the member started. Growth is measured against the size of the
     /// rows up to this revision.
@@ -87,7 +87,7 @@ impl Scan {
         })?;
         let (before, mut is_complete) = (self.spent_units, true);
         if before == 0 {
-            // Charge the first step for cloning the table.
+            // Add the cost of cloning the table of prefixes to the scan's first step.
             self.spent_units += self.census.prefixes().len() as i64 / 8;
         }
         let read = view.rows(self.next, Wait::Block, |row, pair| {

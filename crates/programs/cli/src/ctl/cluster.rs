@@ -147,7 +147,7 @@ fn print_alarms(context: &Context, answer: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The given endpoints, or with `--cluster` those of all members.
+/// Returns the endpoints that the user gave or, with `--cluster`, the client URLs of all members.
 async fn endpoints(context: &Context) -> Result<Vec<String>, Failure> {
     if !context.parsed.is("cluster") {
         return Ok(context.endpoints());

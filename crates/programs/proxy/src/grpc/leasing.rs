@@ -41,7 +41,8 @@ const TTL_SECONDS: i64 = 60;
 /// The value that another client writes to a leasing key (our ownership marker) to ask us to give up the key that it
 /// marks.
 const REVOKE: &[u8] = b"REVOKE";
-/// After giving up a key on request, the proxy waits this long before acquiring it again (leasing/cache.go).
+/// After giving up a key at another client's request, the proxy waits this long before acquiring the key again
+/// (leasing/cache.go).
 const REVOKED_PAUSE: Duration = Duration::from_secs(2);
 /// While a write waits for another client to give up a key, it retries at this interval, even if our watch hasn't
 /// reported that the key is free.
@@ -72,8 +73,8 @@ struct State {
     owned: HashMap<Bytes, Owned>,
     /// The keys that we gave up at another client's request, and when we did so.
     revoked: HashMap<Bytes, Instant>,
-    /// How many keys we have given up so far. If this changes while a read is acquiring a key, the key that was given
-    /// up may be that very key, so the read must not assume that we own it.
+    /// How many keys we have given up so far. If this count changes while a read is acquiring a key, we may have given
+    /// up that same key, so the read must not assume that we own it.
     released: u64,
 }
 
@@ -529,7 +530,7 @@ fn created_before(key: &Bytes, range_end: &Bytes, revision: Revision) -> pb::Com
     }
 }
 
-/// Appends the key ranges that `request` may write to `ranges`.
+/// Collects the key ranges that `request` may modify, and appends them to `ranges`.
 pub fn written_ranges(request: &Request, ranges: &mut Vec<(Bytes, Bytes)>) {
     match request {
         Request::RequestRange(_) => {}

@@ -128,7 +128,7 @@ pub struct DriverOptions {
     pub long: Pool,
     /// Threads for password hashing. They have a low priority because each hash takes a lot of CPU time.
     pub passwords: Pool,
-    /// Receives the events of the member.
+    /// The channel on which the driver sends the member's events.
     pub events: Sender<Event>,
     /// `--heartbeat-interval`.
     pub tick: Duration,

@@ -24,7 +24,7 @@ use recipes::{Call, Input, Next};
 
 use crate::front_thread::{Front, call};
 
-/// The approximate memory of a call, apart from the copies of its request.
+/// The approximate number of bytes that a call uses, not counting the copies of its request.
 const CALL_BYTES: usize = 2 << 10;
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;

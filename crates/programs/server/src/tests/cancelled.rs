@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The value on the metrics page after the prefix `line`, or 0 if there is no such line.
+/// Finds the line of the metrics page that starts with `line`, and returns its value. Returns 0 if there is none.
 fn metric(address: &str, line: &str) -> u64 {
     let (_, page) = get(address, "/metrics");
     let value = page.lines().find_map(|found| found.strip_prefix(line));

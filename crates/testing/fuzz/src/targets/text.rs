@@ -1,4 +1,4 @@
-//! Targets for settings, tokens and stored values.
+//! Fuzz targets for settings, tokens and stored values.
 
 use std::sync::{Arc, LazyLock};
 
@@ -12,7 +12,8 @@ use types::Revision;
 
 use crate::input::Input;
 
-/// The input is a configuration file, or one flag or variable in each line.
+/// Fuzzes the settings parser. If the input starts with `--`, each of its lines is a flag or an environment variable.
+/// Otherwise the input is a configuration file.
 pub fn config(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let (mut args, mut env) = (Vec::new(), Vec::new());
@@ -35,7 +36,8 @@ pub fn config(data: &[u8]) {
     let _ = config::load(&sources, &mut Vec::new());
 }
 
-/// The input is a URL, a version, a duration or a retention policy.
+/// Fuzzes the parsers for URLs, versions, durations and retention policies, as well as Go-style string quoting. The
+/// first byte of the input selects which one to run.
 pub fn scalars(data: &[u8]) {
     let mut input = Input(data);
     let (kind, text) = (input.byte(), String::from_utf8_lossy(input.0));

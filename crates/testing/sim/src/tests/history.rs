@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::Counter;
 
-/// The most seeds that a test tries. This leaves a wide margin, because each disk failure occurs once in ten to twenty
-/// seeds.
+/// The maximum number of seeds that a test tries. This leaves a wide margin, because each kind of disk failure occurs
+/// once in every ten to twenty seeds.
 const SEEDS_MAX: u64 = 150;
 
 /// Runs seeds until the disk failure counted by `failure` has occurred in `wanted` of them. Every seed must pass the

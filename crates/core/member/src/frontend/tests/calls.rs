@@ -74,12 +74,12 @@ fn a_put_is_proposed_and_answered_when_applied() {
     assert_eq!(rig.front.next_tick(), None, "no deadline is left behind");
 }
 
-/// Protobuf libraries decode a oneof that occurs twice in different ways. If the client's own bytes reached the raft
-/// log, members could therefore apply different requests.
+/// Protobuf libraries disagree on how to decode a oneof that occurs twice. If the client's original bytes reached the
+/// raft log, members could therefore apply different requests.
 #[test]
 fn a_request_is_encoded_again_before_it_is_proposed() {
     let mut rig = Rig::new();
-    // `success { put { key: "k" } put { value: "v" } }`, and an unknown field.
+    // These bytes encode `success { put { key: "k" } put { value: "v" } }`, followed by an unknown field.
     let sent = b"\x12\x0a\x12\x03\x0a\x01k\x12\x03\x12\x01v\xa0\x06\x01";
     let outcome = rig.call_raw(1, Method::Txn, Bytes::from_static(sent), Context::default());
     assert_eq!(outcome, Outcome::Pending);
@@ -472,8 +472,8 @@ fn a_large_txn_is_read_in_a_job() {
     for (what, txn, is_large) in &cases {
         check(&mut rig, what, txn, *is_large);
     }
-    // Counting keys at a past revision has to visit every key that has changed since, so these puts make the counts a
-    // large read.
+    // To count keys at a past revision, the store has to visit every key that has changed since. After these puts, the
+    // transaction of counts below therefore becomes a large read.
     rig.apply(|txn| {
         for i in 0..800 {
             txn.put(format!("k{i}").as_bytes(), b"w", LeaseId::NONE);

@@ -45,7 +45,8 @@ fn read(
         Some(Output::LargeReply {
             outline, mut pieces, ..
         }) => {
-            // Report a long wait, as the server does for a client that isn't reading, so that the permit is released.
+            // Report a long wait, as the server does for a client that isn't reading, so that this response releases
+            // its permit for large reads.
             pieces.note_wait(Duration::from_secs(1));
             (Ok(outline), Some(*pieces))
         }
@@ -252,7 +253,7 @@ fn list(rig: &mut Rig, token: u64, connection: &Context, deadline: Option<Instan
     assert_eq!(outcome, Outcome::Pending);
 }
 
-/// Takes the streamed responses that have started, by token.
+/// Removes the streamed responses that have started from the rig's outputs, and returns them keyed by token.
 fn begun(rig: &mut Rig) -> BTreeMap<u64, Box<StreamedResponse>> {
     rig.drain();
     let is_large = |output: &mut Output| matches!(output, Output::LargeReply { .. });

@@ -90,7 +90,7 @@ use api::version::Version;
 use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 impl Rig {
-    /// A member that is the only voter, and leads.
+    /// Creates a rig for a member that is the leader and the only voter.
     pub(super) fn new() -> Rig {
         Rig::with(config(ReleaseLine::V3_7))
     }
@@ -178,7 +178,7 @@ impl Rig {
         });
     }
 
-    /// Commits all pending changes, so that readers need the pages of the file.
+    /// Commits all pending changes, so that later reads have to fetch them from the data file.
     pub(super) fn commit(&mut self) {
         if let Some(job) = self.store.take_commit(true) {
             self.store.committed(job.run()).unwrap();
@@ -288,7 +288,7 @@ impl Rig {
         }
     }
 
-    /// As `reply`, but takes new outputs first.
+    /// Like `reply`, but first collects any new outputs from the frontend.
     pub(super) fn reply_now(&mut self, token: u64) -> Option<Result<Bytes, Status>> {
         self.drain();
         self.reply(token)

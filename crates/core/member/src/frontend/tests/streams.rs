@@ -195,7 +195,7 @@ fn a_closed_stream_frees_its_token() {
     }
 }
 
-/// If new events were still queued, a busy stream would never drain and end.
+/// If we kept adding new events to its queue, a busy stream would never drain, and so would never end.
 #[test]
 fn an_ending_watch_stream_receives_no_new_events() {
     let mut rig = Rig::new();
@@ -426,7 +426,7 @@ fn a_progress_notification_is_sent_if_there_were_no_events() {
     assert_eq!(rig.responses(1)[0].header.as_ref().unwrap().revision, 3);
 }
 
-/// A client that does not read for a month must not fill the memory with progress notifications. They continue when it
+/// Progress notifications must not pile up in memory, even if the client doesn't read for a month. They resume when it
 /// reads again.
 #[test]
 fn a_full_stream_receives_no_progress_notification() {
@@ -452,7 +452,8 @@ fn a_full_stream_receives_no_progress_notification() {
     assert_eq!(watchers, (0..100).collect::<Vec<_>>());
 }
 
-/// etcd issue 15220: a progress notification must not overtake queued events of a client that does not read.
+/// etcd issue 15220: a progress notification must not overtake the events that are queued for a client that isn't
+/// reading.
 #[test]
 fn progress_never_overtakes_events() {
     let mut rig = Rig::new();

@@ -1,7 +1,8 @@
 //! Delivers revisions in which many watchers match many events, such as the deletion of a large prefix.
 //!
-//! Normally the hub lists every (watcher, event) pair of a revision. Here that list would be huge, and mostly wasted on
-//! streams that are blocked. Instead we sort the events by key, and each watcher looks up its own.
+//! Normally the hub lists every (watcher, event) pair of a revision. For these revisions, that list would be huge, and
+//! mostly wasted on streams that are blocked. Instead we sort the events by key, and each watcher looks up the events
+//! that match it.
 
 use mvcc::{Event, EventKind, View};
 use types::Revision;

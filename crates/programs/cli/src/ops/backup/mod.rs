@@ -126,7 +126,7 @@ impl Backups<'_> {
             .fetch(entry, &self.identities, &work_dir(self.context), &progress())
     }
 
-    /// Downloads a backup whose data the command uses, and warns if it is not verified.
+    /// Downloads a backup so that the command can use its data, and prints a warning if the backup is unverified.
     fn fetch_for_use(&self, entry: &Entry) -> Result<Snapshot, Failure> {
         if let Some(warning) = entry.warning() {
             note!("{warning}");
@@ -135,7 +135,8 @@ impl Backups<'_> {
     }
 }
 
-/// The cluster in `--cluster-id`, or else the only one in the target.
+/// Returns the cluster ID given with `--cluster-id`. Without that flag, the backup target must hold exactly one
+/// cluster, whose ID is returned.
 pub(crate) fn choose_cluster(context: &Context, location: &Location) -> Result<u64, Failure> {
     let all = location.clusters()?;
     let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {

@@ -45,8 +45,8 @@ fn has_endpoints(context: &Context) -> bool {
         .any(|flag| context.parsed.given(flag))
 }
 
-/// Returns a copy of `context` with the client URLs and certificates from the member settings in `config`. They are
-/// only used if the operator gave no endpoints.
+/// Returns a copy of `context` that uses the client URLs and certificates from the member settings in `config`. If the
+/// operator gave endpoints, the copy is unchanged.
 pub(super) fn reaching(context: &Context, config: &Config) -> Context {
     let mut context = context.clone();
     let has_tls_flags = ["cert", "cacert", "insecure-skip-tls-verify"]
@@ -125,8 +125,9 @@ pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<S
     urls
 }
 
-/// Reports if the member installed on this machine is down and no longer in the cluster's member list, as happens after
-/// a recovery or a removal. The regular checks would miss this, because they only look at listed members.
+/// Adds a note to the report if the member installed on this machine is down and no longer in the cluster's member
+/// list, as happens after a recovery or a removal. The regular checks would miss this, because they only look at listed
+/// members.
 pub(super) fn note_if_unlisted(cluster: &mut Cluster, installed: &Installation) {
     let config = &installed.config;
     let has_list = cluster.members.iter().any(|member| !member.peer_urls.is_empty());

@@ -54,8 +54,8 @@ impl Recovery<'_> {
         done
     }
 
-    /// Writes the new cluster's files to the staging directories. Returns a record of the new cluster, and advice for
-    /// the well-known clients whose keys it holds.
+    /// Writes the new cluster's files to the staging directories. Returns a record of the new cluster, along with
+    /// advice about any well-known client applications whose keys are in its store.
     pub(super) fn stage(&mut self, source: Source) -> Result<(Successor, Vec<&'static str>), Failure> {
         let path = self.dirs.staged_snap_dir().join("db");
         let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);

@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 
 use crate::bootstrap::StartError;
 
-/// The timeouts are the defaults of etcdctl.
+/// The connect timeout. It and the request timeout below match etcdctl's defaults.
 const DIAL_MAX: Duration = Duration::from_secs(2);
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 /// The response size limit, far above any realistic member list.
@@ -22,7 +22,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
 const REPEAT_PAUSE: Duration = Duration::from_secs(30);
 
-/// A client of the cluster that writes its steps to the server log.
+/// A client for the cluster. It reports each step that it takes in the server log.
 pub struct Session {
     runtime: Runtime,
     admin: Admin,
@@ -32,7 +32,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Reads the password file. Does not connect yet.
+    /// Creates a session, which includes reading the password file. Does not connect yet.
     pub fn new(config: &Config, endpoints: Vec<String>, log: &Log) -> Result<Session, StartError> {
         let client = client::Config {
             endpoints,

@@ -13,7 +13,7 @@ use types::{LogIndex, Revision};
 pub enum Work {
     /// Applying entries. Each [`Measure::Applied`] marks the end of one entry and the start of the next.
     Applying,
-    /// A transaction of the data file.
+    /// Committing a transaction to the data file.
     Commit,
     /// A defragmentation that a client requested.
     Defragment,
@@ -32,7 +32,7 @@ pub enum Work {
 pub enum Measure<'a> {
     /// The work begins now.
     Begins(Work),
-    /// The work has ended now, successfully or not.
+    /// The work has just ended, whether or not it succeeded.
     Ends(Work),
     /// An entry was applied now.
     Applied(AppliedEntry<'a>),
@@ -59,9 +59,9 @@ pub enum Measure<'a> {
 pub struct AppliedBatch<'a> {
     /// The index of the last entry.
     pub index: LogIndex,
-    /// The revision of the store after it.
+    /// The revision of the store after this batch was applied.
     pub revision: Revision,
-    /// The authors of the new revisions, in order.
+    /// Who created each of the new revisions, in revision order.
     pub authors: &'a [Author],
 }
 
@@ -87,7 +87,7 @@ pub enum Cause {
     LeaseExpired,
     /// A client has revoked their lease.
     LeaseRevoked,
-    /// Their lease either expired or was revoked, and this member cannot tell which.
+    /// The keys' lease either expired or was revoked, and this member cannot tell which.
     LeaseEnded,
 }
 

@@ -18,8 +18,8 @@ const SOURCES_MAX: usize = 16_384;
 pub(crate) struct Source {
     /// `None` for a unix socket.
     network: Option<IpAddr>,
-    /// The user name. It is empty if the user does not exist, so that a client cannot get a fresh place in the ranking
-    /// by inventing names.
+    /// The user name. It is empty if the user does not exist, so that a client cannot reset its `Rank`, which decides
+    /// whose password is checked first, by inventing names.
     user: String,
 }
 
@@ -34,7 +34,8 @@ impl Source {
     }
 }
 
-/// Sources that have given the right password before come first, then those with fewer recent requests.
+/// The priority of a source. Sources that have sent a correct password in the past rank highest. Ties go to the source
+/// with fewer recent requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rank {
     is_unknown: bool,

@@ -51,24 +51,25 @@ use warnings::Warnings;
 /// server.go, readyPercentThreshold).
 const LEARNER_READY_PERCENT: u64 = 90;
 
-/// The maximum bytes of proposals waiting for a leader or for the local WAL. Followers can commit entries that the
-/// leader has not written yet, so without this limit a leader with a frozen disk would run out of memory.
+/// The limit on the total size of proposals that are waiting for a leader or for the local WAL. A quorum of followers
+/// can commit entries that the leader has not written yet, so without this limit a leader with a frozen disk would run
+/// out of memory.
 const INFLIGHT_BYTES_MAX: u64 = 128 << 20;
 
 /// A cluster of one member keeps only this many applied entries in memory, because no follower needs them.
 const LONE_ENTRIES_KEPT: u64 = 64;
 
-/// A promotion waits for a learner that lacks at most this many entries.
+/// If a learner is at most this many entries behind, a request to promote it waits for it to catch up.
 const LEARNER_LAG_MAX: u64 = 64;
 
 /// How long a promotion waits for a learner that is within `LEARNER_LAG_MAX` entries.
 const LEARNER_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Applied entries are dropped from memory after this many new ones, or after each snapshot if snapshots are more
-/// frequent.
+/// The in-memory log is compacted whenever it holds more than this many applied entries. If `--snapshot-count` is
+/// lower, that number applies instead.
 const COMPACT_EVERY_MAX: u64 = 1024;
 
-/// Applied entries are also dropped after this many bytes of new ones.
+/// The in-memory log is also compacted once this many bytes of entries have been committed since its last compaction.
 const COMPACT_EVERY_BYTES: u64 = 4 << 20;
 
 /// The raft stage.
@@ -86,11 +87,11 @@ pub struct RaftStage {
     request_ticks: u64,
     tick: Duration,
     election_ticks: u64,
-    /// Entries kept in memory for slow followers.
+    /// The number of applied entries to keep in memory for slow followers.
     catchup_entries: u64,
-    /// Compact the entries in memory after this many new ones.
+    /// The in-memory log is compacted whenever it holds more than this many applied entries.
     compact_every: u64,
-    /// The size of the entries that were committed since applied entries were last dropped.
+    /// The total size of the entries committed after the last compaction of the in-memory log.
     committed_bytes: u64,
     /// Whether the cluster version has been lowered. If so, the log may still contain the earlier entry that set the
     /// higher version.
@@ -113,7 +114,7 @@ pub struct RaftStage {
     inflight_writes: InflightWrites,
     disk_full_transfer: DiskFullTransfer,
     warnings: Warnings,
-    /// Promotions that wait for their learner.
+    /// Promotion requests that are waiting for the learner to catch up.
     promotions: Vec<Promotion>,
     stop_state: StopState,
 }
@@ -138,7 +139,7 @@ enum StopState {
     },
     /// Proposals are refused. The stage waits until the WAL holds all entries.
     Draining,
-    /// The apply stage has received its last entry.
+    /// The last committed entry has been sent to the apply stage.
     Done,
 }
 
@@ -392,8 +393,8 @@ impl RaftStage {
         }
     }
 
-    /// Returns raft's current configuration, together with a range of log indexes. The configuration was in effect at
-    /// one of those indexes at least, which the simulator checks against the log.
+    /// Returns raft's current configuration, together with a range of log indexes. The range contains at least one
+    /// index at which this configuration was in effect. The simulator checks that claim against the log.
     pub fn members(&self) -> (raft::ConfState, std::ops::RangeInclusive<LogIndex>) {
         // Raft adopts a received snapshot's configuration right away, even before the snapshot is applied.
         let before = self.raft.first_index().saturating_sub(1);

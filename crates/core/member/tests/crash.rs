@@ -1,8 +1,8 @@
-//! Stops a member at each operation of its disk, leaves the disk in each state that a crash allows, and starts the
-//! member again. Each acknowledged write must be there, no write may be there in part, no revision may be given twice,
-//! and the files must pass their checks. A second test shows that each sync is necessary.
+//! Crashes a member at each of its disk operations, and restarts it from every disk state that the crash could leave.
+//! After the restart, every acknowledged write must be present, no write may be partly applied, no revision may be
+//! assigned twice, and the files must pass their checks. A second test shows that each sync is necessary.
 //!
-//! `CRASH_FULL=1 cargo test -p member crash::` runs longer workloads, and tries every mode at every operation.
+//! `CRASH_FULL=1 cargo test -p member crash::` runs longer workloads, and tries every crash mode at every operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use types::{LeaseId, LogIndex, Revision};
 use crate::driver::Driver;
 use crate::driver::requests::{compaction, grant, revoke};
 
-/// After this time, files that are no longer needed are removed.
+/// Waiting this long is enough for the member to remove the files that it no longer needs.
 const PURGE: Duration = Duration::from_secs(31);
 
 /// An operation of the workload.
@@ -72,7 +72,8 @@ fn logged(request: InternalRaftRequest) -> Op {
     Op::Log(Box::new(request))
 }
 
-/// The workload of a seed: every kind of request, in groups that are in flight together.
+/// Generates a random workload from `seed`. It mixes every kind of request, in groups whose requests are in flight at
+/// the same time.
 fn workload(seed: u64, len: usize) -> Vec<Vec<Op>> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut groups = Vec::new();
@@ -203,7 +204,7 @@ fn run(
     outcome
 }
 
-/// Waits for all replies. Returns false if the member failed before.
+/// Waits for all replies. Returns false if the member has failed in the meantime.
 fn collect(driver: &mut Driver, waiting: &mut Vec<(usize, u64)>, outcome: &mut Outcome) -> bool {
     let alive = driver.advance_until(|driver| {
         waiting.retain(|(n, id)| {
@@ -283,7 +284,7 @@ fn reference(work: &[Vec<Op>]) -> Reference {
     Reference { seen, revisions }
 }
 
-/// Opens the directory after a crash, and returns what is wrong with it.
+/// Restarts the member on the disk that a crash left behind. Returns an error if the recovered state is wrong.
 fn judge(disk: &MemDisk, outcome: &Outcome, reference: &Reference) -> Result<(), String> {
     for &(n, revision) in &outcome.answered {
         if revision != reference.revisions[n] {

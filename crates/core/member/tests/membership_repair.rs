@@ -1,5 +1,5 @@
-//! Tests the repair of data files whose members disagree with the raft configuration, which some etcd 3.5 releases left
-//! behind. The tests use directories that etcd created.
+//! Tests the repair of data files whose member list disagrees with the raft configuration. Some etcd 3.5 releases left
+//! such files behind. The tests use directories that etcd created.
 
 use std::path::Path;
 use std::sync::Arc;

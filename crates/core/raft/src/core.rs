@@ -32,7 +32,7 @@ pub struct Raft {
     /// this index are ignored.
     pub(crate) members_index: LogIndex,
 
-    /// Ticks since the last election timeout, or since the last message of the leader.
+    /// The number of ticks since the last election timeout, or since the last message from the leader.
     pub(crate) election_elapsed: u32,
     pub(crate) heartbeat_elapsed: u32,
     /// The election timeout with its jitter. Drawn again with each change of role or term.
@@ -54,7 +54,7 @@ pub struct Raft {
     /// [`Raft::send_durably`]).
     pub(crate) messages: Vec<(Message, bool)>,
     pub(crate) read_states: Vec<ReadState>,
-    /// Whether the caller does catch-up reads.
+    /// Whether the caller supports catch-up reads, which fetch entries from the WAL for a follower that lags behind.
     pub(crate) catch_up_enabled: bool,
     /// The catch-up reads that the caller has not taken yet.
     pub(crate) catch_up_reads: Vec<CatchUpRead>,
@@ -156,8 +156,8 @@ impl Raft {
         self.check();
     }
 
-    /// Handles a message of another member. An error that is not [`Error::is_fatal`] means that the message was
-    /// ignored.
+    /// Handles a message from another member. If it returns an error that is not fatal (see [`Error::is_fatal`]), the
+    /// message was ignored.
     pub fn step(&mut self, message: Message) -> Result<(), Error> {
         let result = self.handle(message);
         self.check();
@@ -165,7 +165,8 @@ impl Raft {
     }
 
     /// Starts an election without waiting for the election timeout. A lone voter becomes leader as soon as its vote is
-    /// durable. Does nothing on a leader or a learner, or while committed membership changes are not applied.
+    /// durable. Does nothing on a leader or a learner, or while any committed membership change is still waiting to be
+    /// applied.
     pub fn campaign(&mut self) {
         self.hup(false);
         self.check();
@@ -433,7 +434,7 @@ impl Raft {
         crate::quorum::reached(&mut self.scratch)
     }
 
-    /// Draws a new election timeout between n and 2n - 1 ticks.
+    /// Picks a new random election timeout between n and 2n - 1 ticks, where n is `config.election_ticks`.
     pub(crate) fn draw_election_timeout(&mut self) {
         self.election_timeout = self.config.election_ticks + self.jitter.below(self.config.election_ticks);
     }
@@ -466,7 +467,7 @@ impl Raft {
         self.messages.push((message, true));
     }
 
-    /// A new message of this member, in its term.
+    /// Creates a message from this member, with its current term.
     pub(crate) fn message(&self, kind: MessageKind, to: MemberId) -> Message {
         Message::new(kind, to, self.config.id, self.term)
     }

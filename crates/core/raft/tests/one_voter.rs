@@ -40,7 +40,8 @@ fn entry(term: u64, index: u64, data: &'static str) -> Entry {
     }
 }
 
-/// Polls until there is no more work, and syncs and applies at once. Returns the committed entries.
+/// Polls until there is no more work, immediately reporting each write as durable and each committed entry as applied.
+/// Returns the committed entries.
 fn settle(raft: &mut Raft) -> Vec<Entry> {
     let mut committed = Vec::new();
     while let Some(output) = raft.poll() {

@@ -1,5 +1,5 @@
-//! Finds members by the SRV records of a domain, as etcd's clients and gateways do (client/pkg/srv/srv.go). The
-//! functions block.
+//! Finds members by the SRV records of a domain, as etcd's clients and gateways do (client/pkg/srv/srv.go). All lookups
+//! in this module are blocking.
 
 use crate::dns;
 

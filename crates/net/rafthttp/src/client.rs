@@ -28,7 +28,7 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 pub enum Purpose {
     /// A lease renewal forwarded for a client. The lease will expire if it is delayed too long.
     Renewal,
-    /// Another request on behalf of a client.
+    /// Any other request that is made on behalf of a client.
     ClientRequest,
     /// A request that this member makes for itself.
     Internal,
@@ -180,7 +180,7 @@ impl HttpConnection {
     }
 }
 
-/// Makes a request with the headers that every request has.
+/// Builds a request, adding the `Host` header to `headers`.
 pub(crate) fn request(
     method: Method,
     url: &Url,

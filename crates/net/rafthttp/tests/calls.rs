@@ -193,7 +193,7 @@ fn read_whole(reader: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
     Some(body)
 }
 
-/// The test servers never close a connection, so only the client can have closed it.
+/// The test server never closes a connection, so reaching the end of the stream proves that the client closed it.
 #[test]
 fn idle_connections_are_closed() {
     let (listener, url) = listen();

@@ -50,7 +50,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Converts an I/O error, with Go's text.
+    /// Converts an I/O error on `path`, wording the message as Go does.
     pub(crate) fn file(path: &Path, error: &std::io::Error) -> Error {
         use std::io::ErrorKind;
         Error::File {

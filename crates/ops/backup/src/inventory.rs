@@ -198,7 +198,7 @@ impl Inventory {
         })
     }
 
-    /// Whether the end of the log archive can be restored only from this backup.
+    /// Whether `backup` is the only backup from which the end of the log archive can be restored.
     pub fn depends_on(&self, backup: &Entry) -> bool {
         let newest = self.spans().pop();
         newest.is_some_and(|span| span.bases.iter().all(|(_, base)| base.id == backup.id))
@@ -287,13 +287,15 @@ impl Inventory {
         })
     }
 
-    /// The newest state in the target.
+    /// The newest state that can be restored from the backup target, whether from the log archive or from a full
+    /// backup.
     pub fn newest(&self) -> Option<Point> {
         let end = self.spans().last().map(|span| span.to);
         self.backup_after(end, i64::MAX).map(Entry::point).or(end)
     }
 
-    /// The newest backup taken at or before `time`, provided that its state is later than `point`.
+    /// Returns the newest complete backup taken at or before `time`, or `None` if that backup does not hold a later
+    /// state than `point`.
     pub(crate) fn backup_after(&self, point: Option<Point>, time: i64) -> Option<&Entry> {
         let (entry, _) = self
             .catalog
@@ -315,8 +317,8 @@ impl Inventory {
             .any(|gap| gap.cause == "fork" && entry.id.time < gap.to.time)
     }
 
-    /// The first backup of the current history, if the target also has backups from an earlier history. This happens
-    /// when a cluster restarts with no data or old data, because it keeps its ID.
+    /// The first backup of the current history, if the target also has backups from an earlier history. A target ends
+    /// up with both when a cluster restarts with no data or with old data, because the cluster keeps its ID.
     fn first_after_reset(&self) -> Option<BackupId> {
         let ids = || self.catalog.complete().map(|(entry, _)| entry.id);
         let last_before = self.catalog.before_resets().last();

@@ -111,7 +111,7 @@ impl Snapshot {
         file.sync_all()
     }
 
-    /// The buckets of the data file.
+    /// Returns a read-only view of the data file's buckets.
     pub fn rows(&self) -> bbolt::Snapshot {
         self.db.snapshot()
     }
@@ -145,7 +145,7 @@ impl Snapshot {
         Ok(pairs.into_values().collect())
     }
 
-    /// Calls `found` for each stored change in a range, oldest first. Its arguments are the revision, the key and the
+    /// Calls `found` for each stored change in a key range, oldest first, passing it the revision, the key and the
     /// encoded `KeyValue`.
     pub(crate) fn scan(
         &self,

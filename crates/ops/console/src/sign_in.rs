@@ -1,5 +1,5 @@
-//! Signing in and out, and switching editing on. Passwords are checked against this member's copy of the users, so that an
-//! operator can sign in without a quorum.
+//! Handles signing in and out, and enabling editing for a session. Passwords are checked against this member's own copy
+//! of the user database, so that an operator can sign in without a quorum.
 
 use std::time::{Duration, Instant};
 
@@ -66,8 +66,8 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
     ))
 }
 
-/// How much a client of `mainstay doctor` may see. `authorization` is the HTTP header, which holds a password or a
-/// signed token, or is empty.
+/// Determines how much a client of `mainstay doctor` may see. `authorization` is the value of the `Authorization`
+/// header. It holds a user name and password, or a signed token, or is empty.
 pub(crate) fn access(context: &Context<'_>, authorization: &str) -> Result<Access, Error> {
     let mut caller = context.caller.clone();
     if context.auth.is_enabled() {
@@ -128,7 +128,7 @@ fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Erro
     Ok(hash)
 }
 
-/// Returns the stored hash if the call `Authenticate` would accept the password.
+/// Returns the user's stored password hash if the `Authenticate` RPC would accept the password.
 fn verify(context: &Context<'_>, request: &SignIn) -> Option<Bytes> {
     let secrets = context.member.shared().secrets();
     let Ok(hash) = context.auth.password_hash(request.user.as_bytes()) else {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use doctor::{FileSystem, Host, Share};
 
-/// The facts about the directories of a member, which need not exist yet.
+/// Collects facts about a member's data and WAL directories. The directories need not exist yet.
 pub fn of_directories(data_dir: &Path, wal_dir: Option<&Path>) -> Host {
     let data_file = data_dir.join("member/snap/db");
     let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);

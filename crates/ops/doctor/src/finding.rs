@@ -15,7 +15,7 @@ pub enum Severity {
     Note,
     /// Clients are affected, or the problem will turn into an error if it is left alone.
     Warning,
-    /// Writes are failing, or will fail after one more failure.
+    /// Writes are failing, or one more fault would make them fail.
     Error,
 }
 
@@ -72,7 +72,8 @@ pub struct Finding {
 pub struct Step {
     /// A command to type. Empty if there is none.
     pub command: String,
-    /// When, where or why to run the command, as a lower-case phrase. Without a command, advice in full sentences.
+    /// If there is a command, a lower-case phrase that says when, where or why to run it. Otherwise, advice in full
+    /// sentences.
     pub text: String,
     /// An action that [`Step::resolve`] has yet to turn into a command.
     #[serde(skip)]

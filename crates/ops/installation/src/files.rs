@@ -1,4 +1,5 @@
-//! Settings files at well-known paths, for members that have neither a unit of their own nor a manifest.
+//! Looks for settings files at well-known paths, for members that have neither their own systemd unit nor a Kubernetes
+//! manifest.
 
 use crate::error::Error;
 use crate::kind::Kind;
@@ -36,8 +37,8 @@ pub(crate) fn generated(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     found.into_iter().filter_map(Result::transpose).collect()
 }
 
-/// Settings files that no known unit or manifest refers to. We don't know their member's working directory, so we only
-/// use files that name a data directory or a configuration file.
+/// Finds the settings files that no known unit or manifest refers to. We don't know the working directory of the member
+/// that such a file belongs to, so we only use files that name a data directory or a configuration file.
 pub(crate) fn loose(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     let configs = CONFIG_FILES.map(|path| config_file(machine, path, Kind::Process { pid: None }));
     let variables = ENV_FILES.map(|path| {

@@ -59,7 +59,7 @@ pub struct Member {
     pub is_learner: bool,
     /// Its health, as seen from this process.
     pub health: Health,
-    /// Whether its health has been of the same kind in all observations of the last five seconds.
+    /// Whether `health` has been the same variant in all observations of the last five seconds.
     pub is_steady: bool,
 }
 
@@ -146,9 +146,9 @@ pub enum Health {
 /// What the next observation needs to remember from earlier ones. Times are measured from an arbitrary fixed moment.
 #[derive(Default)]
 pub(crate) struct History {
-    /// The health of each member, and since when it has been of this kind.
+    /// The health of each member, and the time since which it has had the same `Health` variant.
     since: BTreeMap<MemberId, (Health, Duration)>,
-    /// The commit index of the leader in the last observation, and its time.
+    /// The leader's commit index in the previous observation, and the time of that observation.
     committed: Option<(LogIndex, Duration)>,
 }
 

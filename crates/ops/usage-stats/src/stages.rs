@@ -1,25 +1,26 @@
-//! The time that requests spend in each part of their path.
+//! Breaks the latency of requests down into the stages that they go through.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A part of the path of a request.
+/// One of the steps that a request goes through in the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Until the WAL of this member has synced the entry.
+    /// The time until this member's WAL has synced the entry.
     Wal,
-    /// The remaining time until the entry is committed: the network, and the disks of other members.
+    /// The time from the local WAL sync until the entry is committed. It is spent on the network and on the disks of
+    /// other members.
     Replication,
-    /// From the commit until the entry is applied.
+    /// The time from the entry's commit until it is applied.
     Apply,
-    /// From applying the entry until the front thread has the response.
+    /// The time from applying the entry until the front thread has the response.
     Respond,
     /// The time that a linearizable read waits for the leader's read index, and for that index to be applied.
     ReadIndex,
     /// Reading keys and encoding the response.
     Read,
-    /// The whole time of a request whose path is not known, such as one that timed out.
+    /// The entire duration of a request that can't be broken down into the other stages, such as one that timed out.
     Waiting,
 }
 
@@ -58,7 +59,7 @@ impl Stages {
         stages
     }
 
-    /// The stages that took any time, in the order of the path.
+    /// The stages with a nonzero duration, in the order in which a request passes through them.
     pub fn iter(&self) -> impl Iterator<Item = (Stage, Duration)> + use<> {
         let all = STAGES.into_iter().map(|(stage, ..)| stage).zip(self.0);
         all.filter(|(_, took)| !took.is_zero())
@@ -75,7 +76,7 @@ impl Stages {
     }
 }
 
-/// The time of many requests, estimated from samples.
+/// The total latency of many requests, estimated from samples.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Latency {
     /// The number of requests that the samples stand for.
@@ -105,7 +106,7 @@ impl Latency {
     }
 }
 
-/// Adds the latencies of writes and reads.
+/// Adds `others` to `sums`, element by element. Each array holds one latency for writes and one for reads.
 pub(crate) fn add_latencies(sums: &mut [Latency; 2], others: &[Latency; 2]) {
     sums.iter_mut()
         .zip(others)

@@ -131,7 +131,7 @@ pub fn write_notices(log: &Log, notices: &[Notice]) {
     }
 }
 
-/// Writes a panic to the server log before it ends the process.
+/// Installs a panic hook that writes the panic to the server log before the process ends.
 fn report_panics(log: &Log) {
     let log = log.clone();
     std::panic::set_hook(Box::new(move |panic| {

@@ -100,8 +100,8 @@ impl Cursor {
         self.wait = wait;
     }
 
-    /// Whether the cursor is at a nested bucket. Its value is then the stored bucket header. etcd has no
-    /// nested buckets.
+    /// Whether the cursor is at a nested bucket. If so, the value at this position is the stored bucket header. etcd
+    /// doesn't use nested buckets.
     #[must_use]
     pub fn is_at_bucket(&self) -> bool {
         self.frames

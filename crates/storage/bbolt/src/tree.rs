@@ -18,7 +18,7 @@ pub(crate) const DEPTH_MAX: usize = 64;
 /// The changes of one commit: allocated pages, freed pages and the content of new pages.
 pub(crate) struct Edit<'a> {
     pub(crate) pager: &'a Pager,
-    /// The high-water mark of the state that is changed.
+    /// The file's high-water mark (the first page ID that has never been allocated) before this commit.
     pub(crate) high_water: u64,
     pub(crate) space: &'a mut Space,
     pub(crate) dirty: Vec<Dirty>,
@@ -193,7 +193,8 @@ impl Edit<'_> {
         Ok(child)
     }
 
-    /// The new content of a page below the root, or `None` if nothing changed.
+    /// Applies `ops[from..to]` to the subtree at a non-root page. Returns the page's new content, or `None` if nothing
+    /// changed.
     fn node(
         &mut self,
         id: u64,

@@ -288,8 +288,8 @@ fn open_on_full_disk(sync: u64, batches: &[Batch]) -> (MemDisk, Db, usize) {
     (disk, db, acknowledged)
 }
 
-/// A state that could not be made durable at open must become durable with the next commit. No commit may build on it
-/// while the disk is still full.
+/// If the disk is full when the file is opened, the state found in the file may not be durable yet. Commits must fail
+/// while the disk is still full, and the first one that succeeds must make that state durable.
 #[test]
 fn a_state_opened_on_a_full_disk_becomes_durable_with_the_next_commit() {
     let (batches, models) = workload();
@@ -493,7 +493,7 @@ fn a_commit_whose_meta_page_found_no_space_can_be_repeated() {
     }
 }
 
-/// A partly written meta page may reach the disk, so no further commit is accepted.
+/// If writing the meta page fails, part of it may still reach the disk, so the file must refuse all further commits.
 #[test]
 fn a_partly_written_meta_page_ends_all_commits() {
     let (batches, models) = workload();

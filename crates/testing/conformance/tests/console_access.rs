@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 pub const OURS: Program = Program::Mainstay("3.7");
 
-/// Runs lines of etcdctl on the first member.
+/// Runs each line as an etcdctl command against the first member.
 pub fn ctl(cluster: &Cluster<'_>, lines: &[&str]) {
     for line in lines {
         cluster.ctl(0, &line.split(' ').collect::<Vec<_>>());

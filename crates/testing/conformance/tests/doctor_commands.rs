@@ -104,7 +104,8 @@ impl Machine {
         })
     }
 
-    /// Runs each distinct command in order. All must succeed, and each text in `expected` must occur in one of them.
+    /// Runs the commands in order, skipping duplicates. All must succeed, and each text in `expected` must occur in one
+    /// of the command lines.
     #[track_caller]
     fn paste<'a>(&self, commands: impl Iterator<Item = &'a str>, expected: &[&str]) {
         let mut done = BTreeSet::new();

@@ -330,7 +330,7 @@ fn on_keys() -> Questions {
     all
 }
 
-/// Requests for leases, locks and elections, on keys that the roles permit and on others.
+/// Requests for leases, locks and elections, both on keys that the roles permit and on keys that they don't.
 fn on_leases() -> Questions {
     let mut all = Questions::new();
     let mut ask = |method: &str, request: &str| all.push(question(method, request));

@@ -126,7 +126,7 @@ fn applied(disk: &MemDisk, path: &Path) -> Option<LogIndex> {
     Some(index)
 }
 
-/// The part of the WAL between an old data file and the newest snapshot record.
+/// The part of the WAL between an old data file's applied index and the newest snapshot record.
 struct Gap {
     /// The newest snapshot record at or before the file's applied index. The member replays the WAL from there.
     from: Option<LogIndex>,

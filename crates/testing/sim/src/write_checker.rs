@@ -26,14 +26,15 @@ pub struct WriteChecker {
 struct Write {
     value: Bytes,
     /// The write's connection, used to check that each connection's writes are proposed in order. It is `None` for
-    /// writes that are exempt because they may wait outside the write queue. A write can wait there for the entry that
-    /// granted its token, for up-to-date users if it has no token, or for a NOSPACE alarm to be raised.
+    /// writes that are exempt from this check because they may be held up outside the write queue. Such a write may be
+    /// waiting for the entry that granted its token, for the user database to be up to date (if it has no token), or
+    /// for a NOSPACE alarm to be raised.
     connection: Option<u64>,
     is_queued: bool,
 }
 
 impl WriteChecker {
-    /// The front thread has accepted a call.
+    /// Records that the front thread has accepted a call. Calls that contain no put are ignored.
     pub fn begin(&mut self, token: Token, op: &Op, connection: Option<u64>) {
         if let Some(put) = op.first_put() {
             let write = Write {

@@ -50,11 +50,13 @@ pub(super) struct Stream {
     pub(super) context: Context,
     /// The final status, once it is known. The queued messages are sent first.
     end: Option<Result<(), Status>>,
-    /// Distinguishes this stream from earlier ones with the same token, because a job may end late.
+    /// Distinguishes this stream from earlier ones with the same token, because a job that was started for an earlier
+    /// stream may finish after that stream has closed.
     serial: u64,
-    /// The pending request of the stream, if it waits for an index or a pinned file.
+    /// The ID of the stream's pending request, while the stream is waiting for a log index or for the data file to be
+    /// pinned.
     wait: Option<u64>,
-    /// The user of the last message.
+    /// The user who sent the most recent message on this stream.
     caller: Caller,
     /// Whether a client message is postponed until this member applies the entry that grants its auth token.
     is_held: bool,
@@ -86,7 +88,7 @@ impl std::fmt::Debug for Kind {
 #[derive(Default)]
 struct KeepAlive {
     renewals: VecDeque<Renewal>,
-    /// Whether the client sends no more requests.
+    /// Whether the client has finished sending requests.
     finished: bool,
 }
 
@@ -100,7 +102,8 @@ struct Renewal {
     memory: Reservation,
 }
 
-/// A source that is read in chunks, up to a limited number of bytes ahead of the client.
+/// The data behind a `RangeStream` or `Snapshot` stream. It is read in chunks, up to a limited number of bytes ahead of
+/// the client.
 struct Source<R> {
     /// Whether the request has arrived.
     started: bool,
@@ -185,7 +188,7 @@ impl Stream {
 }
 
 impl Frontend {
-    /// Opens a stream. After an error, the call has ended and the token is free.
+    /// Opens a stream. If this returns an error, the call has ended and `token` can be reused.
     pub fn stream_open(
         &mut self,
         token: Token,
@@ -275,7 +278,8 @@ impl Frontend {
         self.take_message(token, message, false);
     }
 
-    /// `waited` is true if the message has already waited for the entry that grants its token.
+    /// Handles a client message on the stream `token`. `waited` is true if the message has already been postponed once,
+    /// to wait for the entry that grants its auth token.
     pub(super) fn take_message(&mut self, token: Token, message: Bytes, waited: bool) {
         let Some(stream) = self.streams.get_mut(&token) else {
             return;
@@ -390,7 +394,7 @@ impl Frontend {
         poll
     }
 
-    /// The client has gone. Frees the stream and its token.
+    /// Frees the stream and its token, because the stream has ended or its client has gone.
     pub fn stream_close(&mut self, token: Token) {
         let Some(stream) = self.streams.remove(&token) else {
             return;
@@ -419,7 +423,7 @@ impl Frontend {
             .filter(|stream| stream.serial == serial)
     }
 
-    /// Ends a stream after the queued messages.
+    /// Ends a stream once its queued messages have been sent.
     pub(super) fn end_stream(&mut self, token: Token, end: Result<(), Status>) {
         if let Some(stream) = self.streams.get_mut(&token) {
             stream.end.get_or_insert(end);
@@ -445,8 +449,9 @@ impl Frontend {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 self.want_views();
-                // Recheck the permissions of the existing watchers first. Creating a watcher can advance the hub to
-                // this view, and watchers that are catching up would then receive events up to this view too.
+                // Recheck the permissions of the existing watchers first. Creating a watcher can advance the hub to the
+                // newest view of the store. Existing watchers that are catching up would then receive events up to that
+                // view too, so they must still be permitted in it.
                 let view = self.recheck_watchers();
                 let permitted = caller.and_then(|caller| {
                     auth_of(&view)?.check_read(&caller, &watched_key(&create.key), &create.range_end)?;
@@ -621,7 +626,8 @@ impl Frontend {
         self.read_ahead(token);
     }
 
-    /// Reads ahead of the client as far as allowed: here if the pages are in memory, otherwise in a job.
+    /// Reads ahead of the client as far as allowed. The read runs on this thread if the pages are in memory, and in a
+    /// background job otherwise.
     fn read_ahead(&mut self, token: Token) {
         let Some(stream) = self.streams.get_mut(&token) else {
             return;

@@ -33,7 +33,7 @@ pub enum ToRaft {
     Requests(Vec<RaftRequest>),
     /// One heartbeat interval has passed.
     Tick,
-    /// All writes up to this number are durable.
+    /// The WAL write numbered `write` and all earlier writes are durable.
     Persisted {
         /// The number that raft gave the write.
         write: u64,
@@ -59,11 +59,11 @@ pub enum ToRaft {
     Overloaded(bool),
     /// A message from another member. For a snapshot, `peer::accept_snapshot` must already have accepted its data file.
     Peer(Box<raft::Message>),
-    /// A snapshot was refused because its data file cannot be a later state of this member's store.
+    /// A snapshot was refused because its data file belongs to a different history than this member's store.
     ForeignSnapshot {
         /// The sender.
         from: MemberId,
-        /// The term in which it leads.
+        /// The term in which the sender is the leader.
         term: Term,
     },
     /// A message to a member was dropped, or the connection to it broke.
@@ -83,7 +83,7 @@ pub enum ToRaft {
     },
     /// Entries from the WAL for a follower that lags behind.
     CatchUpEntries(Box<CatchUpEntries>),
-    /// A snapshot of the leader is installed.
+    /// A snapshot from the leader has been installed.
     Installed {
         /// The index of the snapshot.
         index: LogIndex,
@@ -130,7 +130,7 @@ pub enum ToWal {
     /// The member is shutting down, so stop retrying writes that fail on a full disk. A leader keeps retrying up to the
     /// time in `until`, so that it can transfer leadership first.
     Stopping {
-        /// When the time for the leadership transfer ends.
+        /// The deadline for the leadership transfer.
         until: Instant,
     },
     /// The last message: write what is pending, then call [`crate::Router::stopped`].
@@ -144,7 +144,7 @@ pub struct SaveBatch {
     pub(crate) write: Option<u64>,
     pub(crate) hard_state: Option<wal::HardState>,
     pub(crate) entries: Vec<wal::Entry>,
-    /// A snapshot of the leader. Its file and its snapshot record are written before the entries.
+    /// A snapshot received from the leader. Its file and its snapshot record are written before the entries.
     pub(crate) snapshot: Option<Box<raft::Snapshot>>,
     /// Messages to other members. They may only be sent once this batch and all earlier batches are durable.
     pub(crate) messages: Vec<raft::Message>,
@@ -177,7 +177,7 @@ pub struct SnapshotFile {
 pub enum ToApply {
     /// Committed entries, in the order of the raft log.
     Committed(CommittedBatch),
-    /// Another member leads, or the term changed.
+    /// The leader or the term has changed.
     Leadership(Leadership),
     /// Requests of front threads.
     Requests(Vec<ApplyRequest>),
@@ -185,7 +185,7 @@ pub enum ToApply {
     FileCommitted(mvcc::CommitDone),
     /// A job of the apply stage has ended.
     JobDone(JobDone),
-    /// A proposal of the member itself was dropped before it reached the raft log.
+    /// A proposal that the member made on its own behalf was dropped before it reached the raft log.
     Dropped {
         /// The request ID.
         id: u64,
@@ -202,7 +202,7 @@ pub enum ToApply {
     SendSnapshot(Box<raft::Message>),
     /// Install a snapshot from the leader. The WAL stage has already synced its record of the snapshot.
     Install(Box<raft::Snapshot>),
-    /// The versions of the other members that have answered.
+    /// The versions reported by those other members that responded.
     PeerVersions(BTreeMap<MemberId, Version>),
     /// The leader has answered a request ([`ToPeer::LeaderRequest`]).
     LeaderResponse {
@@ -213,7 +213,7 @@ pub enum ToApply {
     },
     /// Another member has answered a request for its hash ([`ToPeer::HashRequest`]).
     PeerHash(PeerHashResponse),
-    /// The answer to a read index request of the apply stage: this member leads.
+    /// The answer to a read index request from the apply stage. It confirms that this member is still the leader.
     ReadConfirmed {
         /// The ID of the request.
         id: u64,
@@ -256,7 +256,7 @@ pub(crate) enum JobResult {
     /// A step of a defragmentation has ended.
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
-    /// The store of a received snapshot was read.
+    /// The store was loaded from a snapshot that this member received.
     Installed(Result<Box<Machine>, crate::error::Error>),
 }
 

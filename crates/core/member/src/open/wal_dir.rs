@@ -42,15 +42,15 @@ pub(super) struct OpenedWal {
     /// The changes needed to make the data file's members match raft.
     pub(super) repair: MembershipRepair,
     pub(super) window: VersionWindow,
-    /// The index of the newest snapshot record. The WAL may have been read from an older one.
+    /// The index of the newest snapshot record. Reading the WAL may have started at an older snapshot record.
     pub(super) snapshot_index: LogIndex,
     /// The total size of the entries that follow the newest snapshot record and are already applied to the data file.
     pub(super) applied_bytes: u64,
-    /// The newest request ID of this member in the WAL.
+    /// The newest request ID in the WAL that this member generated.
     pub(super) newest_id: Option<u64>,
 }
 
-/// The identity of a member without a WAL.
+/// The identity of a member that has no WAL yet.
 pub(super) struct NewMember {
     cluster_id: u64,
     member_id: MemberId,
@@ -290,8 +290,8 @@ pub(super) fn open(
     let is_foreign = is_restored_alone
         || applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen);
-    // `--force-new-cluster` skips the following checks. It can't skip them if the data file is behind the WAL's newest
-    // snapshot record, because the file might then belong to another cluster.
+    // `--force-new-cluster` normally skips the following checks. We still run them if the data file is behind the WAL's
+    // newest snapshot record, because the file might then belong to another cluster.
     if !config.force_new_cluster || start != *newest {
         // Consider only committed entries, because the others may still be replaced.
         let sure = seen.partition_point(|entry| entry.index <= committed.max(known.applied));
@@ -424,9 +424,9 @@ pub(super) struct WalContent {
     committed: LogIndex,
     /// The newest request ID of this member in any entry.
     newest_id: Option<u64>,
-    /// The last entries up to the snapshot record, starting with the last entry that carries data. They and the entry
-    /// before them must all have the record's term, which proves that they are the committed versions. If there are no
-    /// such entries, this is empty.
+    /// The entries from the last one that carries data up to the snapshot record's index. Followers compare them with
+    /// their own entries (see `history`). All of them, and the entry just before them, must have the same term as the
+    /// record, which proves that they are the committed versions. Otherwise this list is empty.
     overlap: Vec<wal::Entry>,
     end: End,
 }

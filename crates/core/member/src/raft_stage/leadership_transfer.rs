@@ -56,7 +56,8 @@ impl DiskFullTransfer {
         }
     }
 
-    /// One tick has passed. `leader` is the present leader, if any. `leads` says whether it is this member.
+    /// Advances the time by one tick. `leader` is the current leader, if any, `leads` says whether this member is the
+    /// leader, and `full` says whether its data file is unwritable.
     fn tick(&mut self, leader: Option<MemberId>, leads: bool, full: bool) {
         self.now += 1;
         let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
@@ -387,8 +388,8 @@ mod tests {
         assert!(transfer.may_pick(MemberId(2)));
     }
 
-    /// Our disk had space again before member 3 became leader, so that change wasn't the result of our transfer. It
-    /// must not delay the next transfer.
+    /// In this test, our disk has free space again before member 3 becomes leader, so the leader change isn't the
+    /// result of our transfer. That change must not delay the next transfer.
     #[test]
     fn a_change_of_leader_after_a_failed_attempt_is_not_a_transfer() {
         let mut transfer = DiskFullTransfer::new(ELECTION_TICKS);

@@ -42,8 +42,9 @@ fn go(folder: &Path, arguments: &[&str]) -> Result<String, String> {
     }
 }
 
-/// Copies the oracle's sources into a build directory, and downloads the Go module if necessary. Returns the build
-/// directory and the module's directory. `purpose` keeps concurrent tests apart.
+/// Copies the sources of the oracle (the Go program that we compare against) into a build directory, and downloads the
+/// Go raft module if necessary. Returns the build directory and the module's directory. `purpose` is part of the build
+/// directory's name, so that concurrent tests don't share one.
 fn prepare(line: ReleaseLine, purpose: &str) -> (PathBuf, PathBuf) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/go-oracle");
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("go-{purpose}-{}", line.name()));
@@ -59,7 +60,7 @@ fn prepare(line: ReleaseLine, purpose: &str) -> (PathBuf, PathBuf) {
     (target, PathBuf::from(folder.trim()))
 }
 
-/// The folder of the module, which has its test data.
+/// The directory of the Go raft module, which includes the module's test data.
 pub fn module(line: ReleaseLine, purpose: &str) -> PathBuf {
     prepare(line, purpose).1
 }
@@ -108,7 +109,8 @@ pub struct Go {
 impl Go {
     pub fn start(program: &Path) -> Go {
         let mut child = Command::new(program)
-            // Tuned for a short-lived program that takes turns with the test, so it needs one thread and little GC.
+            // The Go program is short-lived and never runs at the same time as the test that drives it, so it needs
+            // only one thread and little garbage collection.
             .env("GOMAXPROCS", "1")
             .env("GOGC", "800")
             .stdin(Stdio::piped())

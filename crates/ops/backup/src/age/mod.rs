@@ -114,7 +114,8 @@ impl Write for Pipe {
     }
 }
 
-/// Reports a truncated file as [`ErrorKind::InvalidData`] too, which is how callers tell damage from a failing disk.
+/// A decrypting reader that reports both altered and truncated data as [`ErrorKind::InvalidData`]. Callers use that
+/// error kind to tell a damaged file from a failing disk.
 struct Decrypting<R>(StreamReader<R>);
 
 impl<R: Read> Read for Decrypting<R> {

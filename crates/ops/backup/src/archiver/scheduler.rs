@@ -29,8 +29,9 @@ pub(super) struct Scheduler {
     /// When the scheduler started, in seconds since 1970.
     started_at: i64,
     period: Range<i64>,
-    /// When this member first saw the current backup period. The wait for its turn is measured from this time, so that
-    /// the members still act in order if they all start in the middle of a period.
+    /// When this member first saw the current backup period. Members take turns at attempting the backup, and the wait
+    /// for this member's turn is measured from this time. That way the members still act in order if they all start in
+    /// the middle of a period.
     period_seen_at: Instant,
     /// Whether the backup for the current period may still have to be taken.
     is_due: bool,
@@ -170,8 +171,8 @@ impl Scheduler {
                     || options.recipients == manifest.recipients.iter().cloned().collect()
             })
         };
-        // A backup that no quorum has verified may come from a member with corrupt data. It therefore satisfies only
-        // the member that took it, and each other member still takes a backup of its own.
+        // A backup that no quorum has verified may come from a member with corrupt data. Only the member that took it
+        // therefore counts it as this period's backup, and each other member still takes a backup of its own.
         self.is_due = !usable().any(|(entry, manifest)| {
             self.period.contains(&entry.id.time)
                 && (manifest.comparison.verified || manifest.member == options.member)

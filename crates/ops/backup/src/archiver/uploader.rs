@@ -121,11 +121,11 @@ enum Stopping {
     LastTry,
 }
 
-/// How a point in the target relates to this member's Raft log.
+/// How a point in the archived log relates to this member's Raft log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Relation {
     Same,
-    /// This member has not applied and synced the index yet.
+    /// The point is ahead of this member, which has not yet applied and synced the entry at that index.
     Ahead,
     /// The WAL no longer has the entry.
     Missing,
@@ -503,7 +503,7 @@ impl Uploader {
         (self.end, self.blocked, self.request) = (Some(file), None, None);
     }
 
-    /// Ends an attempt that had no error.
+    /// Ends a successful upload attempt, and stays idle for `pause`.
     fn rest(&mut self, pause: Duration, cx: &mut Context<'_>) -> State {
         self.retry_pause = RETRY_PAUSE_MIN;
         cx.outputs.push(Output::Succeeded(Lane::Log));
@@ -523,7 +523,8 @@ impl Uploader {
 
     fn fail(&mut self, error: Error, cx: &mut Context<'_>) -> State {
         let pause = match self.stopping {
-            // An upload to a directory can fail while another member that is stopping writes to it.
+            // Retry once during shutdown. An upload to a directory can fail because another member, which is stopping
+            // too, is writing to the same directory.
             Some(Stopping::FirstTry) if cx.seen.has_peers => {
                 self.stopping = Some(Stopping::LastTry);
                 RETRY_PAUSE_MIN
@@ -533,7 +534,8 @@ impl Uploader {
         };
         self.retry_pause = self.pause_max().min(pause * 2);
         self.failed_at = Some(cx.now.monotonic);
-        // The target may have been down for the other members too, so restart the time that we give them to continue.
+        // The target may have been down for the other members too, so give them the full waiting period again to
+        // continue the chain.
         if let Some(blocked) = &mut self.blocked {
             blocked.since.monotonic = cx.now.monotonic;
         }
@@ -559,7 +561,8 @@ impl Obstacle {
     }
 }
 
-/// Reads this member's entry at `point`, which is either end of the last log file.
+/// Starts reading this member's WAL entry at `point`, in order to compare it with the archive. `point` is the start or
+/// the end of the last log file.
 fn compare_with_wal(end: LogFile, folder: Folder, point: Point, mark: Mark, cx: &mut Context<'_>) -> State {
     let state = State::CheckingEnd {
         end,

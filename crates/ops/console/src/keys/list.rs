@@ -120,7 +120,7 @@ pub(crate) fn list(context: &Context<'_>, request: ListRequest) -> Result<Json, 
     }))
 }
 
-/// Searches names, or the masked text of values.
+/// Searches key names or, if `request.values` is set, the text of the values with any secrets hidden.
 pub(crate) fn search(context: &Context<'_>, request: SearchRequest) -> Result<Json, Error> {
     let store = Store::new(context);
     let at = store.resolve(request.revision)?;

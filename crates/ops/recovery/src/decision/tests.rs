@@ -1,5 +1,6 @@
-//! Simulated disasters. The model knows the true state of each machine, and gives the decision only the facts that the
-//! command could observe. Raft is not simulated: the old cluster takes writes if a quorum of its last voters runs.
+//! Tests the recovery decision against simulated disasters. The model knows the true state of each machine, but gives
+//! the decision logic only the facts that the command could observe. Raft is not simulated: we assume that the old
+//! cluster accepts writes whenever a quorum of its last set of voters is running.
 
 use api::raftpb::{ConfChange, ConfChangeType as Change};
 use fastrand::Rng;
@@ -22,10 +23,10 @@ struct Machine {
     entries: Vec<Entry>,
     commit: u64,
     runs: bool,
-    /// Whether the command cannot reach the machine, although members can.
+    /// Whether the recovery command cannot reach this machine, although other members can.
     is_hidden: bool,
     has_bad_certificate: bool,
-    /// Whether the operator has promised that its data stays unused.
+    /// Whether the operator has promised that this machine's data will never be used again.
     is_gone: bool,
 }
 
@@ -182,7 +183,8 @@ impl World {
         seen
     }
 
-    /// The machines that a truthful operator names. `None` if that operator does not confirm the member list.
+    /// The machines that a truthful operator declares gone, or `None` if that operator would not confirm the member
+    /// list.
     fn true_answer(&mut self, here: usize, plan: &Plan, seen: &Situation) -> Option<Vec<usize>> {
         let shown: BTreeSet<usize> = seen.members.iter().map(|member| member.id.0 as usize).collect();
         let is_unused =
@@ -252,7 +254,8 @@ impl World {
         Some(())
     }
 
-    /// Starts, stops and recovers machines in any order. Returns whether two clusters could ever take writes.
+    /// Starts, stops and recovers machines in random order. Returns whether, at any point, two clusters could both
+    /// accept writes.
     fn forks(&mut self) -> bool {
         let mut has_forked = false;
         for _ in 0..EVENTS {

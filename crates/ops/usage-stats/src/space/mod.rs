@@ -24,7 +24,7 @@ use scan::Scan;
 const UNITS_PER_MS: i64 = 4;
 /// The initial budget, which is enough to keep a small store up to date from the start.
 const UNITS_AT_START: i64 = 100_000;
-/// The most budget that can accumulate.
+/// The upper limit on the accumulated CPU budget.
 const UNITS_MAX: i64 = 20_000_000;
 /// The minimum interval between scans while someone is asking for the results.
 const WANTED_PAUSE: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub struct Space {
 pub(crate) struct Counter {
     census: Arc<Census>,
     scan: Option<Scan>,
-    /// The remaining budget. It is negative after a scan that cost more than had accumulated.
+    /// The remaining CPU budget for scans. It is negative if the last scan cost more than was available.
     units: i64,
     units_at: Instant,
     /// The database's size in use at the start of the last complete scan, and at the start of the running scan.

@@ -1,4 +1,5 @@
-//! The command `snapshot save`: stores the data file of a member. The file appears only when it is complete.
+//! The command `snapshot save`, which downloads a member's data file. The output file only appears under its final name
+//! once it is complete.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
@@ -76,7 +77,7 @@ pub(super) async fn save(context: &Context) -> Result<(), Failure> {
 struct Output {
     file: File,
     path: PathBuf,
-    /// The final name while `path` is a temporary file, or `None` if we write to a stream.
+    /// The path to which the temporary file at `path` will be renamed, or `None` if we write directly to a stream.
     destination: Option<PathBuf>,
 }
 

@@ -195,7 +195,7 @@ impl Client {
     }
 }
 
-/// Opens a port. An address without a host stands for all addresses of the machine.
+/// Listens on the TCP address `address`. If the address has no host, listens on all addresses of the machine.
 pub fn open(
     address: &str,
     kind: ListenerKind,

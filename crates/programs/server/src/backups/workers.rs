@@ -22,8 +22,8 @@ use mutex::lock;
 
 use super::source::Source;
 
-/// An action is abandoned after this long without progress. On a slow bucket, uploading one part can take almost as
-/// long.
+/// An action is abandoned after this long without progress. The limit is generous because uploading a single part of a
+/// file to a slow bucket can take almost this long.
 const STALL_MAX: Duration = Duration::from_secs(20 * 60);
 /// How long to wait before replacing a worker that hung or panicked. The pause grows with the number of such losses in
 /// the last day. Each lost thread leaks its stack and a few file descriptors, so backing off limits how fast the leak

@@ -66,8 +66,8 @@ const RECIPE_COPIES: usize = 4;
 struct CallEvents {
     queue: RefCell<Vec<CallEvent>>,
     waker: RefCell<Option<Waker>>,
-    /// Identifies the connection in usage statistics, with the user agent of its first call. Unset with
-    /// `--console=off`.
+    /// Identifies the connection in the usage statistics, and holds the user agent of the connection's first call. It
+    /// is never set if `--console=off`.
     connection: OnceCell<usage_stats::Connection>,
 }
 
@@ -200,7 +200,7 @@ impl Calls {
         self.turn_cost >= TURN_COST_MAX
     }
 
-    /// Starts the call of a new request.
+    /// Starts handling a new request, whose headers have just arrived on `stream`.
     pub(super) fn open(&mut self, head: Head, stream: Stream) {
         // gRPC has no query strings: a `?` is part of the method's name.
         let path = head.get(":path").unwrap_or_default();

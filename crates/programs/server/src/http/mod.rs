@@ -71,7 +71,7 @@ pub enum HttpRoutes {
     },
     /// Only metrics and health checks, for `--listen-metrics-urls`.
     Metrics,
-    /// Only [`doctor::EXAMINE_METHOD`], which every listener for gRPC serves.
+    /// Serves only [`doctor::EXAMINE_METHOD`], which is available on every gRPC listener.
     Doctor {
         common_name: Option<Arc<str>>,
         client: Option<IpAddr>,
@@ -240,7 +240,7 @@ async fn guarded(front: Rc<Front>, request: Request<Inbound>, tls: bool) -> Resp
         );
     }
     let origin = header(ORIGIN).unwrap_or_default().to_string();
-    // If `--cors` is empty, all origins are allowed: pkg AccessController.OriginAllowed.
+    // If `--cors` is empty, all origins are allowed (etcd: AccessController.OriginAllowed).
     let allowed = match (
         any(&config.cors) || config.cors.iter().all(String::is_empty),
         &*origin,

@@ -70,8 +70,9 @@ impl ModelKey {
         )
     }
 
-    /// Returns two answers to which revision survives a compaction at `at`. The first is what the compaction keeps. The
-    /// second is what the hash treats as kept, which is the same except that it is `None` for a tombstone.
+    /// Returns the newest revision at or before `at` that survives a compaction at `at`, in two forms. The first is the
+    /// revision that the compaction keeps. The second is the revision that the hash treats as kept, which is the same
+    /// except that it is `None` for a tombstone.
     fn kept(&self, at: Revision) -> (Option<Rev>, Option<Rev>) {
         let (generation, found) = self.cut(at);
         let revs = &self.0[generation].revs;

@@ -15,7 +15,7 @@ enum WrittenRecord {
     Snapshot(SnapshotRecord),
 }
 
-/// The content of a WAL after a snapshot record.
+/// What reading a WAL returns, starting from a given snapshot record.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Content {
     entries: Vec<Entry>,
@@ -52,7 +52,7 @@ fn replay<'a>(records: impl Iterator<Item = &'a WrittenRecord>, from: LogIndex) 
 pub struct CheckedWal {
     /// All records in the order in which they were written.
     records: Vec<WrittenRecord>,
-    /// How many of them are durable.
+    /// The number of records at the start of `records` that are durable.
     synced: usize,
     /// The records of each failed write, paired with the position in `records` where the write began. Although the
     /// write failed, its records may still show up in the WAL after a crash.

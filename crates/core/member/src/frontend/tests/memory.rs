@@ -1,4 +1,4 @@
-//! What streams charge to the memory budget of their connection.
+//! Tests how much memory streams charge to their connection's budget.
 
 use api::etcdserverpb as pb;
 

@@ -20,7 +20,8 @@ use crate::ids::IdMap;
 /// The limit on unsent bytes across all watch streams of a connection. An event counts once for each watcher that
 /// receives it.
 const CONNECTION_BYTES: usize = 32 << 20;
-/// Streams that the client isn't reading can raise their connection's limit on unsent bytes by at most this factor.
+/// A connection's limit on unsent bytes is raised to make up for streams that the client isn't reading, but by at most
+/// this factor.
 const STALLED_FACTOR_MAX: usize = 8;
 /// If none of a connection's waiting streams has resumed for this long, we assume that the connection's unsent bytes
 /// belong to stalled streams, which the client isn't reading.
@@ -28,9 +29,9 @@ const STALL_INTERVAL: Duration = Duration::from_millis(250);
 /// If memory has been short for this many stall checks in a row and no waiting stream has resumed, the connections that
 /// use the most memory are evicted.
 const SHORTAGES_BEFORE_EVICTION: u32 = 20;
-/// A stream is charged at most `1 / CHARGE_DIVISOR` of the memory budget's limit. While memory isn't short, a stream
-/// may queue a revision of any size. Without this cap, a single huge revision could exhaust the budget and get a
-/// connection evicted.
+/// A stream is charged at most `1 / CHARGE_DIVISOR` of the memory budget's limit. The cap is needed because a stream
+/// may queue a revision of any size as long as memory isn't short. A single huge revision could otherwise exhaust the
+/// budget and get a connection evicted.
 const CHARGE_DIVISOR: usize = 32;
 
 /// The connections that have watch streams, by the IDs of their budgets.

@@ -17,7 +17,7 @@ pub struct WatcherInfo {
     /// How many revisions the watcher lags behind, including those queued but not yet sent. A stalled stream delays all
     /// of its watchers.
     pub behind: i64,
-    /// The events in the queue of the stream.
+    /// The number of events that are queued on the watcher's stream.
     pub queued_events: u64,
 }
 

@@ -37,7 +37,8 @@ pub(crate) const NOW: Command = command(
     WORK_DIR,
 ]);
 
-/// Timeout for a hash or for the next snapshot chunk, unless `--command-timeout` is longer.
+/// How long to wait for a member's hash or for the next snapshot chunk. If `--command-timeout` is longer, it applies
+/// instead.
 const RESPONSE_MAX: Duration = Duration::from_secs(120);
 /// How many times we connect to a URL that leads to a different member than the one we want. The URL may be a load
 /// balancer, in which case another attempt can reach the right member.

@@ -5,7 +5,8 @@ use installation::quote;
 
 use crate::ctl::Context;
 
-/// The global flags that say how to reach the cluster. Passwords and tokens are never repeated.
+/// The global flags that say how to reach the cluster, which are copied into suggested commands. Passwords and tokens
+/// are never copied.
 const CONNECTION_FLAGS: [&str; 9] = [
     "endpoints",
     "cacert",

@@ -72,7 +72,8 @@ pub fn go(module: &Path, output: &Path, packages: &[&str]) -> Result<(), String>
     .map_err(|error| format!("{error}\nThe interop tests need Go 1.24 or newer on the PATH."))
 }
 
-/// Compares the tested releases with the list of all releases. Fails if one line has a newer release.
+/// Compares the etcd releases that we test against with the list of all releases. Fails if any release line has a newer
+/// release.
 pub fn check() -> Result<(), String> {
     let released = released()?;
     let mut outdated = Vec::new();

@@ -75,7 +75,8 @@ pub(super) fn compare(
     Ok(())
 }
 
-/// CPU per operation, operations per second, and the memory of the member that serves the consoles.
+/// Runs one scenario. Returns the CPU time per operation, the operations per second, and the memory usage of the member
+/// that serves the consoles.
 fn measure(
     binary: &Path,
     tool: &Path,

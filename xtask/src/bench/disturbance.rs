@@ -13,7 +13,7 @@ use super::{Figure, Protection, Scratch, Server, field, file_megabytes, free_por
 
 /// How long we measure put latency without any background work, as a baseline.
 const UNDISTURBED: Duration = Duration::from_secs(5);
-/// How long a learner or a backup may take.
+/// The time limit for a new learner to catch up, or for a backup to finish.
 const WORK_SECONDS_MAX: u32 = 300;
 
 /// Returns the 99th percentile and maximum put latency while the task named by `work` runs. `peers` is the directory

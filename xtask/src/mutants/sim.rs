@@ -1,4 +1,5 @@
-//! Mutants that only show up in a whole member, when machines crash, messages are lost or the membership changes.
+//! Mutants (deliberately injected bugs) that only the simulator can catch. They show up only in a complete member, when
+//! machines crash, messages are lost or the membership changes.
 
 use super::Mutant;
 

@@ -8,7 +8,7 @@ use crate::points;
 
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 
-/// Serves the interface, and returns its address.
+/// Starts the HTTP server on a background thread, and returns the address that it listens on.
 pub(crate) fn start(address: &str) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(address)?;
     let address = listener.local_addr()?;

@@ -19,7 +19,7 @@ pub struct BackendStage {
 }
 
 impl BackendStage {
-    /// Commits each batch, and reports it to the apply stage. `inputs` is drained. Waits for the disk.
+    /// Drains `inputs`, commits each batch and reports the result to the apply stage. This blocks on disk I/O.
     pub fn handle(&mut self, inputs: &mut Vec<ToBackend>, router: &dyn Router) {
         for ToBackend::Commit(job) in inputs.drain(..) {
             let index = job.index();

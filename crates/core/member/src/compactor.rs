@@ -75,18 +75,18 @@ impl Compactor {
         compactor
     }
 
-    /// Stops proposing compactions until [`Compactor::resume`], for when this member does not lead. A new compactor
-    /// starts out paused.
+    /// Stops proposing compactions until [`Compactor::resume`] is called. Call this when the member stops being the
+    /// leader. A new compactor starts out paused.
     pub fn pause(&mut self) {
         self.is_paused = true;
     }
 
-    /// Allows compactions again, for when this member has become the leader.
+    /// Allows compactions again. Call this when the member has become the leader.
     pub fn resume(&mut self) {
         self.is_paused = false;
     }
 
-    /// When to call [`Compactor::poll`]; `None` while a compaction is proposed.
+    /// When to call [`Compactor::poll`] next. `None` while a proposed compaction is in flight.
     pub fn next_wake(&self) -> Option<Instant> {
         self.proposed.is_none().then_some(self.next)
     }

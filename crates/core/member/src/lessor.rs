@@ -45,7 +45,7 @@ pub struct LessorConfig {
     pub checkpoint: bool,
     /// The interval between two checkpoints of a lease ([`CHECKPOINT_INTERVAL`]).
     pub checkpoint_interval: Duration,
-    /// How long to wait before proposing a revocation again. The member uses its request timeout.
+    /// How long to wait before proposing a revocation again. The member sets this to its request timeout.
     pub retry_interval: Duration,
 }
 
@@ -69,7 +69,7 @@ pub enum Renewal {
 /// The remaining and granted TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeToLive {
-    /// Whole seconds. Negative if the lease has expired and is not revoked yet.
+    /// The remaining time in whole seconds. Negative if the lease has expired but hasn't been revoked yet.
     pub remaining_seconds: i64,
     /// The time to live that was granted.
     pub granted_seconds: i64,

@@ -1,5 +1,5 @@
 //! Remembers which applied entries have changed nothing, so that the log archive can leave out their content. Without
-//! this, a client that may not write at all could still fill the backup target with the requests that were refused.
+//! this, even a client with no write permission could fill the backup target with its refused requests.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -7,8 +7,8 @@ use std::ops::Range;
 use state_machine::{Applied, OpKind};
 use types::LogIndex;
 
-/// The most ranges of entries that we remember, which takes 4 MiB. The list only gets this long while uploads to the
-/// log archive are failing. Further entries are then archived with their content.
+/// The maximum number of entry ranges that we remember (4 MiB in total). The list only gets this long while uploads to
+/// the log archive are failing. Once it is full, further entries are archived with their content.
 const RUNS_MAX: usize = 1 << 18;
 
 /// Runs of consecutive entries without an effect, in ascending order.

@@ -19,7 +19,7 @@ macro_rules! invariant {
 pub(crate) mod tests {
     use std::panic::{AssertUnwindSafe, catch_unwind};
 
-    /// Checks that the call panics with a message that begins with `expected` and says what to do.
+    /// Checks that the call panics with a message that contains `expected` and tells the operator what to do.
     pub(crate) fn check_panics(call: impl FnOnce(), expected: &str) {
         let panic = catch_unwind(AssertUnwindSafe(call)).expect_err(expected);
         let text = panic.downcast_ref::<String>().unwrap();

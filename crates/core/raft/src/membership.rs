@@ -75,7 +75,7 @@ impl Raft {
             return;
         }
         if self.maybe_commit() {
-            // The new quorum may be smaller, and commit more entries.
+            // The quorum may have become smaller, which can allow more entries to be committed.
             self.after_commit();
         } else {
             // Contact a new member now, instead of waiting for the next heartbeat.

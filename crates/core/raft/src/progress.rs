@@ -29,7 +29,7 @@ pub(crate) struct Progress {
     pub(crate) reading_after: Option<LogIndex>,
     /// Whether the member has responded since the last check for a quorum.
     pub(crate) recent_active: bool,
-    /// Whether appends wait for a response of the member.
+    /// Whether further append messages are held back until the member responds.
     pub(crate) paused: bool,
     pub(crate) inflights: Inflights,
     /// The member's vote in the current election, if it has answered.
@@ -80,7 +80,8 @@ impl Progress {
         self.inflights.clear();
     }
 
-    /// Switches to probing: one message at a time. If a snapshot has arrived, probing starts after it.
+    /// Switches to the probe state, in which we send one append message at a time. If the member has just received a
+    /// snapshot, probing starts after the snapshot's index.
     pub(crate) fn become_probe(&mut self) {
         let after_snapshot = self.pending_snapshot;
         self.enter(PeerState::Probe);
@@ -88,7 +89,7 @@ impl Progress {
         self.sent_commit = self.sent_commit.min(self.next - 1);
     }
 
-    /// Switches to replicating without waiting for responses.
+    /// Switches to the replicate state, in which we send append messages without waiting for each response.
     pub(crate) fn become_replicate(&mut self) {
         self.enter(PeerState::Replicate);
         self.next = self.matched + 1;
@@ -163,7 +164,7 @@ impl Progress {
         true
     }
 
-    /// Whether no entries may be sent now.
+    /// Whether sending entries to this member is currently paused.
     pub(crate) fn is_paused(&self) -> bool {
         self.state == PeerState::Snapshot || self.paused
     }
@@ -194,7 +195,7 @@ impl Inflights {
         self.bytes += bytes;
     }
 
-    /// Removes the messages up to this index, which the member has confirmed.
+    /// Removes the in-flight messages that end at or before `index`, because the member has acknowledged them.
     pub(crate) fn free_to(&mut self, index: LogIndex) {
         while let Some(&(last, bytes)) = self.window.front() {
             if last > index {

@@ -1,8 +1,9 @@
-//! Dispatches the messages of other members. Rejects malformed ones, handles those of another term, and passes the
-//! others on by kind and role.
+//! Handles messages from other members. It rejects malformed messages, deals with those whose term differs from ours,
+//! and dispatches the rest by message kind and by our role.
 //!
-//! The rules are those of go.etcd.io/raft/v3 raft.go (Step, stepLeader, stepCandidate, stepFollower). Go trusts its
-//! peers. Here, a message that no correct member sends is rejected before it changes anything.
+//! The rules are those of go.etcd.io/raft/v3 raft.go (Step, stepLeader, stepCandidate, stepFollower). The Go
+//! implementation trusts its peers, whereas we reject any message that a correct member would never send, before it
+//! changes any state.
 
 use types::{LogIndex, MemberId, Term};
 

@@ -81,7 +81,7 @@ impl Recipe for Leader {
 
 pub(crate) struct Observe {
     prefix: Bytes,
-    /// Whether the watch follows the key of a leader. Otherwise it waits for the first candidate.
+    /// True if we are watching the current leader's key, and false if we are waiting for the first candidate.
     has_leader: bool,
 }
 

@@ -15,7 +15,8 @@ use types::LeaseId;
 pub enum Input {
     /// The call begins.
     Start,
-    /// The outcome of [`Next::Request`]. After a timeout, the request may have been applied, or may still be.
+    /// The outcome of [`Next::Request`]. A request that timed out may already have been applied, or may be applied
+    /// later.
     Response(Result<Bytes, Status>),
     /// The next message from the watch stream that [`Next::Watch`] opened, or the error that ended the stream.
     Watched(Result<WatchResponse, Status>),
@@ -29,7 +30,8 @@ pub enum Input {
 /// etcd, a call has to be more careful about deleting its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cluster {
-    /// Every member writes a caller's key before it reports that the caller has won.
+    /// All members run this implementation, which always writes a caller's key before granting it the lock or
+    /// leadership.
     Uniform,
     /// Some members may be etcd, which can grant a lock or leadership to a retried call without rewriting its key.
     Mixed,
@@ -131,7 +133,7 @@ pub(crate) fn decode<M: Message + Default>(response: Result<Bytes, Status>) -> R
     M::decode(response?).map_err(|error| Status::with(Code::Internal, error.to_string()))
 }
 
-/// An error of the recipe itself. Go's gRPC gives such errors the code `Unknown`.
+/// Builds an error that comes from the lock or election logic itself. Go's gRPC gives these errors the code `Unknown`.
 pub(crate) const fn unknown(text: &'static str) -> Status {
     Status::new(Code::Unknown, text)
 }

@@ -52,7 +52,7 @@ pub fn txn_cost(txn: &pb::TxnRequest) -> u64 {
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-/// The cost of a lease, which is always the same.
+/// The quota cost of granting a lease. It is the same for every lease.
 pub fn lease_cost() -> u64 {
     LEASE_COST
 }

@@ -1,4 +1,5 @@
-//! Converts the machine's types to and from the rows of the data file (`mvcc::schema`), except the keys.
+//! Converts the state machine's types to and from rows of the data file (`mvcc::schema`). Key-value pairs are not
+//! handled here.
 
 use api::etcdserverpb::AlarmMember;
 use api::raftpb;
@@ -21,7 +22,8 @@ pub(crate) fn put_lease(backend: &mut Backend, id: LeaseId, ttl: i64, remaining:
     schema::put_lease(backend, &lease);
 }
 
-/// Reads all leases, without their keys. A TTL below the minimum is raised in memory.
+/// Reads all leases, without their keys. A TTL below `min_ttl` is raised to it in the result, but not in the stored
+/// row.
 pub(crate) fn read_leases(backend: &Backend, min_ttl: i64) -> Result<Leases, Error> {
     let mut leases = Leases::default();
     for lease in schema::leases(backend)? {

@@ -56,7 +56,7 @@ pub fn document(membership: &Membership) -> String {
     )
 }
 
-/// The attributes of a member that raft needs.
+/// Encodes the member attributes that raft needs (peer URLs and learner flag) as JSON.
 fn raft_attributes(member: &Member) -> String {
     let mut out = String::from("{");
     push_list(&mut out, "peerURLs", &member.peer_urls);
@@ -136,7 +136,7 @@ pub struct Parsed {
     pub has_user_data: bool,
 }
 
-/// Reads a document of any release of etcd.
+/// Parses a v2 store document written by any etcd release.
 pub fn parse(document: &[u8]) -> Result<Parsed, Error> {
     let text = |error: String| Error::V2Store(error);
     let mut top = Object::parse(document).map_err(text)?;

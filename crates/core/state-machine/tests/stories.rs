@@ -606,7 +606,8 @@ fn a_request_above_the_quota_is_executed_and_gets_an_error() {
     );
 }
 
-/// etcd issue 18667: the stored data do not depend on whether this member answers the client.
+/// A transaction must store the same data on every member, whether or not that member is the one that answers the
+/// client (etcd issue 18667).
 #[test]
 fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
     // Up to cluster version 3.6, range operations are removed before a transaction is checked, so the put succeeds
@@ -648,8 +649,8 @@ fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
     }
 }
 
-/// A transaction can be refused to its client and still be stored, to match the other members. It must then raise the
-/// NOSPACE alarm if it exceeds the quota, as it does on those members.
+/// A member may return an error to the client and still store the transaction, because the other members store it too.
+/// If that transaction exceeds the quota, the member must raise the NOSPACE alarm just as the others do.
 #[test]
 fn a_refused_txn_that_is_stored_raises_the_alarm() {
     let options = Options {
@@ -801,7 +802,7 @@ fn etcd_19557_a_promotion_survives_a_restart() {
     );
 }
 
-/// etcd issue 21694: an update of the URLs does not turn a learner into a voter, in memory and in the data file.
+/// Updating a learner's URLs must not turn it into a voter, either in memory or in the data file (etcd issue 21694).
 #[test]
 fn etcd_21694_an_update_leaves_a_learner_a_learner() {
     check(

@@ -17,7 +17,7 @@ pub enum Error {
         /// The endpoint that failed last, and its error.
         last: String,
     },
-    /// The server refused the user and password.
+    /// The server rejected the user name and password.
     #[error("{0}")]
     Identity(Status),
     /// An operation that is attempted only once, such as fetching a page, failed.

@@ -11,7 +11,7 @@ use raft::Message;
 use crate::protobuf::{self, Malformed, Received};
 use crate::receive_buffer::ReceiveBuffer;
 
-/// The largest message on a stream: rafthttp/msg_codec.go, readBytesLimit.
+/// The size limit for a message on a stream (etcd: rafthttp/msg_codec.go, readBytesLimit).
 pub const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 /// The size limit for the raft message that precedes the data file in a snapshot transfer (etcd: rafthttp/http.go,
 /// snapshotLimitByte).

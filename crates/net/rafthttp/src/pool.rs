@@ -25,15 +25,15 @@ use crate::permit::Permit;
 /// The maximum number of concurrent calls for each combination of purpose and URL. Each call needs its own connection.
 /// For calls made on behalf of clients, the limit starts here and can grow.
 const IN_FLIGHT_MAX: usize = 16;
-/// While calls for clients are waiting in the queue, their concurrency limit grows by one in each such interval.
-/// Reaching a distant leader may take hundreds of connections. We add them gradually, because that many TLS handshakes
-/// at once would delay the raft heartbeats on this thread.
+/// While calls made on behalf of clients are queued, their concurrency limit grows by one per `GROWTH_INTERVAL`. A
+/// distant leader may require hundreds of connections. We add them gradually, because that many TLS handshakes at once
+/// would delay the raft heartbeats on this thread.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
 /// The most that a concurrency limit can grow in one step. The limit is only raised when a response arrives, and
 /// responses come in batches, so one step may have to make up for several `GROWTH_INTERVAL`s.
 const GROWTH_STEP_MAX: usize = 32;
-/// How many idle connections to keep, for all members together. We keep up to `added_max` more, which is how far a
-/// concurrency limit can grow.
+/// The base limit on idle connections, for all members together. The actual limit is higher by `added_max`, the amount
+/// by which a concurrency limit can grow.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// The maximum number of lease renewals in flight or queued per URL.
 const RENEWALS_MAX: usize = 10_000;
@@ -100,7 +100,8 @@ struct IdleConnections {
     /// Ordered from least to most recently used.
     connections: RefCell<VecDeque<(Url, HttpConnection)>>,
     is_sweeping: Cell<bool>,
-    /// How many connections the calls of one purpose may have above [`IN_FLIGHT_MAX`].
+    /// How far a concurrency limit may grow beyond [`IN_FLIGHT_MAX`]. The pool keeps up to this many extra idle
+    /// connections.
     added_max: usize,
 }
 
@@ -187,8 +188,8 @@ impl Pool {
         };
         let (may_grow, wait_max) = (call.purpose != Purpose::Internal, call.timeout * 3 / 4);
         let response = timeout(call.timeout, async {
-            // Wait for a permit for only part of the call's timeout. A call that started just before its timeout
-            // couldn't finish, and would only waste a connection.
+            // Spend only part of the call's timeout waiting for a permit. A call that got its permit just before the
+            // timeout couldn't finish, and would only waste a connection.
             let permit = timeout(wait_max, limiter.in_flight.acquire()).await;
             let _permit = permit.map_err(|_| CallError::Timeout)?;
             self.exchange(dialer, url, call).await.map_err(CallError::Failed)

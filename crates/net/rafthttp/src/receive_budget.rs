@@ -84,7 +84,7 @@ impl Reserved {
 pub(crate) struct Reservation<'a> {
     budget: &'a ReceiveBudget,
     sender: Sender,
-    /// Bytes of the request so far.
+    /// How many bytes of the request have arrived so far.
     request_bytes: u64,
     /// Bytes charged to the budget. This stops growing once the request counts as large.
     reserved_bytes: u64,

@@ -8,7 +8,7 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::verify::Refusal;
 
-/// The text of an error for the log, with Go's words for the usual errors.
+/// Formats a TLS error for the log. Common errors use Go's wording.
 pub fn go_error_text(error: &Error) -> String {
     let text = match error {
         Error::AlertReceived(alert) => return format!("remote error: tls: {}", alert_text(*alert)),

@@ -8,7 +8,7 @@ use rustls::SupportedProtocolVersion;
 use crate::error::Error;
 use crate::suites::CipherSuites;
 
-/// A version of TLS that can be set as the oldest or newest one.
+/// A TLS version that can be configured as the minimum or maximum version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     /// TLS 1.2.
@@ -88,7 +88,7 @@ impl Info {
         !self.trusted_ca_file.is_empty() || self.client_cert_auth
     }
 
-    /// The files with certificate and key for connections to servers.
+    /// The certificate file and the key file to use for outgoing connections.
     pub fn client_files(&self) -> (&str, &str) {
         if self.client_cert_file.is_empty() {
             (&self.cert_file, &self.key_file)

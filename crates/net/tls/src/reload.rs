@@ -81,7 +81,7 @@ fn stamps(files: &[String]) -> Vec<Option<Stamp>> {
     files.iter().map(|file| Stamp::of(Path::new(file))).collect()
 }
 
-/// The file or files that cannot be used.
+/// Identifies which of the TLS files a reload error is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// This side's certificate and key.

@@ -21,7 +21,8 @@ pub struct SelfSigned {
     pub not_after: Duration,
 }
 
-/// Makes a certificate for `hosts`, which is valid from `now` (since 1970) for `years` years of 365 days.
+/// Creates a self-signed certificate for `hosts`. It is valid from `now` (the time since the Unix epoch) for `years`
+/// years, counting 365 days per year.
 ///
 /// The key is on the curve P-256, while etcd uses P-521. Every TLS library supports P-256, and a handshake with it
 /// takes a hundredth of the time.

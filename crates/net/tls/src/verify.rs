@@ -38,8 +38,8 @@ pub(crate) struct Authorities {
 }
 
 impl Authorities {
-    /// Reads the authorities of a file, or those of this machine if there is no file. See `files::authorities` for
-    /// `must_be_complete`.
+    /// Loads the CA certificates from `ca_file`, or the system's root CAs if `ca_file` is empty. See
+    /// `files::authorities` for the meaning of `must_be_complete`.
     pub(crate) fn load(ca_file: &str, must_be_complete: bool) -> Result<Authorities, Error> {
         let (all, strict) = if ca_file.is_empty() {
             (rustls_native_certs::load_native_certs().certs, false)
@@ -146,7 +146,7 @@ impl CertificateRules {
             None => return Ok(()),
             Some(Err(error)) => Refusal(error.to_string()),
             Some(Ok(revoked)) => {
-                // As in etcd, all presented certificates are checked, also those that are not needed for the chain.
+                // As in etcd, check every presented certificate, even those that are not needed for the chain.
                 let shown: Vec<_> = iter::once(end_entity).chain(intermediates).collect();
                 match revoked.find(&shown) {
                     None => return Ok(()),

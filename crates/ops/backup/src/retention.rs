@@ -111,7 +111,8 @@ impl Unit {
         ["hourly", "daily", "weekly", "monthly", "yearly"][self as usize]
     }
 
-    /// The number of the hour, day and so on that contains a time.
+    /// Numbers the periods of this unit (hours, days and so on), and returns the number of the period that contains
+    /// `time`.
     fn number(self, time: i64) -> i64 {
         match self {
             Unit::Hourly => time.div_euclid(3600),
@@ -177,7 +178,7 @@ mod tests {
     fn pruning_after_each_backup_of_a_year_keeps_what_the_model_keeps() {
         for seed in 0..32 {
             let mut random = fastrand::Rng::with_seed(seed);
-            // The seeds cover each combination of units.
+            // Each bit of the seed turns one unit (such as weekly) on or off, so the seeds cover every combination.
             let counts: [usize; 5] =
                 std::array::from_fn(|unit| (seed as usize >> unit & 1) * random.usize(1..15));
             let (days, verified_percent) = (random.i64(0..9), random.choice([2, 50, 95]).unwrap());

@@ -15,7 +15,7 @@ const SUCCESSORS_MAX: usize = 1000;
 /// A cluster that `recover` created from another cluster.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Successor {
-    /// The ID of the new cluster. It is the name of the file.
+    /// The ID of the new cluster. It is stored as the name of this record's file, not in the file's content.
     #[serde(skip)]
     pub cluster_id: u64,
     /// The peer URLs of its first member.

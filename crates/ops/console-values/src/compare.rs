@@ -149,7 +149,7 @@ impl Difference {
         has_room
     }
 
-    /// Truncates and escapes a row's text, and charges it to the size limit.
+    /// Truncates and escapes a row's text, and counts its bytes towards the size limit.
     fn admit(&mut self, text: &str) -> String {
         let end = text
             .char_indices()

@@ -94,7 +94,7 @@ impl Mask {
         }
     }
 
-    /// Whether the value of this key is masked as a whole, whatever it is.
+    /// Whether this key's entire value is masked, regardless of its content.
     pub(crate) fn covers(&self, key: &[u8]) -> bool {
         key::has_secret_name(key)
             || self
@@ -394,8 +394,9 @@ fn url_password(text: &str) -> Option<usize> {
             let rest = rest.trim_start_matches('\\').strip_prefix('/')?;
             let authority = rest.split('/').next()?;
             let (user, password) = authority.split_once(':')?;
-            // A URL's password may contain a slash, so the `@` can come after one. But `host:5000/image@digest` has the
-            // same shape and no password, so we rule out the case that the text before the slash is a host and a port.
+            // A URL's password may contain a slash, so the `@` can come after a slash. But `host:5000/image@digest` has
+            // the same shape and no password. We therefore report no password if the text before the slash looks like a
+            // host and a port.
             let is_host = authority.len() < rest.len()
                 && !password.contains('@')
                 && (user.starts_with('[') || password.trim_end_matches('\\').parse::<u16>().is_ok());

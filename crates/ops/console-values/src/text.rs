@@ -68,7 +68,7 @@ pub(crate) fn timestamp(seconds: i64) -> Option<String> {
         .ok()
 }
 
-/// Lines with an offset, 16 bytes in hex, and their ASCII characters.
+/// Formats a hex dump. Each line shows an offset, up to 16 bytes in hex, and the same bytes as ASCII characters.
 pub(crate) fn hex_dump(bytes: &[u8]) -> String {
     let mut out = String::new();
     for (line, chunk) in bytes.chunks(16).enumerate() {

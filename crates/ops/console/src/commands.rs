@@ -1,8 +1,8 @@
 //! Completes the commands that the console shows, so that they reach this cluster when they are pasted into a shell.
 //!
-//! The connection settings are given as variables, because `etcdctl` refuses a flag whose variable is already set. The
-//! endpoints always replace those of the shell, which may belong to another cluster. Credentials are only defaults, so
-//! an operator who has exported a certificate or a password keeps it.
+//! The connection settings are passed as environment variables, because `etcdctl` refuses a flag whose variable is
+//! already set. Our endpoints always override the ones set in the shell, which may belong to another cluster. Our
+//! credentials are only defaults, so a certificate or password that the operator has exported takes precedence.
 
 use doctor::quoted;
 use serde_json::Value;

@@ -38,7 +38,8 @@ fn own_memory_limit(dir: &Path) -> Option<u64> {
     limit.trim().parse().ok().filter(|limit| *limit < LIMIT_BYTES_MAX)
 }
 
-/// The throttled scheduling periods of our cgroup or one of its ancestors, whichever is throttled most often.
+/// The share of CPU scheduling periods in which a cgroup was throttled. Returns the highest share among our cgroup and
+/// its ancestors.
 pub(crate) fn throttled_periods(root: &Path, groups: &str) -> Option<Share> {
     largest(root, groups, "cpu", |dir| {
         // The counters survive the removal of a limit, so skip cgroups whose limit is now `max` or -1.
@@ -63,7 +64,8 @@ fn largest(
     shares.max_by_key(|share| share.percent().map(|percent| percent as u64))
 }
 
-/// The cgroup and all its ancestors, because each may have a limit. In a container, only the mount point may exist.
+/// The directories of our cgroup and all its ancestors, any of which may set a limit. In a container, the mount point
+/// may be the only one of them that exists.
 fn hierarchy(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
     let own = directory(root, groups, controller).or_else(|| directory(root, groups, ""));
     let ancestors = own.iter().flat_map(|own| own.ancestors());
@@ -109,7 +111,8 @@ mod tests {
         root
     }
 
-    /// Returns the percentages of memory and of throttled periods.
+    /// Returns the percentage of the memory limit that is in use, and the percentage of CPU periods that were
+    /// throttled.
     fn percentages(groups: &str, files: &[(&str, &str)]) -> [Option<f64>; 2] {
         let root = mounted(files);
         [memory_bytes, throttled_periods].map(|read| read(root.path(), groups)?.percent())

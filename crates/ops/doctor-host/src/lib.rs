@@ -52,7 +52,8 @@ pub fn available_memory_bytes() -> usize {
     usize::try_from(bytes.unwrap_or(4 << 30)).unwrap_or(usize::MAX)
 }
 
-/// The facts about a member with these settings, without the limits of its process.
+/// Collects the facts about this machine for a member with these settings. The resource limits of the member's process
+/// are not included.
 pub fn of_settings(config: &Config) -> Host {
     let clients = config
         .listen_client_urls
@@ -90,7 +91,8 @@ pub fn of_settings(config: &Config) -> Host {
     host
 }
 
-/// Records that the member makes backups, so that `doctor` notices when a later start lacks the settings.
+/// Writes a marker file if backups are configured, so that `doctor` can notice if the member is later started without
+/// its backup settings.
 ///
 /// # Errors
 /// If the file cannot be written.

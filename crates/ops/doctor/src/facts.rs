@@ -21,9 +21,9 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Whether `members` may be incomplete, because only the running members could be discovered.
     pub may_lack_members: bool,
-    /// The leader's commit index, or `None` if it is unknown. It is read after all statuses have been collected and a
-    /// linearizable read has then succeeded. Raft therefore guarantees that no status has a higher index, unless the
-    /// leader has lost data.
+    /// The leader's commit index, or `None` if it is unknown. We first collect all statuses, then complete a
+    /// linearizable read, and only then read this index. Raft therefore guarantees that no status has a higher index,
+    /// unless the leader has lost data.
     pub leader_commit: Option<LogIndex>,
     /// Whether a majority of the voters doesn't respond and a linearizable read fails. The statuses alone can't show
     /// this, because a surviving member may still name the old leader.
@@ -67,7 +67,8 @@ pub struct Member {
     /// Why this member could not be fully checked although it is running. The text is a clause that will be printed
     /// after the word "because".
     pub obstacle: Option<String>,
-    /// Why its advertised client URLs don't work from here, if the member has responded at another address.
+    /// The error from trying the member's advertised client URLs. Set if they don't work from this machine although the
+    /// member has responded at another address.
     pub client_url_error: Option<String>,
     /// Its metrics. `None` if they could not be read.
     pub metrics: Option<Window>,
@@ -108,7 +109,7 @@ pub struct Certificate {
 }
 
 impl Member {
-    /// The name, or the ID of a member that has none.
+    /// The member's name, or its ID if it has no name.
     pub fn label(&self) -> String {
         match self.name.is_empty() {
             true => format!("{:x}", self.id),
@@ -116,7 +117,7 @@ impl Member {
         }
     }
 
-    /// Whether the member is known to run.
+    /// Whether we know that the member is running.
     pub fn is_up(&self) -> bool {
         self.status.is_some() || self.is_connected
     }
@@ -140,7 +141,7 @@ impl Member {
 }
 
 impl Cluster {
-    /// The members whose machine is known.
+    /// The members for which we have facts about their machine, each paired with those facts.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = (&Member, &Host)> {
         self.members
             .iter()

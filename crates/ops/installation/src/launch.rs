@@ -15,7 +15,8 @@ use crate::words::{self, Env, quote};
 /// The member on this machine.
 #[derive(Clone, Debug)]
 pub struct Installation {
-    /// Its settings. Paths are translated out of the member's container and working directory.
+    /// The member's settings. Paths that refer to its container or working directory are translated so that this
+    /// process can use them.
     pub config: Config,
     /// What starts and stops it.
     pub kind: Kind,
@@ -54,7 +55,7 @@ pub(crate) struct Launch {
     pub pid: Option<u32>,
 }
 
-/// How the member's paths relate to ours.
+/// How to translate a path in the member's settings into a path that this process can open.
 #[derive(Clone, Debug)]
 pub(crate) enum View {
     /// The operator typed the paths on our command line, so they need no translation.
@@ -268,12 +269,14 @@ impl Installation {
                     false => format!("mainstay {words} -- {}", printable(&self.selector)),
                 }
             }
-            // Nothing on the host describes a stopped container, so the command has to carry the translated settings.
+            // Once a container has stopped, its settings can't be found on the host, so the command has to include them
+            // as flags, with translated paths.
             _ => format!("mainstay {words} -- {}", printable(&self.essential_flags())),
         }
     }
 
-    /// Starts the member. Unlike [`Kind::start`], it has a command for a plain process too.
+    /// Returns the step that starts the member. Unlike [`Kind::start`], this can also provide a command for a member
+    /// that runs as a plain process.
     pub fn start(&self) -> Step {
         match (&self.kind, &self.launch.place) {
             (Kind::Process { .. }, Place::Unknown) => Step::Run(self.relaunch("server")),
@@ -288,7 +291,8 @@ impl Installation {
         }
     }
 
-    /// Changes a setting, given as a flag without dashes, for the member's next start.
+    /// Returns the step that changes a setting for the member's next start. `flag` is the flag's name without the
+    /// leading dashes.
     pub fn set(&self, flag: &str, value: &str) -> Step {
         let append =
             |line: String, file: &Path| format!("printf '\\n%s\\n' {} >> {}", quote(&line), kind::path(file));

@@ -62,8 +62,8 @@ pub(crate) fn is_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Replaces each variable between `open` and `close`, such as `${NAME}`. An unknown variable stays as it is if `value`
-/// returns `None`. `$$` stands for one dollar sign.
+/// Expands variables such as `${NAME}`, where `open` and `close` are the brackets around the name. If `value` returns
+/// `None` for a name, that variable is left unexpanded. `$$` stands for one dollar sign.
 pub(crate) fn expand(text: &str, [open, close]: [char; 2], value: &dyn Fn(&str) -> Option<String>) -> String {
     let (mut done, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once('$') {
@@ -78,7 +78,8 @@ pub(crate) fn expand(text: &str, [open, close]: [char; 2], value: &dyn Fn(&str) 
     done + rest
 }
 
-/// The server's flags, if these words run a server and not one of our other programs.
+/// Returns the server's flags if `words` is a command line that runs the server. Returns `None` for any other command,
+/// including our other programs.
 pub(crate) fn server_args(words: &[String]) -> Option<&[String]> {
     let (program, args) = words.split_first()?;
     let name = program.rsplit('/').next()?;
@@ -91,8 +92,8 @@ pub(crate) fn server_args(words: &[String]) -> Option<&[String]> {
     args.first().is_none_or(is_flag).then_some(args)
 }
 
-/// The server's flags in a command that runs it directly, through a program such as `nice`, or in a short `sh -c`
-/// script. The variables that the command sets are added to `env`.
+/// Extracts the server's flags from a command. The command may run the server directly, through a wrapper such as
+/// `nice`, or in a short `sh -c` script. Any variables that the command sets are added to `env`.
 pub(crate) fn unwrap_server(words: &[String], env: &mut Env) -> Result<Vec<String>, String> {
     let program = words.first().and_then(|word| word.rsplit('/').next());
     if let (Some("sh" | "bash" | "dash"), [_, option, script, ..]) = (program, words)

@@ -39,10 +39,12 @@ pub enum Window {
 
 const SECONDS: [u64; 4] = [10, 60, 3600, 86_400];
 
-/// The requests to one member within a window. The lists contain only the heaviest rows, in no particular order.
+/// The requests to one member within a time window. Each list contains only the clients or prefixes with the most
+/// traffic, in no particular order.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Traffic {
-    /// The time that the figures cover: at least four fifths of the window, or the time since the start.
+    /// The time span that the figures cover. It is at least four fifths of the window, unless counting began more
+    /// recently than that.
     pub period: Duration,
     /// The totals of all requests. Unlike the lists, these are exact.
     pub total: Counts,

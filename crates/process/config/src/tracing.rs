@@ -5,7 +5,7 @@ use super::ConfigError;
 /// The largest sampling rate, at which every request is traced.
 const PER_MILLION_MAX: i64 = 1_000_000;
 
-/// Where traces are sent, and how many.
+/// The tracing settings: where traces are sent, and what share of requests is traced.
 #[derive(Clone, Debug)]
 pub struct Tracing {
     /// The collector: `host:port`.
@@ -18,7 +18,7 @@ pub struct Tracing {
     pub sampled_per_million: u32,
 }
 
-/// Checks the sampling rate. The texts are etcd's.
+/// Checks the sampling rate. The error messages match etcd's.
 pub fn sampling_rate(per_million: i64) -> Result<u32, ConfigError> {
     let error = match per_million {
         ..0 => "be positive",

@@ -30,7 +30,7 @@ pub enum Kind {
     List,
     /// One of these texts.
     OneOf(&'static [&'static str]),
-    /// Some of these texts, separated by commas.
+    /// A comma-separated list whose items must all be among these strings.
     SomeOf(&'static [&'static str]),
     /// Feature gates, as in `Gate=true,Gate2=false`.
     Gates,
@@ -48,23 +48,23 @@ impl Kind {
 /// A parsed value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Of `Kind::Bool`.
+    /// The value of a `Kind::Bool` flag.
     Bool(bool),
-    /// Of `Kind::Uint` and `Kind::Uint32`.
+    /// The value of a `Kind::Uint` flag.
     Uint(u64),
-    /// Of `Kind::Int`.
+    /// The value of a `Kind::Int` flag.
     Int(i64),
-    /// Of `Kind::Text` and `Kind::OneOf`.
+    /// The value of a `Kind::Text` or `Kind::OneOf` flag.
     Text(String),
-    /// Of `Kind::Span`, in nanoseconds. Like Go's `time.Duration`, it may be negative.
+    /// The value of a `Kind::Span` flag, in nanoseconds. Like Go's `time.Duration`, it may be negative.
     Span(i64),
-    /// Of `Kind::Urls`.
+    /// The value of a `Kind::Urls` flag.
     Urls(Vec<Url>),
-    /// Of `Kind::Origins`, `Kind::Set` and `Kind::List`.
+    /// The value of a flag that takes a list, such as `Kind::Origins`, `Kind::Set` or `Kind::List`.
     List(Vec<String>),
-    /// Of `Kind::Gates`, in their order.
+    /// The value of a `Kind::Gates` flag, with the gates in the order in which they were given.
     Gates(Vec<(&'static str, bool)>),
-    /// Of `Kind::Nothing`.
+    /// The value of a `Kind::Nothing` flag.
     Nothing,
 }
 

@@ -158,7 +158,7 @@ fn write_member(member: &MemberInfo) -> String {
     text
 }
 
-/// Decodes a list of members. Returns `None` if it is invalid, or has an ID twice.
+/// Decodes a list of members. Returns `None` if the list is invalid or contains a duplicate ID.
 pub fn read_members(body: &[u8]) -> Option<Vec<MemberInfo>> {
     let list: Value = serde_json::from_slice(body).ok()?;
     let members: Vec<MemberInfo> = list.as_array()?.iter().map(read_member).collect::<Option<_>>()?;

@@ -14,9 +14,9 @@ use crate::page::{
 const APPEND_FILL_TENTHS: usize = 9;
 /// The approximate fill, in quarters of a page, when a node is split into equal parts.
 const SPLIT_FILL_QUARTERS: usize = 3;
-/// A key-value pair that is larger than a page is stored in several consecutive pages, which neighbouring pairs may
-/// share up to this many pages in total. Sharing saves space, but a change to any of the pairs rewrites all the shared
-/// pages.
+/// The maximum number of pages in a run that several key-value pairs share. A pair that is larger than a page is stored
+/// in a run of consecutive pages, and its neighbours may be stored in the same run. Sharing saves space, but a change
+/// to any of the pairs rewrites the whole run.
 const SHARED_RUN_PAGES_MAX: usize = 4;
 
 /// One write to a B+ tree. If the key names a bucket, the value is that bucket's header.

@@ -1,4 +1,4 @@
-//! Reads, streams and continues files that bbolt has written (see golden/make.go).
+//! Tests that we can read, stream and keep writing to files created by Go's bbolt (see golden/make.go).
 
 use std::path::{Path, PathBuf};
 

@@ -58,7 +58,7 @@ impl Backend {
             .delete(bucket.as_bytes(), Bytes::copy_from_slice(key));
     }
 
-    /// Deletes a row of the bucket `key` after a compaction.
+    /// Deletes a row from the `key` bucket after a compaction has made it obsolete.
     pub(crate) fn delete_revision(&mut self, key: Bytes) {
         self.pending.delete(KEY.as_bytes(), key);
     }

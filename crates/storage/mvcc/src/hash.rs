@@ -96,7 +96,7 @@ enum Stage {
     Keys(Vec<u8>),
     /// Hashing the rows in the data file, resuming at this revision.
     File(Rev),
-    /// Hashes the rows that are not in the data file yet.
+    /// Hashing the rows that are not in the data file yet, resuming at this revision.
     Memory(Rev),
     Done(KeyValueHash),
 }

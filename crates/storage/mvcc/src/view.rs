@@ -35,7 +35,7 @@ pub struct View {
     pub db: bbolt::Snapshot,
     /// The data of the upper layer ([`crate::Store::set_extra`]).
     pub extra: Extra,
-    /// The hashes of the last ten compactions, oldest first.
+    /// The store hashes computed by the last ten compactions, oldest first.
     pub hashes: Arc<Vec<KeyValueHash>>,
     pub(crate) index: KeyIndex,
     pub(crate) recent: RecentRevisions,
@@ -91,7 +91,8 @@ impl View {
         events::rows(self, start, wait, found)
     }
 
-    /// The encoded pair that an event replaced (`prev_kv`). `None` if there was none, or if it is compacted.
+    /// Returns the encoded key-value pair that an event replaced (`prev_kv`), or `None` if there was none or it has
+    /// been compacted.
     pub fn previous(&self, event: &Event, wait: Wait) -> Result<Option<bytes::Bytes>, Error> {
         events::previous(self, event, wait)
     }
@@ -133,7 +134,7 @@ impl ViewSource {
         }
     }
 
-    /// Replaces the current view. The store does this at each publication.
+    /// Replaces the current view. The store calls this whenever it publishes a new view.
     pub fn swap(&self, view: Arc<View>) {
         self.current.store(view);
     }

@@ -131,13 +131,13 @@ impl Records {
         Records::from_names(disk, dir, &names)
     }
 
-    /// Reads from the segment that holds the entry after `index`. Takes no lock.
+    /// Starts reading at the segment that holds the entry after `index`. This doesn't lock any files.
     pub fn open_from(disk: &dyn Disk, dir: &Path, index: LogIndex) -> Result<Records, Error> {
         let names = segments_from(disk, dir, index)?;
         Records::from_names(disk, dir, &names)
     }
 
-    /// Reads from a record that an earlier scan has found.
+    /// Starts reading at `at`, the position of a record that an earlier scan found.
     pub(crate) fn open_at(disk: &dyn Disk, dir: &Path, at: &Position) -> Result<Records, Error> {
         let mut names = segments(disk, dir)?;
         names.retain(|name| *dir.join(name.to_string()) >= *at.path);

@@ -112,8 +112,8 @@ pub(crate) fn decode_state(bytes: &[u8]) -> Result<HardState, Malformed> {
             (1, Value::Varint(value)) => state.term = Term(value),
             (2, Value::Varint(value)) => state.vote = MemberId(value),
             (3, Value::Varint(value)) => state.commit = LogIndex(value),
-            // A hard state never has bytes in field 4, but an entry keeps its payload there. Such a record is really an
-            // entry with a corrupted record type, which the checksum cannot detect.
+            // A hard state never has bytes in field 4, whereas an entry keeps its payload there. A record with bytes in
+            // that field is therefore really an entry whose record type is corrupted, which the checksum cannot detect.
             (1..=3, _) | (4, Value::Bytes(_)) => return Err(Malformed),
             _ => {}
         }
@@ -378,8 +378,8 @@ mod tests {
 
     #[test]
     fn valid_protobuf_is_decoded_and_invalid_protobuf_is_an_error() {
-        // The fields are out of order, one is repeated (the last value counts), and unknown ones have every wire
-        // type.
+        // This message has its fields out of order, repeats one of them (the last value counts), and includes unknown
+        // fields of every wire type.
         let state = [
             0x18, 7, 0x10, 1, 0x10, 2, 0x25, 0, 0, 0, 0, 0x29, 0, 0, 0, 0, 0, 0, 0, 0, 0x33, 0x08, 1, 0x34,
             0x3a, 2, 1, 2,

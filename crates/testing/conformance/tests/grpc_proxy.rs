@@ -50,7 +50,8 @@ impl Drop for Proxy {
     }
 }
 
-/// Read-only requests, which give the same responses in whatever order they are sent.
+/// Requests that change nothing (reads, and writes that fail), so their responses don't depend on the order in which
+/// they are sent.
 fn reads() -> Vec<Question> {
     let mut questions: Vec<Question> = [
         ("etcdserverpb.KV/Range", r#"key: "a""#),

@@ -202,12 +202,13 @@ impl Faults {
         self.mean.mul_f64(0.2 + 1.6 * rng.f64())
     }
 
-    /// Draws how the machine crashes. `None` means that only the process is killed.
+    /// Picks a random way for the machine to crash. The result is always `Some`.
     pub fn crash_mode(&self, rng: &mut fastrand::Rng) -> Option<CrashMode> {
         rng.choice(CrashMode::ALL)
     }
 
-    /// Whether the member of a node may exit because of a failed sync. Each failed sync excuses one exit.
+    /// Whether this node's disk has failed a sync, which allows its member to exit. This clears the node's recorded
+    /// failures, so they excuse only one exit.
     pub fn take_failed_sync(&mut self, node_index: usize) -> bool {
         let before = self.failed_syncs.len();
         self.failed_syncs.retain(|other| *other != node_index);
@@ -354,7 +355,7 @@ fn pause_process(sim: &mut Simulation, node_index: usize) {
     sim.nodes[node_index].paused_until = sim.now + span;
 }
 
-/// Blocks one stage or the thread pool of a member while the others continue.
+/// Blocks one of a member's stages, or its thread pool, while the rest of the member keeps running.
 fn stall(sim: &mut Simulation, node_index: usize) {
     let stages = [Stage::Apply, Stage::Apply, Stage::Job, Stage::Backend, Stage::Wal];
     let Some(stage) = sim.rng.choice(stages) else {
@@ -573,9 +574,10 @@ pub(crate) fn add_learner(sim: &mut Simulation) {
     let Some((_, members)) = members(sim) else {
         return;
     };
-    // Look for a member that an earlier request added, although its response was lost. We may only start it if it has
-    // never run, because a member must not come back with an empty disk (etcd: "has already been bootstrapped"). We
-    // also check in the model that it hasn't been removed, since the running members may not know that yet.
+    // An earlier request may have added the member even though we never got the response, so look for it first. We may
+    // only start that member if it has never run, because a member must not come back with an empty disk (etcd: "has
+    // already been bootstrapped"). We also check in the model that it hasn't been removed, since the running members
+    // may not know that yet.
     let removed = &sim.state_checker.model.cluster.membership.removed;
     let added = |member: &&member::MemberInfo| {
         let is_new = member.client_urls.is_empty() && !removed.contains(&member.id);

@@ -157,7 +157,8 @@ impl Store {
         Some(change)
     }
 
-    /// The events for a watcher of one key, or of the whole queue if it has a range.
+    /// Returns the events for `watcher`. A watcher of a single key gets that key's events, and a watcher of a range
+    /// gets the events of the lock's whole queue.
     pub fn events(&self, watcher: &pb::WatchCreateRequest) -> Vec<Event> {
         let first = self
             .history

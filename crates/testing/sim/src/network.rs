@@ -6,13 +6,13 @@ use std::time::Duration;
 /// The present state of the network.
 #[derive(Clone, Debug)]
 pub struct Network {
-    /// One-way cuts, from the first node to the second.
+    /// The links that are cut, as `(from, to)` pairs of nodes. Each pair blocks only that direction.
     pub cut: BTreeSet<(usize, usize)>,
     /// The probability that a message is lost.
     pub loss: f64,
     /// The probability that a message is duplicated.
     pub duplicate: f64,
-    /// The normal maximum of a message's delay.
+    /// The longest delay of an ordinary message. `slow` and `backlog` can delay a message further.
     pub delay_max: Duration,
     /// The probability that a message takes ten times as long.
     pub slow: f64,

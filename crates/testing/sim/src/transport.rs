@@ -11,7 +11,7 @@ use crate::hash_requests::HashRequest;
 use crate::leader_requests::LeaderCall;
 use crate::simulation::{Event, Simulation};
 
-/// The end of a snapshot transfer.
+/// The event that occurs when a snapshot transfer ends, whether or not it is complete.
 pub(crate) struct SnapshotArrival {
     from: usize,
     incarnation: u64,
@@ -225,8 +225,8 @@ impl Simulation {
         let mut in_context = arrived;
         let mut after = Duration::ZERO;
         if self.faults.has_slow_member && !self.settling && self.rng.u8(0..3) == 0 {
-            // Tell the sender late how the snapshot transfer ended, and sometimes report a failure although the
-            // snapshot arrived.
+            // Delay the report that tells the sender how the transfer ended, and sometimes report a failure even though
+            // the snapshot arrived.
             after = Duration::from_millis(self.rng.u64(1..2500));
             in_context = arrived && self.rng.u8(0..3) > 0;
             self.trace.count(Counter::SnapshotReportsDelayed);

@@ -30,7 +30,8 @@ const USED_PERCENT_MAX: u64 = 90;
 pub(super) struct AlarmChecks {
     /// When the next check is due. `None` while no alarm is raised.
     check_at: Option<Instant>,
-    /// Since when every check has found free space. A check that finds none resets this to `None`.
+    /// The start of the current unbroken series of checks that found free space. A check that finds no space resets
+    /// this to `None`.
     space_since: Option<Instant>,
     /// Alarms that came with a restored snapshot. They describe the old cluster, even if the member IDs are the same.
     inherited: Vec<AlarmMember>,

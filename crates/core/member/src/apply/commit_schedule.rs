@@ -45,7 +45,7 @@ pub(super) struct CommitSchedule {
     /// Whether proposals are refused because too many bytes are pending.
     overloaded: bool,
     snapshot_index: LogIndex,
-    /// The size of the applied entries after the newest snapshot file.
+    /// The total size of the entries applied since the newest snapshot file.
     applied_bytes: u64,
     /// The part of `applied_bytes` that the next snapshot file covers.
     covered_bytes: u64,

@@ -104,8 +104,8 @@ impl ApplyStage {
     /// Proposes the revocations and checkpoints that are due.
     pub(super) fn step_leases(&mut self, router: &dyn Router) {
         let proposals = self.replica.lessor.poll(self.now);
-        // With authentication, a revocation needs a user who may write the keys of the lease (etcd:
-        // server/auth/store.go, WithRoot).
+        // When authentication is enabled, revoking a lease requires write permission on its keys, so we propose
+        // revocations as root (etcd: server/auth/store.go, WithRoot).
         let root = self.replica.machine.auth().is_enabled().then(|| RequestHeader {
             username: "root".to_owned(),
             auth_revision: self.replica.machine.auth().revision(),

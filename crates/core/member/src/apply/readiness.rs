@@ -28,8 +28,8 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 /// How long a cluster's first leader waits for the cluster and storage versions to be set before it serves anyway.
 const VERSIONS_PATIENCE: Duration = Duration::from_secs(1);
 
-/// A member that still has no leader or no disk space after this long accepts clients, so that they can query its
-/// status.
+/// If a member still has no leader or no disk space after this long, it accepts clients anyway, so that they can query
+/// its status.
 const READABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// A member that has a leader but applies nothing for this long is considered stuck, for example because the leader's
@@ -46,12 +46,13 @@ pub(super) struct Readiness {
     /// and storage versions are set, or at this deadline if that comes first.
     ready_by: Option<Instant>,
     readable_at: Option<Instant>,
-    /// The applied index, and when it was first seen.
+    /// The applied index, and the time at which we first saw it at that value.
     progress: (LogIndex, Instant),
 }
 
 impl Readiness {
-    /// `has_served` is false for a new member, which has no data to offer and so never accepts clients early.
+    /// `has_served` is false for a new member. A new member has no data to offer, so it never accepts clients before it
+    /// has caught up.
     pub(super) fn new(has_served: bool, now: Instant) -> Readiness {
         Readiness {
             has_caught_up: false,

@@ -15,7 +15,8 @@ use types::LogIndex;
 /// can therefore be skipped without decoding.
 const HEADER_FIRST: u8 = 0xa2;
 
-/// Tracks which WAL entries need which etcd release, because such entries keep an older release from starting.
+/// Tracks the oldest etcd release that can read the entries in the WAL. A release can't start if the WAL has entries
+/// that are too new for it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VersionWindow {
     /// For each etcd release, the index of the last entry that older releases cannot read.

@@ -15,9 +15,9 @@ use state_machine::Caller;
 use super::Frontend;
 use super::identity::auth_of;
 
-/// A request without a login that is at most this many bytes is proposed, and only refused when its entry is applied.
-/// etcd does the same, so clients get the same errors. Such a small request takes little more space in the log than the
-/// entry's own header.
+/// The size limit for proposing a request from a client that hasn't logged in. Up to this size, the request is proposed
+/// and only refused when its entry is applied. etcd does the same, so clients get the same errors. A request this small
+/// takes little more space in the log than the entry's own header.
 const ANONYMOUS_BYTES_MAX: usize = 256;
 
 /// What a method requires of its caller while authentication is on.
@@ -118,9 +118,9 @@ impl Frontend {
 
     /// Whether a request has to wait for up-to-date users and roles (see [`Frontend::confirm_users`]).
     ///
-    /// Privileged requests have to wait, because they are not fully checked again when their entries are applied: at
-    /// most the user's name and role are. Without the wait, a partitioned member would accept such a request from a
-    /// revoked user, and forward it to the leader as soon as it reconnects.
+    /// Privileged requests have to wait, because applying their entries doesn't repeat the full check. At most, it
+    /// checks the user's name and role. Without the wait, a partitioned member would accept a privileged request from a
+    /// revoked user, and forward it to the leader as soon as the partition heals.
     pub(super) fn needs_current_users(&self, method: Method, message: &Bytes, caller: &Caller) -> bool {
         let is_privileged = match method {
             Method::Alarm => Rule::of(method, message) == Rule::Root,

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! directories ─▶ data file (locked) ─▶ WAL, read ─▶ checks that refuse ─▶ WAL, locked and repaired ─▶ stages
-//!                                                   └── nothing is written above this line
+//!                                                   └── the WAL is not written before these pass
 //! ```
 
 mod dirs;

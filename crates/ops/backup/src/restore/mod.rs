@@ -32,7 +32,7 @@ use crate::point::Point;
 use crate::snapshot::Snapshot;
 use replay::Goal;
 
-/// Reads past states from a target.
+/// Restores past states of a cluster from a backup target.
 pub struct Restorer<'a> {
     /// The target and the cluster.
     pub archive: &'a Archive,
@@ -50,7 +50,7 @@ pub struct Restorer<'a> {
 pub struct Restored {
     /// The data, with its index, term and revision.
     pub snapshot: Snapshot,
-    /// The second by which the cluster had reached this state.
+    /// A time, in Unix seconds, by which the cluster had reached this state.
     pub time: i64,
     /// The backup at which the replay began.
     pub base: BackupId,
@@ -61,7 +61,8 @@ pub struct Restored {
     pub is_partial: bool,
 }
 
-/// Whether to stop at the first or the last state with a given revision. These may differ in leases, users and members.
+/// Whether to stop at the first or the last state with a given revision. The two states can differ, because leases,
+/// users and members can change without creating a revision.
 #[derive(Clone, Copy)]
 enum Stop {
     First,
@@ -69,7 +70,8 @@ enum Stop {
 }
 
 impl Restorer<'_> {
-    /// Restores a moment. If a backup is damaged, the replay begins at an older one.
+    /// Restores the state that the cluster had at `moment`. If a backup is damaged, the replay begins at an older
+    /// backup.
     ///
     /// # Errors
     /// Returns [`Error::Unreachable`] if the moment can't be restored, with the reason and the closest moment that can.
@@ -200,7 +202,7 @@ impl Restorer<'_> {
     /// with the same state as proof. The absence of log files proves nothing, because uploads may have failed.
     fn check_unchanged(&self, closest: Point, time: i64) -> Result<(), Error> {
         let inventory = self.inventory;
-        // If the newest log files are lost, the gap also affects every time after them.
+        // If the newest log files are lost, the resulting gap has no end, so it covers any time from its start onwards.
         let lost_end = inventory.stranded().filter(|end| end.index > closest.index);
         let gap = inventory.gaps().into_iter().find(|gap| {
             (gap.from.time..gap.to.time).contains(&time) || Some(gap.to) == lost_end && gap.from.time <= time
@@ -368,8 +370,9 @@ impl Restorer<'_> {
                 .is_some_and(|manifest| manifest.comparison.is_contradicted())
         });
         for (point, entry) in bases {
-            // Check that the log files really continue this backup. After `--force-new-cluster`, the log files may
-            // branch off before the old history's last backup, which then doesn't belong to their history.
+            // Check that the log files really continue this backup. After `--force-new-cluster`, the new history may
+            // branch off at a point before the old history's last backup. That backup is then no valid starting point
+            // for the new log files.
             match Entries::new(self.archive, &span.files, *point, |file| self.open(file)).next_entry() {
                 Err(Error::Fork { .. }) => {
                     notes.push(format!(

@@ -50,7 +50,8 @@ pub(super) const COMMIT: Check = Check {
     },
 };
 
-/// For each member, the 99th percentile of a histogram in seconds, and a phrase for the period that it covers.
+/// Returns each member's 99th percentile for a histogram, in seconds. A phrase such as "since startup" says which
+/// period was measured.
 fn percentiles<'a>(cluster: &'a Cluster, histogram: &str) -> impl Iterator<Item = Timed<'a>> {
     cluster.measured().map(move |(member, metrics)| {
         let found = metrics.p99(histogram, "")?;
@@ -66,7 +67,8 @@ fn percentiles<'a>(cluster: &'a Cluster, histogram: &str) -> impl Iterator<Item 
     })
 }
 
-/// A member with its 99th percentile in seconds and the period that this covers, or `None` if it has too few samples.
+/// A member, its 99th percentile latency in seconds, and a description of the period that was measured. `None` if the
+/// member has too few samples.
 type Timed<'a> = Option<(&'a Member, f64, &'static str)>;
 
 fn slow<'a>(

@@ -406,7 +406,7 @@ pub(super) const ELECTIONS: Check = Check {
                 )
             })
         })?;
-        // All members see the same changes, so one finding is enough.
+        // All members see the same leader changes, so one finding is enough.
         findings.truncate(1);
         Some(findings)
     },

@@ -114,8 +114,8 @@ pub const CHECKS: &[Check] = &[
     members::MANY,
 ];
 
-/// The checks that compare members or send requests to them. A single member can't run these, so `GET /doctor` leaves
-/// them out.
+/// The checks that compare members or send requests to them. A member can't run these on its own, so `GET /doctor`
+/// leaves them out.
 const ONLY_CLUSTER: &[Check] = &[
     members::UNCHECKED,
     members::RUNS_ETCD,
@@ -164,7 +164,7 @@ const ALSO_PREFLIGHT: &[Check] = &[
     safety::PEER_ACCESS,
 ];
 
-/// The subject of a report, which selects the checks.
+/// What a report examines. This determines which checks are run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// All members, as a client sees them.

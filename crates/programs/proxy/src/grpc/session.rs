@@ -1,4 +1,4 @@
-//! A lease of the proxy itself, which it renews as long as it can (client/v3/concurrency/session.go).
+//! A lease that the proxy holds for itself and keeps renewing for as long as it can (client/v3/concurrency/session.go).
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -15,7 +15,7 @@ use types::{MemberId, Revision};
 use super::Driver;
 use crate::peer_codec;
 
-/// Decodes a response; `None` if the next URL should be tried.
+/// A function that decodes a response. It returns `None` if the response is unusable and the next URL should be tried.
 type ReadResponse<T> = Arc<dyn Fn(&HttpResponse) -> Option<T> + Send + Sync>;
 
 /// Called once with the usable response, or with `None`.

@@ -104,7 +104,7 @@ impl Front {
         Some(waiting)
     }
 
-    /// Delivers all messages, and returns when the frontend next needs a tick.
+    /// Delivers all queued messages to the frontend. Returns the time at which the frontend next needs a tick.
     fn round(&self, messages: &mut Vec<FromMember>) -> Option<Instant> {
         let (mut raft, mut apply) = (Vec::new(), Vec::new());
         let mut frontend = self.frontend.borrow_mut();

@@ -10,7 +10,7 @@ use member::frontend::StreamedResponse;
 use super::sender::Sender;
 use crate::front_thread::{Front, PieceSink};
 
-/// Sends the message and ends the call. If this stops early, dropping `sender` resets the stream.
+/// Sends a response piece by piece and then ends the call. If sending stops early, dropping `sender` resets the stream.
 pub(super) async fn send(front: Rc<Front>, mut sender: Sender, pieces: Box<StreamedResponse>) {
     sender.send(Piece::only_prefix(pieces.total_bytes()));
     if front

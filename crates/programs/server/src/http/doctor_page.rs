@@ -211,7 +211,8 @@ fn examine(common: &Common) -> Examination {
 }
 
 fn host(common: &Common) -> doctor::Host {
-    // Don't compare with the backups until the member has caught up, since until then it is normal to be behind them.
+    // Don't compare the member's data with the backups until it has caught up. Before that, it is normal for its data
+    // to be older than the backups.
     let backups = common.backups.as_ref().filter(|_| common.shared.is_ready());
     doctor::Host {
         earlier_data: backups

@@ -1,5 +1,5 @@
-//! Runs a range of seeds. No run may violate a rule, all runs together must reach every coverage goal, and a seed must
-//! repeat its run exactly. The long form is `cargo xtask sim`.
+//! Runs a range of seeds. No run may violate a rule, all runs together must reach every coverage goal, and running a
+//! seed again must give exactly the same run. To run many more seeds, use `cargo xtask sim`.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;

@@ -1,4 +1,4 @@
-//! Collects facts from the HTTP pages of members. These need neither a leader nor a login.
+//! Collects facts from the members' HTTP pages, which can be fetched without a leader or a login.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

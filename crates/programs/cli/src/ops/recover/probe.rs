@@ -1,5 +1,5 @@
-//! Looks for running members at all known URLs. The pages that it reads need neither a leader nor a login, and etcd has
-//! them as well.
+//! Looks for running members at all known URLs. It uses only HTTP endpoints that etcd serves too, and can find a member
+//! without a leader or a login.
 
 use std::collections::BTreeMap;
 use std::io;

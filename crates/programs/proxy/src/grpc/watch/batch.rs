@@ -48,8 +48,8 @@ pub struct Batch {
     events: Vec<Event>,
     /// The lazily encoded events for each combination of options, indexed by `Options::number`.
     encoded: [OnceCell<Bytes>; 8],
-    /// Who pays for the memory of the encoded events when several watchers share this batch: the proxy-wide budget,
-    /// along with the number of those watchers. `None` if the batch isn't shared.
+    /// If several watchers share this batch, this holds the proxy-wide budget that the encoded events are charged to,
+    /// and the number of those watchers. `None` if the batch isn't shared.
     pub payer: Option<(Budget, usize)>,
 }
 

@@ -386,7 +386,8 @@ fn header(revision: i64) -> Option<ResponseHeader> {
 }
 
 /// Waits for the proxy to open a watch with an explicit start revision, and returns the call and that revision. If the
-/// proxy first tries "from now", the member claims to be too far ahead for that.
+/// proxy first tries a watch without a start revision, the fake member reports a much later revision. That forces the
+/// proxy to retry with an explicit one.
 async fn watched(member: &mut FakeMember) -> (Call, i64) {
     match next_watch(member).await {
         (mut call, 0) => {

@@ -189,7 +189,7 @@ fn debug_binary() -> Result<PathBuf, String> {
     Ok(target().join("debug/mainstay"))
 }
 
-/// Builds the binary that users run, for benchmarks and the long forms of black-box tests.
+/// Builds the release binary, which benchmarks and the long versions of the black-box tests use.
 fn release_binary() -> Result<PathBuf, String> {
     // Leave out `--package`, so that cargo enables the same features as for `cargo run --release` and can reuse that
     // build.
@@ -197,8 +197,8 @@ fn release_binary() -> Result<PathBuf, String> {
     Ok(target().join("release/mainstay"))
 }
 
-/// The command `cargo test` with these arguments. It always selects the whole workspace, because another selection
-/// would have other features and build everything again.
+/// Builds a `cargo test` command with these arguments. It always selects the whole workspace, because selecting fewer
+/// packages would enable different features and make cargo rebuild everything.
 fn cargo_test(args: &[&str]) -> Command {
     let mut command = Command::new("cargo");
     command

@@ -43,7 +43,8 @@ pub fn insert(source: &str, mutants: &[&Mutant]) -> Result<String, String> {
     Ok(changed)
 }
 
-/// The body of the innermost function that contains a range of bytes, without its braces.
+/// Finds the innermost function that contains the byte range `place`, and returns the range of its body without the
+/// braces.
 fn body_around(source: &str, place: Range<usize>) -> Option<Range<usize>> {
     source[..place.start].rmatch_indices("fn ").find_map(|(at, _)| {
         let before = source[..at].rsplit('\n').next()?;

@@ -54,7 +54,7 @@ pub fn views() {
 }
 
 /// A follower applies a committed entry while it is still syncing that entry to its WAL. It must not commit the data
-/// file until both have finished.
+/// file until it has both applied and synced the entry.
 pub fn durable_index() {
     let member = |name: &str| InitialMember {
         name: name.to_owned(),

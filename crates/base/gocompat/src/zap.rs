@@ -31,7 +31,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// Starts a line that was logged at `caller`.
+    /// Starts a log line. `caller` is the place in the source code that logged it.
     pub fn new(style: Style, level: &str, time: SystemTime, caller: &Location<'_>, text: &str) -> Line {
         let (time, file, number) = (timestamp(time), short(caller.file()), caller.line());
         let head = match style {

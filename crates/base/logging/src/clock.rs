@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use gocompat::zap::timestamp;
 
-/// A time with milliseconds that is valid in a file name: `2006-01-02T15-04-05.000`.
+/// Formats a time, to the millisecond, for use in a file name: `2006-01-02T15-04-05.000`.
 pub fn for_names(time: SystemTime) -> String {
     let text = timestamp(time).replace(':', "-");
     // Cut off the microseconds and the `Z`.

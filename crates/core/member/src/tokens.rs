@@ -50,7 +50,7 @@ impl Tokens {
         millis(now + self.ttl)
     }
 
-    /// The user may use this token from now on.
+    /// Makes `token` a valid token for `user`.
     pub fn grant(&self, user: Bytes, token: String, now: Instant) {
         let mut granted = self.granted.write().unwrap_or_else(PoisonError::into_inner);
         if granted.by_text.len() >= granted.sweep_at.max(SWEEP_MIN) {
@@ -73,7 +73,8 @@ impl Tokens {
         }
     }
 
-    /// The user to whom the token was granted, unless it has expired.
+    /// Returns the token's user and extends the token's lifetime. Returns `None` if the token is unknown or has
+    /// expired.
     pub fn use_token(&self, token: &str, now: Instant) -> Option<Bytes> {
         let granted = self.granted.read().unwrap_or_else(PoisonError::into_inner);
         let grant = granted.by_text.get(token)?;

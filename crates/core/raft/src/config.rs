@@ -13,7 +13,8 @@ pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 2;
 pub struct Config {
     /// The ID of this member; never [`MemberId::NONE`].
     pub id: MemberId,
-    /// The election timeout in ticks. A member campaigns after a random `n` to `2n - 1` ticks without a leader.
+    /// The election timeout in ticks. If this is `n`, a member campaigns after a random number of ticks without a
+    /// leader, between `n` and `2n - 1`.
     pub election_ticks: u32,
     /// The number of ticks between two heartbeats of a leader; less than `election_ticks`.
     pub heartbeat_ticks: u32,
@@ -87,8 +88,8 @@ impl Config {
     }
 }
 
-/// The longest election timeout, which is one day at a tick per millisecond. The limit keeps tick arithmetic from
-/// overflowing.
+/// The longest allowed election timeout, in ticks. With a tick of one millisecond, this is one day. The limit keeps
+/// tick arithmetic from overflowing.
 const ELECTION_TICKS_MAX: u32 = 86_400_000;
 
 /// The state that a member finds on its disk when it starts. All fields are zero for a member that joins a running
@@ -120,14 +121,14 @@ pub struct Restored {
     /// The membership at the point from which the member restarts: either the snapshot, or the last entry applied to
     /// the data file.
     pub conf_state: ConfState,
-    /// The index of the snapshot that the entries continue.
+    /// The index of the snapshot. `entries` starts right after it.
     pub snapshot_index: LogIndex,
     /// The term of the entry at `snapshot_index`.
     pub snapshot_term: Term,
     /// The entries after the snapshot, without a gap. All of them are durable.
     pub entries: Vec<Entry>,
-    /// The last applied entry. Only later entries are delivered as committed. A value below `snapshot_index` is raised
-    /// to it.
+    /// The index of the last applied entry. Only later entries are delivered as committed. If this is below
+    /// `snapshot_index`, we use `snapshot_index` instead.
     pub applied: LogIndex,
 }
 

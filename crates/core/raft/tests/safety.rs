@@ -660,7 +660,7 @@ impl Cluster {
     ///
     /// 1. A leader removes itself, and commits the removal with the last quorum that it needs.
     /// 2. It crashes before any other member learns of the commit.
-    /// 3. The others still need its vote for a quorum. It has the longer raft log, and refuses.
+    /// 3. The others still need its vote for a quorum, but it refuses to vote for them because its raft log is longer.
     fn is_stranded(&self) -> bool {
         let members = self.members();
         self.nodes

@@ -1,8 +1,8 @@
 //! Transcripts: commands to a cluster and their expected output, with one file per subject in `transcripts/`.
 //!
-//! A block has the commands, a line `----`, and the expected output up to an empty line. `Stage::command` explains the
-//! commands. `UPDATE_TRANSCRIPTS=1 cargo test -p raft transcripts::` writes the actual output into the files; read the
-//! difference before you commit it.
+//! Each block in a file consists of commands, a `----` line, and the expected output, which ends at the next empty
+//! line. `Stage::command` explains the commands. `UPDATE_TRANSCRIPTS=1 cargo test -p raft transcripts::` writes the
+//! actual output into the files. Review the diff before you commit it.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeMap;
@@ -74,7 +74,7 @@ impl Stage {
                 self.nodes.insert(member_id(id), node);
                 self.node(id).start(Restart::FromSnapshot);
             }
-            // crash 1 N: member 1 stops, and its first N writes that were under way reach the disk.
+            // `crash ID N` crashes a member. Of its writes that are still in progress, the first N reach the disk.
             ["crash", id, whole] => self.node(id).crash(number(whole) as usize, 0),
             ["start", id] => self.node(id).start(Restart::FromSnapshot),
             ["campaign", id] => self.node(id).raft().campaign(),
@@ -364,7 +364,7 @@ fn parse_entry(text: &str) -> Entry {
     }
 }
 
-/// Runs one file. Returns the file with the actual output.
+/// Runs the commands in a transcript. Returns the transcript with each expected output replaced by the actual output.
 fn run_transcript(text: &str) -> String {
     let mut stage = Stage::default();
     let mut told = String::new();

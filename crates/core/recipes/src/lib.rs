@@ -73,7 +73,7 @@ impl Call {
         Call::new(acquire, request.lease == 0)
     }
 
-    /// Changes the leader's value. Fails if the request names no leader.
+    /// Changes the leader's value. Fails if the request has no leader key.
     pub fn proclaim(request: ProclaimRequest) -> Result<Call, Status> {
         let leader = request.leader.ok_or(MISSING_LEADER_KEY)?;
         let needs_lease = leader.lease == 0;
@@ -86,7 +86,7 @@ impl Call {
         ))
     }
 
-    /// Ends a leadership, if the caller still has it. Fails if the request names no leader.
+    /// Gives up the leadership of an election, if the caller still holds it. Fails if the request has no leader key.
     pub fn resign(request: ResignRequest) -> Result<Call, Status> {
         let leader = request.leader.ok_or(MISSING_LEADER_KEY)?;
         Ok(Call::new(Release::resign(leader), false))

@@ -9,7 +9,7 @@ use types::LeaseId;
 /// The longest TTL of a lease, in seconds.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
-/// A lease as of the last entry.
+/// The state of a lease after the last applied entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     /// The TTL that was granted, in seconds.
@@ -94,7 +94,7 @@ impl Leases {
             self.detach_from(key, before);
         }
         if let Some(lease) = self.by_id.get_mut(&id) {
-            // Copied, so that the lease does not keep the whole request in memory.
+            // Copy the key, so that the lease does not keep the whole request in memory.
             let key = Bytes::copy_from_slice(key);
             lease.keys.insert(key.clone());
             self.by_key.insert(key, id);

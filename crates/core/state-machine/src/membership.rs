@@ -51,7 +51,7 @@ impl Member {
         }
     }
 
-    /// The member in a row of the data file.
+    /// Converts a row of the data file into a `Member`.
     pub fn from_row(row: schema::Member) -> Member {
         Member {
             id: row.id,
@@ -78,7 +78,7 @@ impl Member {
     }
 }
 
-/// The membership as of one entry. Readers share it through an `Arc`.
+/// The cluster's membership at one point in the raft log. Readers share it through an `Arc`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The members by ID.
@@ -255,7 +255,7 @@ impl ChangeContext {
         out
     }
 
-    /// Decodes the context of an entry.
+    /// Decodes the JSON context of a membership change entry.
     pub fn from_json(data: &[u8]) -> Result<ChangeContext, String> {
         let mut object = Object::parse(data)?;
         Ok(ChangeContext {

@@ -92,7 +92,7 @@ pub fn put_message(out: &mut Vec<u8>, number: u32, message: &[u8]) {
     out.put_slice(message);
 }
 
-/// Appends key and length of field `number`, for a message of this length.
+/// Appends the tag and the length prefix of field `number`, whose content is a message of `length` bytes.
 #[inline]
 pub fn put_prefix(out: &mut Vec<u8>, number: u32, length: usize) {
     encode_key(number, WireType::LengthDelimited, out);

@@ -242,8 +242,8 @@ fn a_membership_repair_is_stored_in_the_data_file() {
         zombies: zombies.iter().copied().map(MemberId).collect(),
     };
     assert!(find(&rig, &[MEMBER.0, 11], &[10]).is_empty());
-    // If raft has a member as a learner and the data file as a voter, we leave it alone. No etcd release is known to
-    // cause that state.
+    // If a member is a learner according to raft but a voter according to the data file, we leave it alone. No etcd
+    // release is known to cause that state.
     assert!(find(&rig, &[MEMBER.0], &[10, 11]).is_empty());
     assert!(find(&rig, &[], &[]).is_empty());
     // Raft knows member 12, which the data file lacks. In that case promotions are still repaired, but no member is

@@ -23,7 +23,8 @@ const UNDECODABLE: Error = Error::new(Reason::Compression, "a header block canno
 pub struct HeaderBlock(pub(crate) Vec<u8>);
 
 impl HeaderBlock {
-    /// The headers of a response with this HTTP status. Trailers begin with [`HeaderBlock::default`].
+    /// Starts the headers of a response with this HTTP status. To build trailers, start from [`HeaderBlock::default`]
+    /// instead.
     pub fn response(status: u16) -> HeaderBlock {
         HeaderBlock::default().with(":status", status.to_string())
     }

@@ -40,8 +40,8 @@ impl Route {
         self.path()[1..].rsplit_once('/').unwrap_or_default()
     }
 
-    /// Finds the method at `path`, among the methods that etcd's release `line` (such as 3.6) has. The error texts are
-    /// grpc-go's.
+    /// Finds the method at `path`, considering only the methods that exist in the given etcd release line (such as
+    /// 3.6). The error messages match those of grpc-go.
     pub fn find(path: &str, line: ReleaseLine) -> Result<Route, Status> {
         if let Some(method) = Method::from_path(path) {
             // `RangeStream` was added in etcd 3.7. When acting as an older release, we report it as an unknown method.
@@ -97,7 +97,7 @@ pub enum Recipe {
     Proclaim,
     /// Returns the leader.
     Leader,
-    /// Reports the leader and its successors.
+    /// Streams the current leader and every later change of leader.
     Observe,
     /// Ends the leadership.
     Resign,
@@ -137,7 +137,7 @@ impl Recipe {
     }
 }
 
-/// The error for an unknown path: grpc-go server.go handleStream.
+/// The error for an unknown path, worded as in grpc-go (server.go, handleStream).
 fn unknown(path: &str) -> Status {
     let Some((service, method)) = path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) else {
         return Status::with(Code::Unimplemented, format!("malformed method name: {path:?}"));

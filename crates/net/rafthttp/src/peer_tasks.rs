@@ -14,8 +14,8 @@ use crate::shared::Shared;
 pub(crate) struct PeerTasks<Handles>(BTreeMap<MemberId, (Arc<Peer>, Handles)>);
 
 impl<Handles> PeerTasks<Handles> {
-    /// Starts the tasks for `peer`. If an earlier `Peer` with the same ID still has tasks, it is returned, and the
-    /// caller must stop them.
+    /// Starts the tasks for `peer`. If an earlier `Peer` with the same ID still has tasks, returns that `Peer` and its
+    /// task handles, and the caller must stop those tasks.
     ///
     /// Does nothing if `peer` has been replaced or removed in the meantime, because its tasks would push out those of
     /// the newer `Peer`.

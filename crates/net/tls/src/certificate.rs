@@ -49,7 +49,8 @@ impl Names {
         })
     }
 
-    /// Checks that the certificate is valid for an address. The error is Go's (`Certificate.VerifyHostname`).
+    /// Checks that the certificate is valid for an IP address. The error text is the same as that of Go's
+    /// `Certificate.VerifyHostname`.
     pub fn check_ip(&self, ip: IpAddr) -> Result<(), String> {
         if self.ips.contains(&ip) {
             return Ok(());
@@ -88,7 +89,7 @@ pub fn common_name(der: &CertificateDer<'_>) -> String {
     }
 }
 
-/// When a certificate expires, in seconds since 1970. `None` if it is invalid.
+/// When a certificate expires, in seconds since 1970. `None` if the certificate can't be parsed.
 pub fn expiry(der: &CertificateDer<'_>) -> Option<i64> {
     let (_, cert) = X509Certificate::from_der(der).ok()?;
     Some(cert.validity().not_after.timestamp())

@@ -17,7 +17,7 @@ use crate::files;
 /// thread that also serves clients.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// The revocation list, or the error that kept it from being read at the start.
+/// The revocation list, or the error that prevented us from reading it at startup.
 pub(crate) type Revocations = Result<Arc<RevokedSerials>, Error>;
 
 /// The serial numbers of revoked certificates.
@@ -25,7 +25,8 @@ pub(crate) type Revocations = Result<Arc<RevokedSerials>, Error>;
 pub(crate) struct RevokedSerials(HashSet<Box<[u8]>>);
 
 impl RevokedSerials {
-    /// Reads one list in DER, or all lists of a PEM file, the format that openssl writes.
+    /// Reads a file that holds either one revocation list in DER format, or one or more in PEM format (which is what
+    /// openssl writes).
     pub(crate) fn read(file: &str) -> Result<RevokedSerials, Error> {
         RevokedSerials::parse(&files::read(Path::new(file), FILE_BYTES_MAX)?)
     }
@@ -55,7 +56,8 @@ impl RevokedSerials {
         }
     }
 
-    /// Returns the serial number of the first certificate that is revoked or invalid.
+    /// Finds the first certificate that is revoked or can't be parsed. Returns its serial number, or "unknown" if it
+    /// can't be parsed.
     pub(crate) fn find(&self, shown: &[&CertificateDer<'_>]) -> Option<String> {
         shown.iter().find_map(|der| match X509Certificate::from_der(der) {
             Ok((_, cert)) => {

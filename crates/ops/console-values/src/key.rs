@@ -5,7 +5,7 @@ use crate::{schema, text};
 /// The usual values of the API server's `--etcd-prefix`.
 pub const KUBERNETES_ROOTS: [&str; 3] = ["/registry/", "/kubernetes.io/", "/openshift.io/"];
 
-/// OpenShift uses OAuth tokens as key names below these prefixes. They are sorted.
+/// The prefixes under which OpenShift uses OAuth tokens as key names. The list is sorted.
 pub const SECRET_NAME_PREFIXES: [&str; 2] = [
     "/openshift.io/oauth/accesstokens/",
     "/openshift.io/oauth/authorizetokens/",
@@ -32,7 +32,8 @@ pub fn has_secret_name(key: &[u8]) -> bool {
     SECRET_NAME_PREFIXES.iter().any(has)
 }
 
-/// The object that a Kubernetes key holds, such as "Pod web-1 in shop". `None` for other keys.
+/// A title for the Kubernetes object stored under `key`, such as "Pod web-1 in shop". `None` if it isn't a Kubernetes
+/// key.
 pub fn title(key: &[u8]) -> Option<String> {
     let path = below_root(key).filter(|path| text::is_name(path))?;
     let (resource, rest) = path.split_once('/')?;

@@ -14,8 +14,8 @@ use crate::text;
 /// The first bytes of an object (Kubernetes: apimachinery/pkg/runtime/serializer/protobuf).
 pub(crate) const MAGIC: &[u8] = b"k8s\0";
 
-/// Decodes an object, and says whether its kind is known. Unknown fields have their numbers as names. `None` if the
-/// object is damaged or too large.
+/// Decodes a Kubernetes object, and also returns whether we know its kind. Unknown fields are named by their field
+/// numbers. Returns `None` if the object is damaged or too large.
 pub(crate) fn decode(bytes: &[u8]) -> Option<(Node, bool)> {
     let mut decoder = Decoder {
         fields_left: NODES_MAX,
@@ -182,7 +182,8 @@ impl Decoder {
         }
     }
 
-    /// Guesses the type of a field. Bytes that are neither a message nor text are masked, as no rule can check them.
+    /// Decodes an unknown field by guessing its type. Bytes that are neither a message nor text are masked, because our
+    /// masking rules can't check them for secrets.
     fn unknown(&mut self, wire: Wire<'_>, depth: usize) -> Node {
         let bytes = match wire {
             Wire::Int(value) => return Node::Number(value.into()),

@@ -1,4 +1,4 @@
-//! Golden files, the rules of the mask, and hostile input.
+//! Tests value decoding against golden files, the rules for masking secrets, and the handling of hostile input.
 
 use std::fs;
 use std::io::Write;

@@ -15,7 +15,7 @@ use crate::guard::header;
 /// For each file, its path below `web`, its ETag and its gzipped content.
 const FILES: &[(&str, &str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 
-/// The file at a path below `/console/`.
+/// Serves the static file at `path`, which is relative to `/console/`. Returns `None` if there is no such file.
 pub(crate) fn respond(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let path = if path.is_empty() { "index.html" } else { path };
     // The browser checks the ETag each time, so it never mixes the files of two releases.

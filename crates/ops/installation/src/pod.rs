@@ -16,7 +16,7 @@ const KUBERNETES: &str = "/etc/kubernetes";
 /// Other places where people move a manifest to stop its pod, besides the directories in `/etc/kubernetes`.
 const PARKING: [&str; 3] = ["/root", "/tmp", "/var/tmp"];
 
-/// The pods that the kubelet runs.
+/// Reads the `etcd*` manifests in the kubelet's manifest directory, which describe the static pods that it runs.
 pub(crate) fn launches(machine: Machine<'_>) -> Result<Vec<Result<Launch, Error>>, Error> {
     let files = machine.list(MANIFESTS)?;
     let active = files.iter().filter(|path| file_name(path).starts_with("etcd"));
@@ -54,7 +54,7 @@ pub(crate) fn parked(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     found.filter_map(Result::transpose).collect()
 }
 
-/// Returns `None` if the file is not a pod with a member.
+/// Reads a pod manifest. Returns `None` if the file doesn't describe a pod that runs a member.
 fn read_manifest(machine: Machine<'_>, path: &Path, is_active: bool) -> Result<Option<Launch>, Error> {
     let text = machine.read(path)?.unwrap_or_default();
     let kind = match is_active {

@@ -16,9 +16,11 @@ use crate::exchange::Directories;
 pub struct Remains {
     /// The entries that follow the last entry in the copy of the data, without a gap.
     pub entries: Vec<Entry>,
-    /// The index of the last of these entries, or of the copy's last entry if there are none.
+    /// The index of the last entry in `entries`. If `entries` is empty, the index of the last entry in the copy of the
+    /// data.
     pub reached: LogIndex,
-    /// The highest index that the WAL is known to have had. The entries after `reached` are lost.
+    /// The highest index that the WAL is known to have contained. Any entries after `reached`, up to this index, are
+    /// lost.
     pub end: LogIndex,
     /// Whether the WAL provably belongs to the same history as the copy of the data, because it contains or continues
     /// the copy's last entry.
@@ -28,7 +30,7 @@ pub struct Remains {
     pub is_cut: bool,
     /// The highest commit index in the WAL.
     pub(crate) commit: LogIndex,
-    /// The last request that the copy includes, if the WAL still has it.
+    /// The last request that is included in the copy of the data, if the WAL still has its entry.
     pub(crate) last_request: Option<Entry>,
 }
 
@@ -50,8 +52,8 @@ struct Reader {
     remains: Remains,
     /// The term of the WAL's own entry at the index where the copy of the data ends.
     term_at_base: Option<Term>,
-    /// Whether the entry that we read last is one that we can build on, with no damage since. It must be either the
-    /// last entry in the copy of the data, or the last of `remains.entries`.
+    /// Whether the next entry can be chained directly to the entry that we read last. That requires that we have seen
+    /// no damage since, and that the entry read last is either the base or the last of `remains.entries`.
     is_chained: bool,
     /// If a restore created this WAL, the index of its first snapshot record.
     restored_at: Option<LogIndex>,
@@ -140,8 +142,9 @@ impl Reader {
     fn finish(self) -> Option<Remains> {
         let (mut remains, (index, term)) = (self.remains, self.base);
         let has_other_term = term != Term::ZERO && self.term_at_base.is_some_and(|found| found != term);
-        // A restored cluster starts again at term 1, with data that isn't in any entry, and it may keep all its IDs.
-        // Files from before and after a restore can therefore have matching indexes and terms by pure chance.
+        // A restored cluster starts again at term 1, with data that didn't come from any log entry, and it may keep its
+        // cluster and member IDs. Files from before and after a restore can therefore have matching indexes and terms
+        // by pure chance.
         let may_span_restore = match self.restored_at {
             Some(at) => index < self.newest_snapshot || (term == Term(1)) != (index == at),
             None => term == Term(1) && self.term_at_base.is_some(),
@@ -236,7 +239,7 @@ mod tests {
             ("1@2 2@2 3@2 4@2 5@2 4@3", "4@3 to 4"),
             // Even if intact hard states follow the damage, the damaged part may have held an entry.
             ("1@2 2@2 3@2 4@2 5@2! =3@2 =4@2", "4@2 to 4?"),
-            // The damage hides that a new leader has replaced the entries that weren't committed.
+            // A new leader has replaced the uncommitted entries, but the record that shows this is damaged.
             ("1@2 2@2 3@2 4@2 5@2 4@3! 5@3 6@3 7@3", "to 7"),
             ("1@2 2@2 3@2 4@2 5@2 4@3! =3@3 =4@3 5@3 6@3", "to 6"),
             ("1@2 2@2 3@2 4@2 =4@2 5@2 5@3! =4@3 =5@3", "4@2 to 5?"),

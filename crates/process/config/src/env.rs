@@ -8,12 +8,12 @@ use super::secrets::{HIDDEN, shown_value};
 use super::value;
 use super::{ConfigError, Given, Notice};
 
-/// The variable of a flag, such as `ETCD_DATA_DIR` for `data-dir`.
+/// The name of the environment variable for a flag, such as `ETCD_DATA_DIR` for `data-dir`.
 pub fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Variables that etcd reads although they aren't flags, so they don't cause a warning.
+/// Environment variables that etcd reads even though they don't correspond to any flag. We don't warn about these.
 const KNOWN: [&str; 2] = ["ETCD_VERIFY", "ETCD_UNSUPPORTED_ARCH"];
 
 /// Reads settings from variables. Like in etcd, it is an error to set both a flag and its variable, and an unknown

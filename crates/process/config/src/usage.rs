@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction};
 
 use super::table::FLAGS;
 
-/// The usage lines. They precede the flags in the help text, and follow an error on the command line.
+/// The usage summary. It is printed before the flags in the help text, and after the message for a command-line error.
 pub const USAGE: &str = "Usage:
 
   etcd [flags]
@@ -68,7 +68,7 @@ pub fn similar_flag(unknown: &str) -> Option<String> {
     error.get(ContextKind::SuggestedArg).map(ToString::to_string)
 }
 
-/// The text of `--version`. The first line is etcd's, because programs parse it.
+/// The output of `--version`. The first line has the same format as etcd's, because programs parse it.
 pub fn version(line: ReleaseLine) -> String {
     format!(
         "etcd Version: {}\nGit SHA: {}\nMainstay Version: {}\nOS/Arch: {}/{}\n",

@@ -26,7 +26,8 @@ const QUEUE_MAX: usize = 2048;
 const BATCH_MAX: usize = 512;
 /// How long a span may wait for its batch to fill up.
 const BATCH_DELAY: Duration = Duration::from_secs(5);
-/// How long the collector may take for a request: exporters/otlp/otlptrace/otlptracegrpc, DefaultTimeout.
+/// How long the collector may take to answer a request (Go SDK: exporters/otlp/otlptrace/otlptracegrpc,
+/// DefaultTimeout).
 const EXPORT_MAX: Duration = Duration::from_secs(10);
 
 /// The background threads that send spans.
@@ -35,7 +36,7 @@ pub struct Exporter(SdkTracerProvider);
 /// Starts the threads that send spans.
 ///
 /// # Errors
-/// If the system refuses a thread.
+/// Fails if a thread cannot be spawned.
 pub fn start(settings: &Tracing, log: &Log) -> io::Result<(Arc<Tracer>, Exporter)> {
     let limits = BatchConfigBuilder::default()
         .with_max_queue_size(QUEUE_MAX)

@@ -58,7 +58,7 @@ pub enum Error {
     Truncated {
         /// The data file.
         file: PathBuf,
-        /// The size that the pages need.
+        /// The file size, in bytes, that is needed to hold the pages.
         needs: u64,
         /// The size of the file.
         has: u64,
@@ -69,8 +69,8 @@ pub enum Error {
         /// The data file.
         file: PathBuf,
     },
-    /// The page is not in memory, and the caller asked not to wait with [`crate::Wait::Refuse`]. Repeat the
-    /// read with [`crate::Wait::Block`] on a thread that may wait.
+    /// The page is not in memory, and the caller passed [`crate::Wait::Refuse`] to avoid waiting for the disk. Repeat
+    /// the read with [`crate::Wait::Block`] on a thread that may wait.
     #[error("the page is not in memory")]
     WouldBlock,
     /// The sync of a commit, or the write of its meta page, failed. It is unknown whether the commit is
@@ -88,7 +88,7 @@ pub enum Error {
         /// The data file.
         file: PathBuf,
     },
-    /// A commit to a file that was opened read-only.
+    /// The caller tried to commit to a file that was opened read-only.
     #[error("{}: opened for reading only", file.display())]
     ReadOnly {
         /// The data file.

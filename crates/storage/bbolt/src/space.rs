@@ -172,7 +172,7 @@ impl Space {
         }
     }
 
-    /// Adds a free page that no state uses.
+    /// Marks a page as free. Neither the current state nor any older state that a reader holds may use it.
     pub(crate) fn add_free(&mut self, id: u64) {
         if self.unused.insert(id) {
             self.free.insert(id);

@@ -14,7 +14,7 @@ use crate::recent::RecentRevisions;
 use crate::schema::KEY;
 use crate::{Error, KeyInfo, RangeOptions, RangeResult, Rev, RevKey, Wait, range};
 
-/// Reads keys and pairs at any revision from the compact revision to the current one.
+/// Reads keys and key-value pairs as of any revision between the compact revision and the current revision.
 pub struct Reader<'a> {
     pub(crate) index: &'a KeyIndex,
     pub(crate) recent: &'a RecentRevisions,
@@ -75,12 +75,14 @@ impl Reader<'_> {
         range::execute(self, options, wait)
     }
 
-    /// Looks up a key's metadata as of revision `at`, which must not be compacted. This only uses the in-memory index.
+    /// Looks up a key's metadata as of revision `at`. That revision must not have been compacted. This only uses the
+    /// in-memory index.
     pub fn info(&self, key: &[u8], at: Revision) -> Option<KeyInfo> {
         self.index.get(key, at)
     }
 
-    /// The newest put or deletion of a key up to revision `at`, which must not be compacted. Needs no file access.
+    /// The newest put or deletion of a key at or before revision `at`. That revision must not have been compacted. This
+    /// only uses the in-memory index.
     pub fn last_change(&self, key: &[u8], at: Revision) -> Option<RevKey> {
         // Hide tombstones that have already been compacted. They stay in the index until the running compaction gets to
         // their key.
@@ -118,7 +120,8 @@ impl Reader<'_> {
         self.index.walk_len(KeyRange::new(key, range_end), at, keys_max)
     }
 
-    /// The encoded pair that was put at exactly this revision. The revision must come from the index.
+    /// Reads the encoded key-value pair that was written at exactly this revision. The revision must come from the
+    /// index.
     pub fn record(&self, rev: Rev, wait: Wait) -> Result<Bytes, Error> {
         if let Some(record) = self.recent.get(rev) {
             return Ok(record.clone());
@@ -128,7 +131,8 @@ impl Reader<'_> {
         self.charge(record.ok_or_else(|| missing(rev))?)
     }
 
-    /// The encoded pairs of many revisions, in the order of `revs`. Each page of the data file is read once.
+    /// Reads the encoded key-value pair of each revision in `revs`, in that order. No page of the data file is read
+    /// more than once.
     pub fn records(&self, revs: &[Rev], wait: Wait) -> Result<Vec<Bytes>, Error> {
         let mut records = vec![Bytes::new(); revs.len()];
         self.visit_records(revs, false, wait, |position, record| {
@@ -182,7 +186,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The encoded pair of a key at revision `at`, which must not be compacted.
+    /// Reads the encoded key-value pair for `key` as of revision `at`. That revision must not have been compacted.
     pub fn get(&self, key: &[u8], at: Revision, wait: Wait) -> Result<Option<Bytes>, Error> {
         self.info(key, at)
             .map(|info| self.record(info.modified, wait))

@@ -99,7 +99,7 @@ impl<'a> WriteTxn<'a> {
         self.changes
     }
 
-    /// Writes a pair. Needs no file access.
+    /// Writes a key-value pair, without accessing the data file.
     pub fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseId) -> Put {
         self.counts.puts += 1;
         self.counts.put_bytes += (key.len() + value.len()) as u64;
@@ -202,7 +202,7 @@ impl<'a> WriteTxn<'a> {
         self.ranges.set(self.ranges.get() + 1);
     }
 
-    /// Reads the state with the changes of this transaction.
+    /// Returns a reader that sees the changes made so far in this transaction.
     pub fn reader(&self) -> Reader<'_> {
         Reader {
             revision: self.revision(),

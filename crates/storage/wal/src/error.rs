@@ -147,12 +147,12 @@ pub enum Error {
         /// The term in the WAL.
         found: Term,
     },
-    /// Entries are missing between two others.
+    /// There is a gap in the indexes of the entries.
     #[error("{} at byte {offset}: entry {found} follows entry {last}: entries are missing", path.display())]
     Gap {
         /// The segment.
         path: PathBuf,
-        /// Where the record of the second entry begins.
+        /// The byte offset of the first entry record after the gap.
         offset: u64,
         /// The last index before the gap.
         last: LogIndex,

@@ -46,7 +46,8 @@ impl Case {
         (memory, wal)
     }
 
-    /// The steps of a complete run, and the notes between them.
+    /// Runs the whole workload and returns the disk's trace, which has one line per step. Lines that start with `#` are
+    /// comments.
     fn trace(&self) -> Vec<String> {
         let (memory, mut wal) = (self.prepare)();
         memory.start_trace();
@@ -323,7 +324,8 @@ const FULL_DISK: Case = Case {
         wal.create(disk)?;
         wal.save(disk, Some(state(1, 1, 0)), &batch(1, 1, &[100]))?;
         for (index, len) in [(2, 2000), (3, 900), (4, 90)] {
-            // The failing write gets halfway, and the next save overwrites only part of what it left.
+            // The failing write stores half of its data, and the next save overwrites only some of those leftover
+            // bytes.
             disk.fail_at(disk.steps() + 1, libc::ENOSPC);
             let long = [
                 entry(1, index, payload_of_lengths(len)),
@@ -530,8 +532,8 @@ fn records_that_an_earlier_process_failed_to_sync_are_durable_after_the_next_ope
         let (mut wal, read) = open(&memory.shared()).unwrap();
         memory.set_space(None);
         wal.append(None, &[entry(1, 4, "kept")]).unwrap();
-        // The second failed append erases what the first left behind, and then syncs the file. The WAL must not
-        // conclude from that sync that the rewrite which `open` postponed is no longer needed.
+        // The second failed append erases what the first one left behind, and then syncs the file. After that sync, the
+        // WAL must still do the rewrite that `open` postponed.
         for _ in 0..failed_appends {
             memory.set_space(Some(0));
             assert!(

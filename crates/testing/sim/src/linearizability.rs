@@ -82,7 +82,7 @@ impl Histories {
         calls.push(TimedCall { call, began, ended });
     }
 
-    /// Searches the history of each key.
+    /// Checks whether the history of each key is linearizable.
     pub fn check(&self) -> impl Iterator<Item = (&Bytes, Outcome)> {
         self.keys.iter().map(|(key, calls)| (key, search(calls)))
     }
@@ -173,7 +173,7 @@ mod tests {
             &[(1, 9, 'w', "a"), (2, 3, 'r', ""), (4, 5, 'r', "a")],
             Outcome::Linearizable,
         );
-        // A write without a response took effect late, or never.
+        // A write that got no response may take effect late, or never.
         check(
             &[(1, 0, 'w', "a"), (2, 3, 'r', ""), (4, 5, 'r', "a")],
             Outcome::Linearizable,

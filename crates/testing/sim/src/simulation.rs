@@ -45,8 +45,8 @@ const TURN_MIN: Duration = Duration::from_micros(5);
 /// A stage that takes more turns than this in one simulated second is considered to be in an endless loop.
 const TURNS_MAX: u32 = 60_000;
 
-/// In runs that enable crashes during WAL writes, the machine crashes between the write and its sync in one of this
-/// many turns of the WAL stage.
+/// In runs that enable crashes during WAL writes, each turn of the WAL stage has a 1 in N chance of crashing the
+/// machine between the write and its sync. This is N.
 const WAL_CRASH_ONE_IN: u16 = 60;
 
 pub(crate) enum Event {
@@ -73,9 +73,9 @@ pub(crate) enum Event {
         incarnation: u64,
         id: MemberId,
     },
-    /// A request for a hash arrives, or its response.
+    /// A hash request, or the response to one, arrives.
     HashRequest(Box<HashRequest>),
-    /// A call to the leader arrives, or its response.
+    /// A call that was forwarded to the leader, or the response to one, arrives.
     LeaderCall(Box<LeaderCall>),
     Act(Actor),
     /// The leader learns the result of a snapshot transfer.
@@ -136,11 +136,11 @@ pub struct Simulation {
     /// The longest delay before a front thread sees a new view or job result, in microseconds. The thread keeps
     /// accepting requests during the delay.
     front_delay_us_max: u64,
-    /// The calls to keys whose linearizability is checked.
+    /// The history of client calls for each key that we check for linearizability.
     pub(crate) histories: Histories,
-    /// Key and value of the puts that got no response.
+    /// The key and value of each put that got no response.
     pub(crate) unknown_writes: Vec<(Bytes, Bytes)>,
-    /// Key and value of the writes that were refused as too many requests.
+    /// The key and value of each write that was refused with a "too many requests" error.
     pub(crate) refused_writes: Vec<(Bytes, Bytes)>,
     pub(crate) crash_points: CrashPoints,
     pub(crate) job_delays: JobDelays,
@@ -177,9 +177,9 @@ pub struct Report {
     pub time: Duration,
     /// The counters.
     pub counts: BTreeMap<Counter, u64>,
-    /// The faults that occurred: number and kind.
+    /// The number and the kind of each fault that occurred.
     pub faults: Vec<(u64, String)>,
-    /// The actors. A plan may leave them out.
+    /// The actors that took part in the run. A `Plan` can exclude some of them from a rerun.
     pub actors: Vec<Actor>,
     /// A hash of everything that happened. Equal runs have equal digests.
     pub digest: u64,
@@ -245,7 +245,8 @@ pub(crate) struct CrashPoints {
     pub(crate) in_snapshot_transfer: bool,
 }
 
-/// Draws settings other than faults: the quota, pre-votes, and crashes at critical moments.
+/// Chooses the random settings that aren't part of `Faults`: the quota, whether to use pre-vote, and which crash points
+/// to enable.
 fn set_up(nodes: &mut [Node], rng: &mut fastrand::Rng) -> CrashPoints {
     let quota = if rng.u8(0..6) == 0 {
         rng.i64(300_000..1_500_000)
@@ -275,7 +276,7 @@ impl Simulation {
             _ => 3,
         };
         let faults = Faults::draw(&mut rng, size);
-        // One more node, for members that join.
+        // Create one spare node, on which a new member can join the cluster.
         let mut nodes: Vec<Node> = (0..=size).map(|node_index| Node::new(node_index, size)).collect();
         nodes[size].vacant = true;
         for node in &mut nodes {
@@ -618,7 +619,8 @@ impl Simulation {
         self.fail(format!("m{node_index} refuses to start: {reason}"));
     }
 
-    /// Whether an injected disk fault currently excuses this node's member for exiting or refusing to start.
+    /// Whether this node's member is currently allowed to exit or refuse to start, because we have injected a disk
+    /// fault.
     fn may_fail(&mut self, node_index: usize) -> bool {
         self.faults.take_failed_sync(node_index) || self.nodes[node_index].may_fail_until >= self.now
     }
@@ -635,7 +637,7 @@ impl Simulation {
         running.max_by_key(|running| running.member.views.peek().applied_index)
     }
 
-    /// Kills a process. With a mode, the machine crashes too and may lose unsynced writes.
+    /// Kills a node's process. If `mode` is given, the machine crashes too and may lose unsynced writes.
     pub(crate) fn crash(&mut self, node_index: usize, mode: Option<CrashMode>) {
         crate::corruption_scenario::before_crash(self, node_index, mode);
         self.end_process(node_index);
@@ -703,7 +705,8 @@ impl Simulation {
         self.after(delay, Event::Start(node_index));
     }
 
-    /// The member left the cluster, and the node becomes free.
+    /// Stops a node's process and wipes its disk after its member has left the cluster, so that a new member can use
+    /// the node.
     pub(crate) fn vacate(&mut self, node_index: usize) {
         self.end_process(node_index);
         let node = &mut self.nodes[node_index];
@@ -713,7 +716,8 @@ impl Simulation {
         self.node_of_member.retain(|_, at| *at != node_index);
     }
 
-    /// Starts a new member on a free node. The member was added with the node's URL.
+    /// Starts a new member on a vacant node. The member has already been added to the cluster with that node's peer
+    /// URL.
     pub(crate) fn start_joining(&mut self, node_index: usize, join: Join) {
         let line = crate::restart::line_to_join(self);
         let node = &mut self.nodes[node_index];
@@ -758,7 +762,7 @@ impl Simulation {
         );
     }
 
-    /// Reports the reachable members, as the server's transport does.
+    /// Tells a node's member which members it can currently reach, as the real server's transport does.
     fn report_connections(&mut self, node_index: usize) {
         let Some(running) = &self.nodes[node_index].running else {
             return;

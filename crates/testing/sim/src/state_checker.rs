@@ -136,7 +136,7 @@ impl StateChecker {
         requested_revision: Revision,
         answer: &api::etcdserverpb::HashKvResponse,
     ) -> Result<(), String> {
-        // Members of 3.5 do not return the hashed revision.
+        // In etcd 3.5, the response doesn't say which revision was hashed, so fall back to the requested revision.
         let revision = Revision(answer.hash_revision).max(requested_revision);
         if revision == Revision::ZERO {
             return Ok(());

@@ -1,6 +1,6 @@
 //! Clients that slowly read a snapshot or a range as a stream. A snapshot must be a valid data file whose content
-//! equals the model at an index that the member had applied. A streamed range must equal the model at one revision,
-//! whatever is written while it is read.
+//! equals the model at an index that the member had applied. A streamed range must equal the model at a single
+//! revision, even if keys are written while the client is reading it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -248,7 +248,8 @@ impl Simulation {
     }
 }
 
-/// Draws a range request. A stream supports no filters and only sorts by key.
+/// Builds a random range request. It has no filters and no sort order, because a streamed range supports no filters and
+/// can only be sorted by key.
 fn range(state_checker: &StateChecker, rng: &mut fastrand::Rng) -> pb::RangeRequest {
     pb::RangeRequest {
         key: "k".into(),

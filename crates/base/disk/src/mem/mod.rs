@@ -84,7 +84,7 @@ impl MemDisk {
         MemDisk(Arc::new(Mutex::new(crash::crash(&self.state(), seed, mode))))
     }
 
-    /// The number of changes so far.
+    /// The number of steps (operations that change the disk) so far.
     pub fn steps(&self) -> u64 {
         self.state().steps
     }
@@ -181,18 +181,18 @@ impl MemDisk {
         self.state().lies_below = dir.map(Path::to_path_buf);
     }
 
-    /// Limits the total size of all files, counted in pages of 4,096 bytes. A write beyond the limit writes
-    /// the part that fits and fails with ENOSPC.
+    /// Limits the total size of all files, in bytes. Space is allocated in whole pages of 4,096 bytes. A write that
+    /// exceeds the limit stores the part that fits and then fails with ENOSPC.
     pub fn set_space(&self, bytes: Option<u64>) {
         self.state().space_bytes = bytes;
     }
 
-    /// Whether overwriting a page needs a free page, as on copy-on-write file systems.
+    /// Sets whether overwriting a page needs a free page, as on copy-on-write file systems.
     pub fn set_copy_on_write(&self, copies: bool) {
         self.state().copies_on_write = copies;
     }
 
-    /// The total size of all files, counted in pages of 4,096 bytes.
+    /// The total size of all files, in bytes. Space is allocated in whole pages of 4,096 bytes.
     pub fn used_bytes(&self) -> u64 {
         self.state().used_bytes()
     }

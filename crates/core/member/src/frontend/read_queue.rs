@@ -33,8 +33,8 @@ pub(super) struct ReadQueue {
 /// Allows one large read to run and to send its response, until it is dropped.
 pub(super) type Permit = Arc<()>;
 
-/// Returns the time at which a read that arrives `now` is refused if it still has no permit to run. We wait only half
-/// of the time until its deadline, because reading and sending take time too.
+/// Returns how long a read that arrives `now` may wait for a permit, as the instant at which we refuse it. We wait at
+/// most half of the time until its deadline, because reading and sending take time too.
 pub(super) fn refusal_time(now: Instant, deadline: Option<Instant>) -> Instant {
     now + deadline.map_or(WAIT_MAX, |at| WAIT_MAX.min(at.saturating_since(now) / 2))
 }

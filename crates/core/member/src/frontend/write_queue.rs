@@ -35,10 +35,10 @@ const DELAY_COST_MAX: u64 = 32 << 10;
 /// writes through. In that state the in-flight writes are only waiting for a disk or the network, so holding back more
 /// writes would limit throughput for no benefit.
 const IDLE_INTERVAL: Duration = Duration::from_millis(2);
-/// How many connections without queued writes we keep the fair-queueing state for.
+/// The maximum number of idle connections (those with no queued writes) whose fair-queueing state we keep.
 const IDLE_CONNECTIONS_MAX: usize = 1 << 16;
-/// The queued writes of all front threads together may use `1 / MEMORY_DIVISOR` of the client memory limit. In a longer
-/// backlog, writes would only time out.
+/// The queued writes of all front threads together may use `1 / MEMORY_DIVISOR` of the client memory limit. A longer
+/// queue wouldn't help, because the writes in it would time out.
 const MEMORY_DIVISOR: usize = 8;
 /// Each connection may queue writes worth `1 / CONNECTION_DIVISOR` of the client memory limit, even when other
 /// connections have filled the queue.
@@ -52,9 +52,10 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The writes of one front thread that are not proposed yet.
 #[derive(Default)]
 pub(super) struct WriteQueue {
-    /// The connections that have written since the window became full, by their numbers.
+    /// The connections that have sent writes since the write window became full, keyed by connection number.
     connections: BTreeMap<u64, Connection>,
-    /// The connections with queued writes, as (position, connection number). The first one goes next.
+    /// The connections with queued writes, as (position in virtual time, connection number). The first one is served
+    /// next.
     turns: BTreeSet<(u64, u64)>,
     /// The current virtual time for fair queueing. It is the position that the last dispatched write had when it left
     /// the queue.
@@ -206,7 +207,7 @@ impl WriteQueue {
         connection.is_some_and(|connection| connection.queued.contains_key(&admission.sequence))
     }
 
-    /// Stops counting writes towards the window once their calls have been gone for [`WAIT_MAX`]. A proposal that a
+    /// Stops counting a write towards the window once [`WAIT_MAX`] has passed since its call ended. A proposal that a
     /// failed leader has dropped never gets a result, and would otherwise occupy the window forever.
     fn forget_lost(&mut self, now: Instant) {
         while let Some(first) = self.abandoned.first_entry()

@@ -17,7 +17,7 @@ pub enum RaftRequest {
     /// stage if the proposal will certainly not be appended. If its fate is unknown, no event follows, and the request
     /// times out.
     Propose {
-        /// The request ID in the header.
+        /// The request ID, which is also encoded in the header of `data`.
         id: u64,
         /// The encoded request.
         data: Bytes,
@@ -25,7 +25,7 @@ pub enum RaftRequest {
     /// Like `Propose`, but the proposal is dropped unless this member is the leader in `term`. It is never forwarded to
     /// another leader, because a former leader's decision, such as expiring a lease, may be out of date.
     ProposeAsLeader {
-        /// The request ID in the header.
+        /// The request ID, which is also encoded in the header of `data`.
         id: u64,
         /// The term in which this member, as leader, decided to make the proposal.
         term: Term,
@@ -34,7 +34,7 @@ pub enum RaftRequest {
     },
     /// Like `Propose`, but for a membership change.
     ProposeConfChange {
-        /// The request ID in the change.
+        /// The request ID, which is also encoded in `change`.
         id: u64,
         /// The change.
         change: api::raftpb::ConfChange,
@@ -42,21 +42,22 @@ pub enum RaftRequest {
     /// Like `ProposeConfChange`, but for promoting a learner. Only the leader proposes it, and only once the learner
     /// has caught up.
     Promote {
-        /// The request ID in the change.
+        /// The request ID, which is also encoded in `change`.
         id: u64,
         /// The change.
         change: api::raftpb::ConfChange,
         /// If set, the promotion is refused with this error even if the learner has caught up.
         refusal: Option<Status>,
     },
-    /// The client has stopped waiting for a proposal. Drop it if it is still waiting for a leader, because the client
-    /// may since have retried the write through another member.
+    /// The client has stopped waiting for a proposal. Drop the proposal if we are still holding it until there is a
+    /// leader, because the client may have retried the write through another member in the meantime.
     Withdraw {
         /// The request ID of the proposal.
         id: u64,
     },
-    /// Confirm that this member leads, and report the index that linearizable reads must wait for:
-    /// [`FrontendEvent::ReadIndex`]. The request may be lost; the front thread then repeats it with a new `id`.
+    /// Find out from the leader (which may be this member) which index linearizable reads must wait for. The reply is a
+    /// [`FrontendEvent::ReadIndex`]. The request may be lost, in which case the front thread repeats it with a new
+    /// `id`.
     ReadIndex {
         /// Unique among all front threads and attempts (etcd issue 20418).
         id: u64,
@@ -64,7 +65,7 @@ pub enum RaftRequest {
     /// Transfer leadership to another voter. There is no reply, so the front thread has to watch for the leader to
     /// change.
     TransferLeader {
-        /// The member that is to lead.
+        /// The member that should become the leader.
         to: MemberId,
     },
 }
@@ -119,7 +120,7 @@ pub enum Origin {
 /// A lease, as in a `LeaseTimeToLiveResponse`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// Whole seconds. Negative if the lease has expired and is not revoked yet.
+    /// The remaining time to live, in whole seconds. Negative if the lease has expired but hasn't been revoked yet.
     pub remaining_seconds: i64,
     /// The time to live that was granted.
     pub granted_seconds: i64,
@@ -132,7 +133,8 @@ pub struct LeaseInfo {
 pub enum FrontendEvent {
     /// The reply to a proposal: the request ID, and the encoded response message of the client API with its header.
     Done(u64, Result<Bytes, Status>),
-    /// The entry of a physical compaction is applied. `Done` follows when all compacted revisions are deleted.
+    /// The raft entry of a compaction request with the `physical` flag has been applied. `Done` follows once all
+    /// compacted revisions have been deleted.
     Compacting {
         /// The request ID.
         id: u64,
@@ -141,7 +143,7 @@ pub enum FrontendEvent {
     ReadIndex {
         /// The ID of the request.
         id: u64,
-        /// Reads can be served when this index is applied.
+        /// The reads can be served once this index has been applied.
         index: LogIndex,
     },
     /// The reply to [`LeaderRequest::Renew`]: the request ID, and the new time to live in seconds. `None` if there is no
@@ -149,19 +151,19 @@ pub enum FrontendEvent {
     Renewed(u64, Result<Option<i64>, Status>),
     /// The reply to [`LeaderRequest::TimeToLive`]: the request ID, and the lease. `None` if there is no such lease.
     Lease(u64, Result<Option<LeaseInfo>, Status>),
-    /// The reply to [`LeaderRequest::Promote`]: the request ID, and the members after the promotion. `NOT_LEADER` means
-    /// that this member leads now and must propose the promotion itself.
+    /// The reply to [`LeaderRequest::Promote`]: the request ID, and the members after the promotion. Despite its name,
+    /// the error `NOT_LEADER` can mean that this member has become the leader and must propose the promotion itself.
     Promoted(u64, Result<Vec<MemberInfo>, Status>),
     /// The reply to [`ApplyRequest::Leases`]: the request ID, and the lease IDs in the order of expiry.
     Leases(u64, Result<Vec<LeaseId>, Status>),
-    /// The reply to [`ApplyRequest::Pin`]: the request ID, and the data file with everything that was applied when the
-    /// request arrived, even if the disk is too full to commit it.
+    /// The reply to [`ApplyRequest::Pin`]: the request ID, and a stream of the data file. The stream includes
+    /// everything that had been applied when the request arrived, even if the disk is too full to commit those changes.
     Pinned(u64, Result<bbolt::Stream, Status>),
     /// The leader or the term changed. [`crate::Shared`] has the new values.
     LeaderChanged,
     /// The first entry of the current term has been applied. Front threads then resend their unanswered read index
     /// requests.
     FirstCommitInTerm,
-    /// The member stops or has failed. All pending requests are refused.
+    /// The member is stopping or has failed. All pending requests are refused.
     Stopped,
 }

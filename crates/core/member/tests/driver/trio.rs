@@ -85,7 +85,7 @@ impl Trio {
         trio
     }
 
-    /// Kills a member and starts it on its disk.
+    /// Kills a member and restarts it from the same disk.
     pub fn restart(&mut self, at: usize) {
         drop(self.members.remove(at));
         let disk = self.disks[at].shared();
@@ -285,7 +285,7 @@ impl Trio {
         self.members[at].renewal(asked)
     }
 
-    /// The remaining time of a lease, according to the leader `at`.
+    /// Asks member `at`, which must be the leader, how many seconds a lease has left.
     pub fn remaining(&mut self, at: usize, lease: i64) -> Option<i64> {
         let asked = self.members[at].ask(|id| ApplyRequest::Leader {
             id,

@@ -49,7 +49,7 @@ pub struct Mark {
 pub struct Header {
     /// The state before the first entry.
     pub from: Point,
-    /// At most [`FILE_MARKS_MAX`] marks, ascending. The last one belongs to the last entry.
+    /// At most [`FILE_MARKS_MAX`] time marks, in ascending order. The last mark refers to the file's last entry.
     pub marks: Vec<Mark>,
     /// The settings of the member that has written the file.
     pub rules: Rules,

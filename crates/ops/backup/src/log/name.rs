@@ -21,20 +21,20 @@ pub struct Chain {
 /// two short listings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Folder {
-    /// The chain of all files in it.
+    /// The chain to which all files in this folder belong.
     pub chain: Chain,
     /// The folder's number within the chain, starting at 0.
     pub part: u32,
 }
 
-/// A log file in a target. Files are ordered by their folder, and then by their end.
+/// A log file in a backup target. Files sort by their folder, and then by the point at which they end (`to`).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogFile {
     /// The folder.
     pub folder: Folder,
     /// The state after the last entry.
     pub to: Point,
-    /// The state before the file's first entry. The first file of a chain has no entries, so there this equals `to`.
+    /// The state before the file's first entry. For the first file of a chain, which has no entries, this equals `to`.
     pub from: Point,
     /// The size that was uploaded.
     pub bytes: u64,
@@ -71,8 +71,8 @@ impl LogFile {
         self.to_string().replace('/', "_")
     }
 
-    /// Parses the name of a receipt into the log file that it stands for. The result has a listed size of 0, so it does
-    /// not count as a complete file.
+    /// Parses the name of a receipt (an empty file that records that a log file was stored), and returns that log file.
+    /// Its `listed_bytes` is 0, so it does not count as a complete file.
     pub(crate) fn of_receipt(name: &str) -> Option<LogFile> {
         let (folder, name) = name.split_once('_')?;
         LogFile::parse(Folder::parse(folder)?, name, 0)

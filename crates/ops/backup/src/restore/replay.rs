@@ -1,5 +1,5 @@
-//! Replays a span's log files on top of one of its backups. At each time mark, the store's revision must equal the
-//! revision that the cluster had, so a replay that diverges is caught early.
+//! Replays the log files of a `Span` (a restorable stretch of history) on top of one of its backups. At each time mark,
+//! the store's revision must equal the revision that the cluster had, so a replay that diverges is caught early.
 
 use mvcc::Event;
 use types::{LogIndex, Revision};
@@ -76,8 +76,9 @@ impl Restorer<'_> {
 }
 
 impl Replay<'_> {
-    /// Applies entries until `goal` is reached, calling `on_event` with each event and its mark's time. After
-    /// [`Error::Damaged`] or [`Error::Fork`], the replayer still holds a valid earlier state of the cluster.
+    /// Applies entries until `goal` is reached. Calls `on_event` for each event, passing the timestamp of the time mark
+    /// that covers it. After [`Error::Damaged`] or [`Error::Fork`], the replayer still holds a valid earlier state of
+    /// the cluster.
     pub(super) fn run(&mut self, goal: Goal, on_event: &mut dyn FnMut(i64, &Event)) -> Result<(), Error> {
         while !goal.is_reached(&self.reached) {
             let (batch, mark) = self.next_batch(goal)?;

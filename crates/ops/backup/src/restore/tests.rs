@@ -1,4 +1,5 @@
-//! Restores moments of random histories, and compares them with a model that shares no code with the state machine.
+//! Generates random cluster histories, restores them to various points in time, and compares the results with a model
+//! that shares no code with the state machine.
 
 mod forks;
 
@@ -147,7 +148,8 @@ impl Model {
     }
 }
 
-/// A cluster and its target. Each step has a few entries, and ends with a time mark.
+/// A simulated cluster and its backup target. The cluster's history is divided into steps, each of which has a few
+/// entries and ends with a time mark.
 struct Run {
     random: fastrand::Rng,
     member: RefCell<Replayer>,
@@ -359,7 +361,7 @@ fn alter(path: &PathBuf) {
     fs::write(path, bytes).unwrap();
 }
 
-/// Restores 25 times and 25 revisions per seed. `cargo xtask archive` runs 40 seeds.
+/// For each seed, restores to 25 points in time and to 25 revisions. `cargo xtask archive` runs 40 seeds.
 #[test]
 fn random_moments_equal_the_model_despite_overlaps_and_failed_uploads() {
     for seed in 0..std::env::var("MAINSTAY_ARCHIVE_MINUTES").map_or(2, |_| 40) {
@@ -447,7 +449,7 @@ fn two_histories_with_one_cluster_id_are_never_joined() {
     fork.upload(22, 40);
     assert!(matches!(run.expect(&Moment::Latest, 30), (true, notes) if notes.contains("has forked")));
 
-    // This backup has entries that were never archived, and that the cluster has lost afterwards.
+    // In this case, the backup contains entries that were never archived and that the cluster later lost.
     let mut run = Run::new(0);
     run.back_up(0, true);
     run.upload(0, 40);
@@ -456,7 +458,7 @@ fn two_histories_with_one_cluster_id_are_never_joined() {
     assert!(run.expect(&Moment::Latest, 40).1.contains("another history"));
     run.expect(&run.at(25), 25);
 
-    // This cluster has started again without its data.
+    // In this case, the cluster lost its data and started over from scratch.
     let (mut run, ..) = Run::standard(0);
     run.back_up(32, false);
     let mut fork = Run::new(2);
@@ -572,7 +574,8 @@ fn pruning_for_a_year_keeps_exactly_the_log_files_that_the_retention_needs() {
         run.folder.part = step as u32 / 20;
         files.push((step, run.upload(step - 2, step)));
         run.back_up(step, step % 6 == 0);
-        // Time passing without a new backup must not delete anything.
+        // Prune as if a random number of days had passed without a new backup. That must not cause any additional files
+        // to be deleted.
         let (inventory, now) = (
             run.archive.inventory().unwrap(),
             run.time + run.random.i64(0..99) * DAY,

@@ -51,7 +51,7 @@ enum Sort {
 struct Row<'a> {
     name: String,
     prefix: Option<&'a [u8]>,
-    /// The group to open for a breakdown of this row, if it has one.
+    /// The name of the group that the user can open to see a breakdown of this row. `None` if the row has no breakdown.
     open: Option<&'a [u8]>,
     tally: Tally,
 }

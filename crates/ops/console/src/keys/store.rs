@@ -290,7 +290,7 @@ impl<'a> Store<'a> {
         self.decode(&change.key, &change.value)
     }
 
-    /// Masks bytes as if they were stored under this key.
+    /// Decodes `bytes` and masks the secrets in them, as if they were the value of `key`.
     pub fn decode(&self, key: &[u8], bytes: &[u8]) -> Value {
         let value = Value::new(&self.mask, key, bytes);
         self.spend(64 + key.len() + value.cost());
@@ -311,8 +311,8 @@ impl<'a> Store<'a> {
         Ok(Value::revealed(&change.key, &change.value))
     }
 
-    /// Changes a key if its mod revision is `expected`, where 0 means that it does not exist. A key that exists keeps
-    /// its lease. A deleted key that is written again gets the lease that it had.
+    /// Changes a key if its mod revision is `expected`. An `expected` of 0 requires that the key doesn't exist. An
+    /// existing key keeps its lease. A deleted key that is restored with `Write::Again` gets its old lease back.
     pub fn write(&self, key: &Bytes, expected: Revision, write: Write<'_>) -> Result<Written, Error> {
         self.check_key(key)?;
         let put = |value, lease: LeaseId| {
@@ -419,7 +419,7 @@ impl Change {
     }
 }
 
-/// A readable key in the index.
+/// A key in the index that the user is allowed to read.
 pub(super) struct Entry<'a> {
     pub key: &'a [u8],
     pub info: &'a KeyInfo,
@@ -457,7 +457,7 @@ impl Span {
         }
     }
 
-    /// The end in the form that a range request uses, where a zero byte means no end.
+    /// The span's end as a range request's `range_end`, in which a single zero byte means that there is no upper bound.
     pub fn range_end(&self) -> &[u8] {
         self.end.as_deref().unwrap_or(&[0])
     }

@@ -35,7 +35,7 @@ pub struct Situation {
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
     pub backup: Option<(LogIndex, Term)>,
-    /// The Unix time, in seconds, before which the backup's last entry was committed.
+    /// An upper bound on when the backup's last entry was committed, as a Unix time in seconds.
     pub backup_time: i64,
     /// Whether the local WAL is known to continue the restored backup, although the local files are damaged.
     pub wal_continues_backup: bool,
@@ -61,9 +61,9 @@ pub struct Probe {
 /// The response to a [`Probe`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// There was no connection, for this reason.
+    /// We could not connect. Holds the reason.
     None(String),
-    /// A process has accepted the connection, and the request has failed for this reason.
+    /// A process accepted the connection, but the request failed. Holds the reason.
     Unclear(String),
     /// A member has responded.
     Member {
@@ -92,7 +92,7 @@ pub enum Source {
     Backup,
 }
 
-/// A recovery that the observations allow. It still needs the [`Answers`] of the operator.
+/// A recovery plan that is safe given what we have observed. The operator still has to confirm it with [`Answers`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The ID of the old cluster.
@@ -267,8 +267,8 @@ impl Situation {
                 Source::Survivor
             }
             // The backup has a higher index than the local data, but it may still be older, because a restore resets
-            // the indexes. We can tell that this happened if the local member has a request from after the backup, or a
-            // higher term than the backup (terms never decrease within one history).
+            // the indexes. We know that the backup is older if the local member has a request that was made after the
+            // backup, or has a higher term than the backup (terms never decrease within one history).
             (Some(survivor), Some((_, term)))
                 if survivor.has_request_after(self.backup_time)
                     || (term > Term::ZERO && survivor.applied.1 > term) =>
@@ -308,7 +308,8 @@ impl Situation {
 }
 
 impl Plan {
-    /// Checks that the operator has declared gone every copy of the data from which a second cluster could arise.
+    /// Checks that the operator has confirmed that every copy of the data that could start a second cluster is gone for
+    /// good.
     ///
     /// We also refuse answers with extra names. An extra name could be this member's own, in which case the same
     /// command line would also succeed on another machine and create a second cluster.

@@ -371,7 +371,8 @@ fn security(parsed: &Parsed) -> Result<Security, Failure> {
         }
     }
     let text = |name: &str| parsed.text(name).to_string();
-    // DNS records are not authenticated, so servers must have a certificate for the domain.
+    // DNS records are not authenticated, so we require servers to present a certificate for the `--discovery-srv`
+    // domain, unless `--insecure-discovery` is set.
     let server_name = match parsed.is("insecure-discovery") {
         true => String::new(),
         false => text("discovery-srv"),

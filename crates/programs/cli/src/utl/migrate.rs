@@ -119,7 +119,7 @@ fn target_version(text: &str) -> Result<Version, Failure> {
 enum Plan {
     /// The WAL cannot be read.
     Log(Failure),
-    /// The data file cannot have the target version.
+    /// The data file cannot be migrated to the target version.
     Schema(Failure),
 }
 
@@ -151,7 +151,7 @@ fn oldest_reader(disk: &dyn Disk, dir: &Path) -> Result<Option<Version>, Failure
         let Record::Entry(entry) = located.record().map_err(|error| unreadable(&error))? else {
             continue;
         };
-        // A rewritten entry truncates the log, so forget everything from its index on.
+        // An entry whose index we have already seen replaces all entries from that index on, so forget about those.
         needed.split_off(&entry.index);
         if entry.index > start {
             let kind = match entry.kind {

@@ -30,7 +30,7 @@ impl WorkerParker {
         }
     }
 
-    /// Wakes all threads and lets none park again.
+    /// Wakes all threads and prevents them from parking again.
     pub fn close(&self) {
         lock(&self.state).closed = true;
         self.wakeup.notify_all();

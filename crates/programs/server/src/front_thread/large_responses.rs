@@ -91,7 +91,8 @@ impl Front {
         result.await.ok()
     }
 
-    /// Runs `inspect` at once, or on a thread for large reads if the response is large.
+    /// Runs `inspect` on the response. For a small response it runs immediately, and for a large one it runs on one of
+    /// the pool threads that handle large reads.
     pub fn inspect_response(
         &self,
         result: &Result<Bytes, Status>,

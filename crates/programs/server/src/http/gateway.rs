@@ -27,7 +27,7 @@ use crate::metrics::UNKNOWN_VERSION;
 use crate::services::auth::Bearer;
 use crate::services::recipes::RunningRecipe;
 
-/// How many times larger than the message size limit a JSON request may be. Base64 alone adds a third.
+/// A JSON request may be up to this many times the message size limit. Base64 encoding alone adds a third to the size.
 const JSON_FACTOR: usize = 2;
 
 /// The largest message that the front thread converts to or from JSON immediately. Larger messages would delay other
@@ -112,7 +112,7 @@ fn refuse(status: &Status, line: ReleaseLine) -> Response<Body> {
     response
 }
 
-/// Makes the context of a call from the request's headers: runtime/context.go annotateContext.
+/// Builds the context of a call from the request's headers (grpc-gateway: runtime/context.go, annotateContext).
 fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Context, Status> {
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let deadline = match header("grpc-timeout").filter(|text| !text.is_empty()) {
@@ -460,7 +460,7 @@ impl Lines {
         Poll::Ready(Some(line))
     }
 
-    /// The next lines. An error is returned only for an invalid first request.
+    /// Polls for the next lines of the response. Fails only if the client's first request is invalid.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, Status>> {
         if let Err(status) = self.forward_requests(cx) {
             self.source = None;

@@ -1,4 +1,4 @@
 //! The type of a connection that hyper has upgraded to another protocol.
 
-/// An upgraded connection with tokio's traits.
+/// An upgraded connection, wrapped so that it implements tokio's I/O traits.
 pub type Upgraded = hyper_util::rt::TokioIo<hyper::upgrade::Upgraded>;

@@ -18,7 +18,7 @@ pub struct Status {
     pub newest_verified: i64,
     pub damaged: usize,
     pub failures: u64,
-    /// The cause of the last failure, until an attempt succeeds.
+    /// The cause of the last failure. Cleared when an attempt succeeds.
     pub failing: Option<&'static str>,
     pub log: LogStatus,
     /// The newest data that the backup target held for this cluster before this process started.

@@ -42,9 +42,9 @@ pub struct Peers {
     /// The command channel of the front thread that answers HTTP requests from peers. It is a weak sender, so that it
     /// doesn't keep the thread alive.
     front: WeakUnboundedSender<FrontCommand>,
-    /// The connected members, and since when each is connected.
+    /// The members that we are connected to, each with the time at which it became connected.
     active: Mutex<BTreeMap<MemberId, Instant>>,
-    /// The removal of this member has been logged.
+    /// Whether we have already logged that this member was removed from the cluster.
     is_leaving: AtomicBool,
 }
 
@@ -116,7 +116,7 @@ pub fn start(
     Ok(())
 }
 
-/// Accepts connections of other members on the transport's thread.
+/// Creates a task that accepts connections from other members. It runs on the transport's thread.
 fn accept_peers(listener: Listener, log: Log) -> TransportTask {
     Box::new(move |server| {
         Box::pin(async move {

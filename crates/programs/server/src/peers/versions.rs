@@ -29,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The term, the leader and the member IDs. If any of them changes, we poll the versions again immediately.
 type ClusterState = (Term, MemberId, Vec<MemberId>);
 
-/// The task for the transport's thread.
+/// Creates the task that polls the members' versions. It runs on the transport's thread.
 pub fn task(peers: Arc<Peers>) -> TransportTask {
     Box::new(move |_| {
         Box::pin(async move {

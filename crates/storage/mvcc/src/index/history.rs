@@ -20,7 +20,7 @@ use types::Revision;
 use super::KeyInfo;
 use crate::Rev;
 
-/// The space for revisions in a chunk. The longest revision takes 35 bytes.
+/// The number of bytes that a chunk has for encoded revisions. One encoded revision takes at most 35 bytes.
 const CHUNK_BYTES: usize = 55;
 
 /// One revision of a key.
@@ -73,7 +73,7 @@ impl KeyRevision {
     }
 }
 
-/// The older revisions of a key. There is at least one.
+/// The revisions of a key other than its latest one. A `History` always holds at least one revision.
 #[derive(Clone, Debug)]
 pub(super) struct History {
     newest: KeyRevision,

@@ -23,7 +23,7 @@ use crate::sample::{self, Files, disk_with};
 static ONE_MEMBER: LazyLock<Files> = LazyLock::new(sample::written_by_mainstay);
 static FIRST_OF_THREE: LazyLock<Files> = LazyLock::new(|| sample::written_by_etcd("3.7-three"));
 
-/// The input is a list of calls of clients. No call may stop the member or keep it from starting again.
+/// Interprets the input as a list of client calls. No call may stop the member or prevent it from restarting.
 pub fn requests(data: &[u8]) {
     let (disk, config) = (disk_with(&*ONE_MEMBER), sample::config(ReleaseLine::V3_7));
     let mut node = Node::start(&disk, &config).unwrap();

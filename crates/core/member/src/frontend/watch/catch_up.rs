@@ -14,7 +14,8 @@ use types::Revision;
 use super::index::{Span, WatcherId};
 use super::{Hub, WatchHead, WatcherState};
 
-/// The bytes and rows that one scan may read on a front thread, because other requests wait for it.
+/// The bytes and rows that one scan may read on a front thread. The limits are low because other requests have to wait
+/// while the scan runs.
 const SCAN_LIMITS: HistoryLimits = HistoryLimits {
     bytes_max: 256 * 1024,
     rows_max: 2_000,
@@ -32,9 +33,9 @@ const STEP_MATCHES: usize = 1_000;
 /// The target number of matches per watcher. Every step visits all watchers that are behind, so it has to deliver
 /// enough events to justify that cost.
 const WATCHER_MATCHES: usize = 4;
-/// A catch-up step stops early after this many matches (pairs of an event and a watcher), or after four times its
-/// target number if that is more. The cap is needed because we only estimate how many revisions will produce the
-/// target, and a scan in a job ignores the target altogether.
+/// A hard limit on the matches (pairs of an event and a watcher) in one catch-up step. The step stops early after this
+/// many, or after four times its target number of matches if that is more. We need the limit because we can only
+/// estimate how many revisions to scan to reach the target, and a scan that runs in a job ignores the target.
 const STEP_MATCHES_MAX: usize = 100_000;
 
 /// The most streams that one step resumes after they have waited for room on their connection.
@@ -104,7 +105,7 @@ pub(in crate::frontend) struct HistoryJob {
 }
 
 impl HistoryJob {
-    /// Reads, and waits for the disk if necessary.
+    /// Reads the job's events from the store, blocking on the disk if necessary.
     pub(in crate::frontend) fn run(&self) -> Result<History, mvcc::Error> {
         let (view, spans) = (&self.view, &self.spans);
         let contains = |spans: &Vec<Span>, key: &[u8]| spans.iter().any(|span| span.contains(key));
@@ -136,7 +137,8 @@ impl Hub {
         self.catch_up.job.is_none() && (!self.waiting.is_empty() || self.backlogs.has_next())
     }
 
-    /// Takes one step. `view` is the newest view.
+    /// Does one bounded step of the work of bringing lagging watchers up to date. `view` is the newest view of the
+    /// store.
     pub(in crate::frontend) fn catch_up(&mut self, view: &Arc<View>) -> Step {
         if self.catch_up.job.is_some() {
             return Step::Idle;
@@ -183,8 +185,8 @@ impl Hub {
         fitting.max(self.revisions_min())
     }
 
-    /// The minimum step length: twice the revisions published since the last step. Watchers would never catch up if
-    /// steps didn't outpace the writes.
+    /// The minimum number of revisions that a step scans, which is twice the number published since the last step.
+    /// Watchers would never catch up if steps didn't outpace the writes.
     fn revisions_min(&self) -> usize {
         let published = self
             .catch_up

@@ -1,5 +1,5 @@
 //! Finds the watchers of a key. Watchers of single keys are kept in a hash map, and watchers of ranges in an interval
-//! tree. Revisions are tracked by the hub.
+//! tree. The index knows nothing about revisions, which the watch hub tracks.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
@@ -101,7 +101,7 @@ struct IntervalTree {
 struct Node {
     start: Bytes,
     end: Option<Bytes>,
-    /// The furthest end in this subtree.
+    /// The greatest range end in this subtree.
     furthest: Option<Bytes>,
     ids: BTreeSet<WatcherId>,
     priority: u64,
@@ -206,7 +206,8 @@ impl IntervalTree {
         at
     }
 
-    /// Splits the subtree `at` into the intervals that sort up to the given one, and those that sort after it.
+    /// Splits the subtree `at` in two: the intervals that sort before or equal to `(start, end)`, and those that sort
+    /// after it.
     fn split(&mut self, at: NodeId, start: &Bytes, end: Option<&Bytes>) -> (NodeId, NodeId) {
         if at == NIL {
             return (NIL, NIL);
@@ -343,7 +344,8 @@ mod tests {
         }
     }
 
-    /// Inserts recurse to the depth of the tree, so a degenerate tree would need one stack frame for every range.
+    /// An insert recurses once for each level of the tree, so a degenerate tree would need one stack frame for every
+    /// range.
     #[test]
     fn the_tree_stays_shallow_with_ordered_ranges_and_with_those_chosen_for_another_seed() {
         let filled = |seed, order: &[u64]| {

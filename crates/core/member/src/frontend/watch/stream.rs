@@ -22,20 +22,21 @@ pub(super) const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// Watchers that were paused (parked) by a full queue resume once it has shrunk below this many bytes.
 pub(super) const QUEUE_BYTES_LOW: usize = QUEUE_BYTES_MAX / 2;
 
-/// The events of several revisions are joined to one response up to this size.
+/// Events from several revisions are merged into one response as long as the response stays within this size.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// The approximate memory of a queued item besides its events.
 const ITEM_BYTES: usize = 64;
 
-/// When `pop` returns fewer bytes than this, they stop counting as unsent right away. The fixed amount of memory that
-/// is charged for every stream already covers them.
+/// If `pop` returns fewer bytes than this, we treat them as sent right away. We don't need to track them, because the
+/// fixed amount of memory charged for every stream already covers them.
 const TAKEN_BYTES_MIN: usize = 1 << 10;
 
 /// The events of one response.
 pub(super) type EncodedEvents = SmallVec<[Bytes; 1]>;
 
-/// A queued message. Its header has a revision; the other fields are set when it is sent.
+/// A queued message. Of its response header, only the revision is stored here. The other header fields are filled in
+/// when the message is sent.
 #[derive(Debug)]
 enum Item {
     Control(WatchHead),
@@ -63,7 +64,7 @@ pub(super) struct WatchStream {
     /// The watchers by the IDs that the client uses.
     pub(super) ids: BTreeMap<i64, WatcherId>,
     next_auto_id: i64,
-    /// The watchers that wait because too much is queued.
+    /// The watchers that are paused because too many bytes are waiting to be sent.
     pub(super) parked: BTreeSet<WatcherId>,
     /// When the next progress notifications are due, and the interval between them.
     pub(super) progress_at: Instant,

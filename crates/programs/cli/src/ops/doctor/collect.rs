@@ -49,7 +49,7 @@ struct Sweep {
     failures: BTreeMap<String, Failure>,
 }
 
-/// Collects the facts. Also returns the connection settings that reached the cluster.
+/// Collects the facts about the cluster. Also returns the connection settings with which we reached it.
 pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Failure> {
     let patience = match context.parsed.given("command-timeout") {
         true => context.timeout(),
@@ -290,8 +290,8 @@ async fn ask_pages(context: &Context, member: &mut Member, sweep: &Sweep, limit:
 
 impl Sweep {
     /// Contacts the endpoints, and all URLs in the member lists that they return. `began` is when the command first
-    /// contacted any member, possibly in an earlier call of this function. All deadlines are limited relative to that
-    /// time.
+    /// contacted any member, possibly in an earlier call of this function. No deadline is later than 1.5 times
+    /// `patience` after `began`.
     async fn run(context: &Context, began: Instant, patience: Duration) -> Sweep {
         let (mut sweep, start) = (Sweep::default(), Instant::now());
         // Members whose facts we already have. If another URL leads to such a member, we only record its ID.

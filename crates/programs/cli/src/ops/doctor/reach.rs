@@ -18,8 +18,8 @@ use super::pages;
 use crate::ctl::{Context, decode};
 use crate::{Cause, EXIT_BAD_CONNECTION, EXIT_ERROR, Failure};
 
-/// How many times we request a page if the URL keeps leading to other members than the one we want, as a load balancer
-/// can.
+/// The maximum number of times that we request a page. We retry when the response comes from a different member than
+/// the one we want, which can happen behind a load balancer.
 const PAGE_TRIES: usize = 12;
 
 const LOGIN: &str =

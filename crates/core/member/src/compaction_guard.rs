@@ -70,8 +70,9 @@ impl CompactionGuard {
         }
     }
 
-    /// Records the state of the store, and returns a compaction if one is due. All members call this about twice a minute, so
-    /// that a new leader knows the age of the revisions. A later check repeats a proposal that was lost.
+    /// Records the state of the store, and returns a compaction if one is due. All members call this about twice a
+    /// minute, so that a new leader knows the age of the revisions. If the proposal for a compaction is lost, a later
+    /// call asks for a compaction again.
     pub(crate) fn check(&mut self, usage: Usage, is_leader: bool, now: Instant) -> Option<Compaction> {
         self.record_revision(usage.revision, now);
         let is_settled = self.record_compaction(usage, now);
@@ -103,8 +104,8 @@ impl CompactionGuard {
         }
     }
 
-    /// Tracks compactions, and returns true if none has run since the last check. Until then, the store's size in use
-    /// may not yet show all the space that a compaction has freed.
+    /// Tracks compactions, and returns true if none has run since the last check. When it returns false, the store's
+    /// size in use may still include space that a compaction is freeing.
     fn record_compaction(&mut self, usage: Usage, now: Instant) -> bool {
         let was_compacting = std::mem::replace(&mut self.was_compacting, usage.is_compacting);
         if usage.compact_revision <= self.compact_revision && !was_compacting && !usage.is_compacting {

@@ -19,19 +19,19 @@ const NUMBER: u64 = (1 << 48) - 1;
 /// Threads reserve IDs in blocks of this size. The clock-based starting point advances by one block per millisecond.
 const BLOCK: u64 = 1 << 8;
 
-/// For how many recent blocks we remember which thread reserved them.
+/// The length of `IdSource::takers`. We remember the reserving thread for this many of the most recent blocks.
 const TAKERS: u64 = 1 << 12;
 
-/// How far past the newest request ID in the WAL an earlier process may have got. IDs of reads never reach the WAL, and
-/// neither do those of requests that were lost or are still in transit.
+/// How many IDs we assume that an earlier process may have used beyond the newest request ID in the WAL. IDs of reads
+/// never reach the WAL, and neither do those of requests that were lost or are still in transit.
 const UNSEEN_MAX: u64 = 1 << 24;
 
 /// If the clock cannot be trusted, a process picks its first block of IDs at random from this many candidates.
 const STARTS: u64 = 1 << 24;
 
-/// If the ID derived from the clock is more than this (4 years' worth) ahead of the newest ID in the WAL, we assume
-/// that the clock was really set back. The counter wraps every 35 years, so a clock that was reset to 1970 can appear
-/// to be ahead.
+/// If the ID derived from the clock is further than this (4 years' worth of IDs) ahead of the newest ID in the WAL, we
+/// assume that the clock was in fact set back. The counter wraps every 35 years, so a clock that was reset to 1970 can
+/// appear to be ahead.
 const AHEAD_MAX: u64 = 1 << 45;
 
 /// Returns an ID that cannot collide with any request of `member`, because it has a different prefix.
@@ -119,12 +119,14 @@ impl IdSource {
         self.first
     }
 
-    /// The counter value at which a process starts if it goes by the clock, which reads `unix_ms`.
+    /// The first counter value for a process that starts at time `unix_ms`, if that value is derived from the clock
+    /// alone.
     pub fn number_at(unix_ms: u64) -> u64 {
         unix_ms.wrapping_mul(BLOCK)
     }
 
-    /// Whether an ID belongs to this member, in this or another process.
+    /// Whether request ID `id` has the prefix of member `member_id`, regardless of which of the member's processes
+    /// generated it.
     pub fn is_of(member_id: MemberId, id: u64) -> bool {
         id & !NUMBER == member_id.0 << 48
     }

@@ -37,7 +37,7 @@ impl InflightWrites {
         self.bytes += bytes;
     }
 
-    /// All writes up to this number are durable.
+    /// Records that all writes up to and including write `number` are now durable.
     pub(crate) fn ended(&mut self, number: u64) {
         let ends = self.writes.front().zip(self.writes.back());
         invariant!(
@@ -66,7 +66,7 @@ impl InflightWrites {
         self.now >= self.snoozed_until && self.stalled_ticks() > timeout
     }
 
-    /// For how many ticks writes have been waiting without any of them finishing.
+    /// The number of ticks for which writes have been waiting without any of them finishing.
     pub(crate) fn stalled_ticks(&self) -> u64 {
         let stands = |write: &Write| self.now - write.began.max(self.last_ended);
         self.writes.front().map_or(0, stands)

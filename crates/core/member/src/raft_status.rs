@@ -77,7 +77,7 @@ impl RaftStatus {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// The term or the leader has changed.
+    /// Records the current term and leader. Call this when either has changed.
     pub fn set_leader(&self, term: Term, leader: MemberId) {
         self.term.store(term.0, Ordering::Release);
         self.leader.store(leader.0, Ordering::Release);
@@ -110,12 +110,12 @@ impl RaftStatus {
         self.data_file_full.store(data_file, Ordering::Release);
     }
 
-    /// Whether a WAL write or sync is blocked.
+    /// Records whether a WAL write or sync is blocked.
     pub fn set_wal_stalled(&self, stuck: bool) {
         self.wal_stalled.store(stuck, Ordering::Release);
     }
 
-    /// Whether a commit of the data file is blocked.
+    /// Records whether a commit of the data file is blocked.
     pub fn set_data_file_stalled(&self, stalled: bool) {
         self.data_file_stalled.store(stalled, Ordering::Release);
     }

@@ -32,8 +32,8 @@ use crate::tokens::Tokens;
 use crate::version_monitor;
 use crate::void_entries::VoidEntries;
 
-/// The limit, in bytes, on the WAL that the leader keeps for a follower that is receiving a snapshot. If twice the data
-/// file's size is more than this, that is the limit instead.
+/// While a follower is receiving a snapshot, the leader keeps WAL segments for it. Their total size is limited to this
+/// many bytes or twice the size of the data file, whichever is larger.
 const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
 
 /// The members, versions and alarms as of the latest applied entries. The apply stage updates this before it publishes
@@ -123,12 +123,12 @@ impl Shared {
         self.active.load().get(&id).copied()
     }
 
-    /// Makes and checks passwords and tokens.
+    /// The object that hashes and verifies passwords, and that creates and verifies auth tokens.
     pub fn secrets(&self) -> &dyn Secrets {
         &*self.secrets
     }
 
-    /// The transport reports which members are connected, and since when.
+    /// Records which members are connected, and since when. Called by the transport.
     pub fn set_active(&self, since: BTreeMap<MemberId, Instant>) {
         self.active.store(Arc::new(since));
     }
@@ -216,8 +216,9 @@ impl Shared {
         wanted != 0 && LogIndex(wanted) <= index
     }
 
-    /// Returns whether the local WAL is durable up to `index`, and otherwise arranges for a [`crate::ToApply::Durable`]
-    /// once it is. Even a committed entry may not be durable here, because the other members can commit it first.
+    /// Returns whether the local WAL is durable up to `index`. If it is not, the apply stage will be sent a
+    /// [`crate::ToApply::Durable`] once it is. Even a committed entry may not be durable on this member, because the
+    /// other members can commit it first.
     pub(crate) fn ask_durable(&self, index: LogIndex) -> bool {
         self.durable_wanted.store(index.0, Ordering::SeqCst);
         let is_durable = self.durable() >= index;
@@ -261,7 +262,7 @@ impl Shared {
         }
     }
 
-    /// The number of WAL segments that [`Shared::hold_wal`] asks for.
+    /// How many of the newest WAL segments must be kept to satisfy the last call to [`Shared::hold_wal`].
     pub fn held_segments(&self, segments: &wal::Segments) -> usize {
         let max = (self.held_bytes_max.load(Ordering::SeqCst) / wal::SEGMENT_BYTES) as usize;
         max.min(segments.since(LogIndex(self.held_index.load(Ordering::SeqCst))))

@@ -6,7 +6,7 @@
 pub(crate) enum VoteResult {
     /// A quorum granted its votes.
     Won,
-    /// Too many votes were refused for a quorum.
+    /// So many voters refused that a quorum can no longer be reached.
     Lost,
     /// More votes are needed.
     Pending,

@@ -68,8 +68,8 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to all members, whose responses confirm that this member is still the leader. Its own
-    /// confirmation counts at once.
+    /// Sends a heartbeat to all members, whose responses confirm that this member is still the leader. The leader
+    /// counts its own confirmation immediately.
     fn confirm_round(&mut self) {
         let Some(newest) = self.reads.newest() else { return };
         if let Some(position) = self.position(self.config.id) {

@@ -1,5 +1,6 @@
-//! Catch-up reads: a follower that was sent a snapshot gets the entries that were written during the transfer from the
-//! leader's WAL. It gets another snapshot only if the WAL no longer has them.
+//! Tests catch-up reads. After a follower has received a snapshot, it still needs the entries that were written during
+//! the transfer, and the leader reads those from its WAL. The follower gets another snapshot only if the WAL no longer
+//! has them.
 
 use bytes::Bytes;
 use raft::{CatchUpRead, ConfState, Config, Entry, Message, MessageKind, Raft, Restored};
@@ -69,7 +70,7 @@ impl Leader {
         self.settle();
     }
 
-    /// Answers the catch-up read with the entries up to this index.
+    /// Completes the leader's pending catch-up read, by giving it the entries from `disk` up to index `upto`.
     fn fetch(&mut self, upto: u64) -> CatchUpRead {
         let wanted = self.raft.take_catch_up_reads();
         assert_eq!(wanted.len(), 1, "{wanted:?}");

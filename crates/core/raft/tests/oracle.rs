@@ -98,7 +98,7 @@ struct Pair {
     rng: Rng,
     go: Go,
     nodes: BTreeMap<MemberId, Node>,
-    /// The last entry that Go has handed out to be applied, by member.
+    /// For each member, the index of the last entry that the Go implementation has handed out to be applied.
     handed: BTreeMap<MemberId, LogIndex>,
     network: Vec<Message>,
     /// Pairs (from, to) whose messages are lost.
@@ -198,7 +198,7 @@ impl Pair {
         self.nodes.get_mut(&id).unwrap()
     }
 
-    /// Starts both cores from the state on our disk.
+    /// Starts member `id` in both raft implementations, ours and Go's, from the state on the member's simulated disk.
     fn start(&mut self, id: MemberId) {
         let how = if self.rng.bool() {
             Restart::FromSnapshot
@@ -547,7 +547,7 @@ impl Pair {
         MemberId(self.rng.u64(1..=self.last_id()))
     }
 
-    /// A random member, preferably a leader.
+    /// Picks a random member, with a bias towards leaders.
     fn pick_member(&mut self) -> MemberId {
         let leader = |node: &&Node| node.soft_state.role == Role::Leader;
         let leaders: Vec<MemberId> = self.nodes.values().filter(leader).map(Node::id).collect();
@@ -597,7 +597,7 @@ impl Pair {
             }
             991 => self.split(),
             992..=995 => self.cut.clear(),
-            // Stop removed members as etcd does, or a removed leader would keep leading.
+            // Restart a removed member. etcd stops such members, and without that a removed leader would keep leading.
             996..=999 => {
                 let gone =
                     |node: &&Node| !node.app.members.contains(node.id()) && node.app.index > LogIndex::ZERO;

@@ -1,5 +1,6 @@
-//! Reads JSON documents that are shared with etcd by the rules of Go's encoding/json: field names may differ in case,
-//! and missing or null fields get their zero values. The module that owns each document also writes it.
+//! Reads the JSON documents that we share with etcd. It follows the rules of Go's encoding/json: field names may differ
+//! in case, and missing or null fields get their zero values. Each document is written by the module that owns it, not
+//! by this one.
 
 use serde_json::{Map, Value};
 
@@ -16,7 +17,8 @@ impl Object {
         }
     }
 
-    /// The object in a value, `None` for null.
+    /// Converts a JSON value to an `Object`. Returns `None` for null, and an error for any other value that is not an
+    /// object.
     pub(crate) fn from_value(value: Value) -> Result<Option<Object>, String> {
         match value {
             Value::Object(map) => Ok(Some(Object(map))),
@@ -25,7 +27,7 @@ impl Object {
         }
     }
 
-    /// Removes a field. `None` if it is absent or null.
+    /// Removes a field and returns its value. Returns `None` if the field is absent or null.
     pub(crate) fn take(&mut self, name: &str) -> Option<Value> {
         let found = match self.0.contains_key(name) {
             true => Some(name.to_string()),

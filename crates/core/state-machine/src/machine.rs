@@ -43,7 +43,7 @@ pub struct Options {
     pub member_id: MemberId,
     /// The quota of the data file.
     pub quota: Quota,
-    /// The shortest TTL of a lease, in seconds. Shorter ones are raised.
+    /// The minimum TTL of a lease, in seconds. A lease that is requested with a shorter TTL gets this one instead.
     pub min_ttl: i64,
     /// Whether lease checkpoints are written to the data file even if the cluster version is below 3.6.
     pub checkpoint_persist: bool,
@@ -162,8 +162,8 @@ impl Machine {
         self.store.publish()
     }
 
-    /// Lowers the maximum size of a response, which is otherwise that of gRPC. A request whose response is too large is
-    /// still executed.
+    /// Lowers the maximum size of a response, which defaults to gRPC's message size limit. A request whose response is
+    /// too large is still executed.
     pub fn limit_responses(&mut self, bytes_max: usize) {
         self.response_bytes_max = bytes_max;
     }

@@ -79,8 +79,8 @@ impl Header {
         out.into()
     }
 
-    /// The response of MemberList, MemberRemove, MemberUpdate and MemberPromote: header and members. The header has no
-    /// revision.
+    /// Encodes the response to `MemberList`, `MemberRemove`, `MemberUpdate` or `MemberPromote`. It consists of a header
+    /// without a revision, followed by the list of members.
     pub fn members_response(&self, membership: &Membership) -> Bytes {
         let mut out = Vec::new();
         put_message(&mut out, 1, &self.encode(Revision::ZERO));
@@ -124,7 +124,7 @@ pub(crate) enum Op {
     Nothing,
 }
 
-/// The part of a response that a range adds.
+/// The result of a range request, before it is encoded into a response.
 #[derive(Debug, Default)]
 pub(crate) struct RangeReply {
     pub(crate) revision: Revision,
@@ -145,7 +145,8 @@ impl From<RangeResult> for RangeReply {
 }
 
 impl Op {
-    /// Encodes the response on its own, with this header.
+    /// Encodes this as a top-level response, rather than as part of a transaction's response. `header` is the encoded
+    /// response header.
     pub(crate) fn response(&self, header: &[u8]) -> Bytes {
         let mut out = Vec::with_capacity(self.len(header.len()));
         self.encode(header, &mut out);
@@ -172,7 +173,7 @@ impl Op {
         }
     }
 
-    /// The encoded length as an element of a txn's responses.
+    /// The encoded length of this response when it is an element of a transaction's `responses` list.
     fn wrapped_len(&self) -> usize {
         match self.field() {
             Some(field) => message_len(field, self.len(number_len(3, self.inner_revision().0 as u64))),

@@ -1,5 +1,5 @@
-//! Txns that nest deeper than prost can decode, but that etcd members write. They are applied, answered and dropped on
-//! a stack of the size that the apply stage has.
+//! Tests transactions that are nested too deeply for prost to decode, but that etcd members can still write to the log.
+//! Each one is applied, answered and dropped on a thread with the same stack size as the apply stage.
 
 use std::thread;
 
@@ -21,7 +21,8 @@ fn wrap(key: &[u8], inner: &[u8]) -> Vec<u8> {
     outer
 }
 
-/// An entry of the user root. Its txn nests `depth` times, and the innermost one puts the key `k`.
+/// Builds a log entry for a transaction sent by the user `root`. The transaction is nested `depth` levels deep, and the
+/// innermost level puts the key `k`.
 fn entry(depth: usize) -> Bytes {
     let put = wrap(&[0x12], &[0x0a, 1, b'k', 0x12, 1, b'v']);
     let mut txn = wrap(&[0x12], &put);
@@ -65,8 +66,8 @@ fn enable_auth(rig: &mut Rig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Applies the entry on a thread with the stack of the apply stage. Returns the response, and how often the key was
-/// put.
+/// Applies `entry(depth)` on a thread with the same stack size as the apply stage. Returns the response, and 1 if the
+/// key `k` exists afterwards or 0 if it doesn't.
 fn apply(depth: usize) -> Result<(Bytes, i64), Error> {
     let run = move || {
         let mut rig = Rig::new(ReleaseLine::V3_7);

@@ -31,7 +31,7 @@ use crate::shared::Shared;
 use crate::stream_writer::StreamWriter;
 use crate::{pipeline, prober, snapshot_receiver, snapshot_sender, stream_reader};
 
-/// How long a write may make no progress: rafthttp/peer.go, ConnWriteTimeout.
+/// How long a write may go without progress before it fails (etcd: rafthttp/peer.go, ConnWriteTimeout).
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum request body for paths outside `/raft`. Real lease and promotion requests are far smaller.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;

@@ -141,7 +141,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Reads the raft message that precedes the data file. Returns `None` for a link heartbeat or a kind that we ignore.
+/// Reads the raft message that precedes the data file. Returns `None` if it is a link heartbeat, or a kind of message
+/// that we ignore.
 async fn read_message(
     decoder: &mut Decoder,
     body: &mut Incoming,

@@ -1,5 +1,5 @@
-//! Sends snapshots: the message, and then the data file (rafthttp/snapshot_sender.go). It holds only a few chunks of
-//! the file in memory.
+//! Sends snapshots (etcd: rafthttp/snapshot_sender.go). The raft message is sent first, followed by the data file. Only
+//! a few chunks of the file are in memory at a time.
 
 use std::io;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::permit::Permit;
 use crate::pipeline;
 use crate::shared::Shared;
 
-/// The most snapshots that are sent at a time: etcdserver/server.go, maxInFlightMsgSnap.
+/// The maximum number of snapshots that are sent at the same time (etcd: etcdserver/server.go, maxInFlightMsgSnap).
 pub(crate) const SNAPSHOTS_MAX: usize = 16;
-/// The most chunks that are read ahead.
+/// The maximum number of chunks of the data file that are read ahead of sending.
 const CHUNKS_MAX: usize = 4;
-/// How long a write may make no progress. The peer's disk may be slow.
+/// How long a write to the connection may go without progress. This is generous because the peer's disk may be slow.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the peer may take to check the received file before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);

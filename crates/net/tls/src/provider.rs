@@ -12,7 +12,8 @@ pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
     aws_lc_rs::default_provider().signature_verification_algorithms
 }
 
-/// The algorithms that the settings allow. As in Go, a list of cipher suites does not apply to TLS 1.3.
+/// Returns a crypto provider with only the cipher suites that the settings allow. As in Go, a configured list of cipher
+/// suites does not restrict TLS 1.3.
 pub(crate) fn allowed(info: &Info) -> Result<Arc<CryptoProvider>, Error> {
     let mut provider = aws_lc_rs::default_provider();
     let suites = &info.cipher_suites;

@@ -30,7 +30,7 @@ const HEADERS: [(&str, &str); 7] = [
     ("cache-control", "no-store"),
 ];
 
-/// Adds the headers that the response does not have yet.
+/// Adds the security headers in `HEADERS` to a response, except for those that it already has.
 pub(crate) fn protect(mut response: Response<Bytes>) -> Response<Bytes> {
     for (name, value) in HEADERS {
         response
@@ -61,7 +61,8 @@ pub(crate) fn header(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&st
     Some(headers.get(name)?.to_str().unwrap_or_default())
 }
 
-/// The value of a cookie. Other servers on the same host may have added cookies that are not ASCII.
+/// Returns the value of the cookie `name`. The header is split as raw bytes, because other servers on the same host may
+/// have added cookies that are not ASCII.
 pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let lines = headers.get_all(COOKIE).into_iter();
     lines

@@ -1,4 +1,5 @@
-//! The ways in which a member is run, and the commands that control it in each of them.
+//! The ways in which a member can be run, such as by systemd or in a pod, and the commands that control the member in
+//! each case.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -7,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::words::quote;
 
-/// What starts and stops a member. It contains no settings, so it is safe for a member to publish.
+/// The supervisor that starts and stops a member, such as systemd or the kubelet. This value contains none of the
+/// member's settings, so it is safe for the member to publish.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub enum Kind {
@@ -20,14 +22,14 @@ pub enum Kind {
     StaticPod {
         /// Where the manifest is while the pod runs.
         manifest: PathBuf,
-        /// Where it is kept while the pod is stopped.
+        /// Where the manifest is kept while the pod is stopped.
         parked: PathBuf,
     },
     /// An ordinary Kubernetes pod.
     Pod {
         /// The pod's name.
         name: String,
-        /// Its namespace, if the pod can tell.
+        /// The pod's namespace, or `None` if it can't be determined from inside the pod.
         namespace: Option<String>,
     },
     /// A container outside of Kubernetes.
@@ -39,7 +41,7 @@ pub enum Kind {
     },
     /// A process whose supervisor, if it has one, is unknown.
     Process {
-        /// The process ID, while it runs.
+        /// The process ID, or `None` if the process is not running.
         pid: Option<u32>,
     },
 }
@@ -47,7 +49,7 @@ pub enum Kind {
 /// Something for the operator to do on the member's machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A shell command that works when root pastes it.
+    /// A shell command that the operator can paste unchanged into a root shell.
     Run(String),
     /// An instruction in words, where no command can be given.
     Do(String),
@@ -147,8 +149,9 @@ impl Kind {
         }
     }
 
-    /// Says how to change a setting, given as a flag without dashes. On the member's own machine,
-    /// [`Installation::set`](crate::Installation::set) knows the file and can give a command.
+    /// Describes in words how to change a setting. `flag` is the flag's name without the leading dashes. On the
+    /// member's own machine, [`Installation::set`](crate::Installation::set) knows which file holds the setting and can
+    /// give a command instead.
     pub fn set(&self, flag: &str, value: &str) -> Step {
         let assignment = format!("{}={value}", variable(flag));
         Step::Do(match self {

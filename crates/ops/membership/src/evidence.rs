@@ -1,9 +1,10 @@
 //! Decides whether a member that reports no status is lost. Does no I/O.
 //!
 //! A failed request proves little. A running member closes connections when it has too many, a firewall may block only
-//! this machine, and a shared client URL may lead to another member each time. Nor does an accepted connection prove that
-//! the member runs, since a port forwarder accepts connections for a dead one too. So we ask the leader whether it is
-//! connected to the member. If the leader's metrics are out of reach, all of the member's ports must be closed.
+//! this machine, and a shared client URL may lead to a different member each time. Nor does an accepted connection
+//! prove that the member is running, since a port forwarder also accepts connections for a dead member. So we ask the
+//! leader whether it is connected to the member. If we can't fetch the leader's metrics, the member only counts as lost
+//! if all of its ports are closed.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ pub(crate) enum Evidence {
 }
 
 impl Evidence {
-    /// The health of the member, given the reason why its client URLs did not lead to it.
+    /// Derives the member's health from this evidence. `reason` says why the member could not be reached at its client
+    /// URLs.
     pub(crate) fn health(self, reason: String) -> Health {
         match self {
             Evidence::OfLeader { is_connected: true } => Health::Connected(reason),
@@ -32,7 +34,8 @@ impl Evidence {
     }
 }
 
-/// The members to which the leader is connected, or `None` if this is not the leader's page of metrics.
+/// Reads from the leader's metrics page which members the leader is connected to. Returns `None` if `metrics` came from
+/// a member other than `leader`.
 pub(crate) fn active_peers(metrics: &str, leader: MemberId) -> Option<BTreeSet<MemberId>> {
     let ids = |family: &'static str, label: &'static str| {
         metrics.lines().filter_map(move |line| {

@@ -36,8 +36,8 @@ pub struct Local {
     /// Whether the data file itself is missing or damaged. This is false if the problem is in the WAL, or if the WAL
     /// doesn't match the data file.
     pub has_damaged_data_file: bool,
-    /// If only the WAL is damaged: the data file together with the entries that could be saved, and what we know about
-    /// the lost ones.
+    /// What can be saved if the WAL is damaged but the data file is not. The `Survivor` holds the data file and the
+    /// entries that could be saved, and `Remains` is what we know about the lost entries.
     pub salvage: Option<(Survivor, Remains)>,
 }
 
@@ -49,7 +49,7 @@ pub enum Files {
     Empty,
     /// A process has locked the data file.
     InUse,
-    /// The files are damaged for this reason, so a member could not start with them.
+    /// The files are damaged, so a member could not start with them. The string describes the damage.
     Damaged(String),
     /// The data file and the WAL are valid, and belong together.
     Intact(Survivor),
@@ -92,7 +92,8 @@ impl Survivor {
             .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
     }
 
-    /// Whether the member has this committed entry. By the log matching property of Raft, it then has all earlier ones.
+    /// Whether the member has the entry with this index and term, which must be a committed entry. If so, Raft's log
+    /// matching property guarantees that it also has all earlier entries.
     pub(crate) fn has(&self, index: LogIndex, term: Term) -> bool {
         index <= self.commit
             || self
@@ -151,7 +152,7 @@ impl Local {
         }
     }
 
-    /// The index of the last entry in the data file, if that much of it can be read.
+    /// The index of the last entry that was applied to the data file, or zero if that index can't be read.
     pub fn applied(&self) -> LogIndex {
         let end = self
             .db
@@ -184,8 +185,8 @@ impl Local {
                 .is_some_and(|survivor| survivor.entries.iter().any(is_later_write))
     }
 
-    /// For a member with a damaged WAL: starts from the data file alone, and adds the WAL entries that provably
-    /// continue it.
+    /// Saves what it can from a member with a damaged WAL. It starts from the data file alone, and adds the WAL entries
+    /// that provably follow on from that file.
     fn salvage(
         &self,
         dirs: &Directories,

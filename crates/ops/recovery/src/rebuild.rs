@@ -1,4 +1,5 @@
-//! Replaces a damaged data file with an older state that the member's intact WAL continues.
+//! Replaces a damaged data file with an older state. The member's WAL must be intact, and must hold every entry that
+//! follows that state.
 //!
 //! The member applies the missing entries itself when it starts, as it does after any crash. It keeps its identity, its
 //! vote and every entry that it has acknowledged, so this is safe whatever state the rest of the cluster is in.
@@ -111,9 +112,9 @@ impl Directories {
         db.check().is_empty().then_some(end)
     }
 
-    /// Moves the data file into a new directory named `old`, and moves `base` into its place. Returns the new path of
-    /// the old file, or `None` if there was none. If this is interrupted, the data file is simply missing, and the
-    /// rebuild can be repeated.
+    /// Moves the data file into a new directory whose name is derived from `old`. If `base` is given, that file then
+    /// becomes the data file. Returns the new path of the old file, or `None` if there was none. If this is
+    /// interrupted, the data file is simply missing, and the rebuild can be repeated.
     pub fn replace_data_file(&self, base: Option<&Path>, old: &str) -> Result<Option<PathBuf>, Error> {
         let (file, mut kept) = (self.data_file(), None);
         if self.exists(&file)? {

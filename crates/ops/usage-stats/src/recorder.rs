@@ -19,12 +19,12 @@ use crate::slow::SlowRequest;
 use crate::stages::{Latency, Stage, Stages};
 use crate::timeline::Timeline;
 
-/// The limit on (client, prefix) rows in the current batches of all serving threads together. The limit on clients is
+/// The limit on (client, prefix) rows in the current batches of all front threads together. The limit on clients is
 /// half of this.
 const ROWS_MAX: usize = 2048;
-/// The limit on revision ranges in `Batch::written`, shared between all front threads.
+/// The maximum number of revision ranges in `Batch::written`, summed over the current batches of all front threads.
 const WRITTEN_MAX: usize = 8192;
-/// The limit on groups of slow requests in a batch, shared between all front threads.
+/// The maximum number of groups of slow requests in the current batches of all front threads together.
 const SLOW_MAX: usize = 128;
 /// A call whose request and response together reach this size is listed with the slow requests.
 const LARGE_BYTES: usize = 1 << 20;
@@ -128,7 +128,7 @@ impl Recorder {
         std::mem::take(&mut self.batch)
     }
 
-    /// Counts messages of a watch or of lease renewals.
+    /// Counts the messages on a watch stream or a lease renewal stream.
     pub fn stream(&mut self, sender: &Sender, counts: Counts) {
         let client = self.client(sender);
         self.batch.clients[client].rest.add(counts);

@@ -1,4 +1,4 @@
-//! Lists watchers on demand, so that sending events involves no bookkeeping.
+//! Builds the list of watchers only when someone asks for it, so that sending events involves no bookkeeping.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,20 +10,21 @@ use serde::{Deserialize, Serialize};
 use crate::client::{Client, Sender};
 use crate::message::KeyRange;
 
-/// The most watchers that one serving thread lists. The limit keeps that thread's client requests from waiting for more
-/// than a few milliseconds.
+/// The maximum number of watchers that one front thread lists. The thread serves no client requests while it builds the
+/// list, and the limit keeps that delay to a few milliseconds.
 const VISITED_MAX: usize = 10_000;
-/// The number of groups in a list.
+/// The maximum number of groups in one list.
 const GROUPS_MAX: usize = 200;
-/// The number of groups in the lists of all front threads together.
+/// The maximum number of groups in the lists of all front threads together.
 const GATHERED_MAX: usize = 1024;
 
 /// Watchers, grouped by client and range.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Watchers {
-    /// The groups that are furthest behind come first, then the largest.
+    /// The groups, with those that are furthest behind first. Among groups that are equally far behind, the one with
+    /// the most watchers comes first.
     pub groups: Vec<WatcherGroup>,
-    /// The number of all watchers of the member, listed or not.
+    /// The total number of watchers on the member, including those that are not listed in `groups`.
     pub total: u64,
 }
 

@@ -14,7 +14,8 @@ use super::{Given, Leftover, Notice, usage};
 pub enum FlagError {
     /// The user asked for help.
     Help,
-    /// The command line is invalid. The text is Go's. It is printed before the usage line, and the exit code is 2.
+    /// The command line is invalid. The string is the error message, worded as in Go. It is printed before the usage
+    /// line, and the exit code is 2.
     Bad(String),
 }
 
@@ -151,8 +152,8 @@ pub fn leftover(name: &str, replacement: Replacement, value: &Value) -> Option<L
     (text != harmless).then_some(Leftover { effect, refusal })
 }
 
-/// The warning that we ignored a setting that etcd 3.7 has removed, because its value is invalid even for the releases
-/// that had it.
+/// Builds the warning for a setting that we ignore because its value is invalid. It is only for settings that etcd 3.7
+/// has removed, and for values that the older releases would have rejected too.
 pub fn ignored_invalid(setting: &str) -> Notice {
     Notice::warn("ignored an invalid value of a setting that etcd 3.7 no longer has").with("setting", setting)
 }
@@ -206,7 +207,7 @@ pub fn parse(
     Ok(args.cloned().collect())
 }
 
-/// The error for an unknown flag, with a flag that the user may have meant.
+/// The error message for an unknown flag. It suggests a flag with a similar name, if there is one.
 fn unknown(name: &str) -> String {
     let error = format!("flag provided but not defined: -{name}");
     match usage::similar_flag(name) {

@@ -1,8 +1,8 @@
-//! The settings with which a member adds itself to a running cluster, and promotes itself. etcd has none of them.
+//! The settings that let a member add itself to a running cluster and promote itself. etcd has none of these settings.
 
 use super::ConfigError;
 
-/// How a member reaches its cluster as a client.
+/// The settings with which a member connects to its cluster as a client, in order to join it or to promote itself.
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs)] // Each field without a comment is the flag with the prefix `join-`: see `table`.
 pub struct Join {

@@ -1,5 +1,5 @@
-//! Parses `--log-rotation-config-json`, the settings of lumberjack, which rotates etcd's log files
-//! (embed/config_logging.go).
+//! Parses `--log-rotation-config-json`. The flag holds settings for lumberjack, the library that rotates etcd's log
+//! files (embed/config_logging.go).
 
 use logging::Rotation;
 use serde::Deserialize;
@@ -10,7 +10,8 @@ const ONE_FILE: &str = "--log-outputs requires a single file path when --log-rot
 /// The default size limit in megabytes, as in lumberjack.
 const MEGABYTES_DEFAULT: u64 = 100;
 
-/// The lumberjack settings that we support. `localtime` is left out, because our file names always use UTC.
+/// The settings that we support from lumberjack, etcd's log rotation library. `localtime` is left out, because our file
+/// names always use UTC.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Settings {

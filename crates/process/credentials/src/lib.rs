@@ -57,7 +57,7 @@ pub enum Error {
         part: &'static str,
         /// The value of `sign-method`.
         method: &'static str,
-        /// The keys that the method takes.
+        /// A description of the kind of key that the signing method requires.
         form: &'static str,
     },
 }

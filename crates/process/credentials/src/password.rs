@@ -11,7 +11,8 @@ const COST_MIN: u32 = 4;
 const COST_MAX: u32 = 31;
 const COST_DEFAULT: u32 = 10;
 
-/// The cost of new hashes: the given one, or the default if bcrypt does not support it.
+/// Returns the bcrypt cost to use for new hashes. That is `given`, or the default cost if `given` is outside the range
+/// that bcrypt supports.
 pub fn cost(given: u64, log: &dyn Log) -> u32 {
     match u32::try_from(given) {
         Ok(cost) if (COST_MIN..=COST_MAX).contains(&cost) => cost,
@@ -41,7 +42,8 @@ pub fn hash(password: &str, cost: u32) -> Result<String, Status> {
     Ok(parts.format_for_version(Version::TwoA))
 }
 
-/// Whether a password has this hash. A damaged hash matches no password. Bytes after the 72nd are ignored, as in Go.
+/// Whether `password` matches `hash`. A damaged hash matches no password. As in Go, only the first 72 bytes of the
+/// password count.
 pub fn matches(password: &str, hash: &[u8]) -> bool {
     let hash = std::str::from_utf8(hash).unwrap_or_default();
     bcrypt::verify(password, hash).unwrap_or(false)

@@ -1,5 +1,5 @@
-//! Signed tokens of all methods, compared with tokens that golang-jwt v5.3.1 made in the same way as etcd. These golden
-//! tokens all have the same claims.
+//! Tests signed tokens for every signing method against golden tokens, which were generated with golang-jwt v5.3.1 in
+//! the same way as etcd generates its tokens. The golden tokens all have the same claims.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,7 +14,7 @@ use gocompat::log::{Log, LogLine};
 /// The time at which the golden tokens expire.
 const EXPIRES_S: u64 = 4_102_444_800;
 
-/// Each method with the files of its private key and its public key.
+/// Each JWT signing method, with the file names of its private key and its public key.
 const METHODS: [(&str, &str, &str); 13] = [
     ("RS256", "rsa.key", "rsa.pub"),
     ("RS384", "rsa-pkcs8.key", "rsa-pkcs1.pub"),

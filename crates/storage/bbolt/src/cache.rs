@@ -27,7 +27,8 @@ pub(crate) struct Cache {
 struct Shard {
     bytes_max: usize,
     bytes: usize,
-    /// The slot of each page. Never iterated, so the order of a `HashMap` does not matter.
+    /// Maps each page number to its position in `slots`. We never iterate over this map, so its arbitrary order does
+    /// not matter.
     slot_of: HashMap<u64, usize, BuildHasherDefault<PageHasher>>,
     slots: Vec<Slot>,
     hand: usize,

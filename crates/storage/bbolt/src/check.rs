@@ -1,4 +1,4 @@
-//! The consistency check, which reads every page of a state and reports violations of the file format.
+//! The consistency check, which reads every page in use as of one commit and reports violations of the file format.
 //!
 //! In addition to the checks in bbolt's tx_check.go, it looks for elements that are out of bounds, leaves at different
 //! depths and empty leaves. It bypasses the cache in order to see what is really in the file, and it never writes.

@@ -1,4 +1,5 @@
-//! Finds the pages that a state uses, so that the rest can be treated as free when the file has no stored freelist.
+//! Finds the pages that are in use as of one commit, so that the rest can be treated as free when the file has no
+//! stored freelist.
 //!
 //! The walk touches every page of the tree, so it goes level by level in file order, combines nearby pages into large
 //! reads, and bypasses the cache. For most leaves it only inspects the element headers, to rule out nested buckets.
@@ -18,8 +19,8 @@ use crate::{Error, Wait};
 const GAP_BYTES_MAX: u64 = 64 << 10;
 const WINDOW_BYTES_MAX: u64 = 1 << 20;
 
-/// All pages in the tree of a state, including overflow pages, but not the meta pages and the stored
-/// freelist. A page that is reached twice, or that is neither branch nor leaf, is an error.
+/// Returns all pages that are reachable from the root in `meta`. This includes overflow pages, but not the meta pages
+/// or the stored freelist. Fails if a page is reached twice, or is neither a branch nor a leaf.
 pub(crate) fn reached(pager: &Pager, meta: &Meta) -> Result<PageSet, Error> {
     let mut walk = Walk {
         pager,

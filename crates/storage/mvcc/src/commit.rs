@@ -130,7 +130,7 @@ fn row_key(arena: &mut BytesMut, key: RevKey) -> Bytes {
 }
 
 impl CommitDone {
-    /// The copy that [`CommitJob::copying_if_full`] asks for, if the disk was full.
+    /// Takes the copy that was requested with [`CommitJob::copying_if_full`]. A copy only exists if the disk was full.
     pub fn take_copy(&mut self) -> Option<Stream> {
         self.copy.take()
     }

@@ -174,7 +174,8 @@ struct HistoryReader<'a> {
 }
 
 impl HistoryReader<'_> {
-    /// Adds the event of a row, if its key is wanted. Returns `false` if the row is beyond the range or the limits.
+    /// Adds the event for a row to the history, if its key is wanted. Returns `false` if reading should stop, because
+    /// the row is past the requested revisions or a limit has been reached.
     fn add_row(&mut self, at: RevKey, value: &Bytes) -> Result<bool, Error> {
         let main = at.rev.main;
         let is_full = self.bytes >= self.limits.bytes_max || self.rows >= self.limits.rows_max;

@@ -13,7 +13,7 @@ use types::Revision;
 
 use crate::{Rev, RevKey};
 
-/// The most revisions in a block.
+/// The maximum number of revisions in a block.
 const BLOCK_LEN: usize = 256;
 
 /// We start a new block once the current block holds this many bytes. The newest block is never evicted, so without

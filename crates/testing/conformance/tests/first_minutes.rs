@@ -1,4 +1,4 @@
-//! The first commands of the README, with our etcdctl and with those of etcd 3.5, 3.6 and 3.7.
+//! Runs the first commands in the README, both with our etcdctl and with the etcdctl of etcd 3.5, 3.6 and 3.7.
 
 use std::path::PathBuf;
 use std::process::Command;

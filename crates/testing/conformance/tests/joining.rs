@@ -178,7 +178,7 @@ fn sorted_words(error: &Value) -> Vec<String> {
     words
 }
 
-/// The member is removed while it is down.
+/// Removes a member from the cluster while it is down, and then starts it again.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_removed_member_exits_and_says_why() {

@@ -316,9 +316,9 @@ fn check(harness: &Harness, programs: [Program; 3], signs_tokens: bool) {
         secured.expire_lease(at);
         secured.cluster.restart(at, Stop::Kill);
         secured.change_users(1);
-        // Move leadership to the other one of members 0 and 2, so that each sends only one snapshot. etcd keeps its
-        // raft log for 30 s after sending a snapshot, so a second lagging member would get entries instead of a
-        // snapshot.
+        // Make member 2 the leader while member 0 is down, and vice versa, so that each sends only one snapshot. etcd
+        // keeps its raft log for 30 s after sending a snapshot, so a second lagging member would get entries instead of
+        // a snapshot.
         secured.cluster.make_leader(2 - at);
         secured.cluster.stop(at, Stop::Kill);
         secured.change_users(1);

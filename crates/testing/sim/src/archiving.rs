@@ -22,7 +22,8 @@ use crate::coverage::Counter;
 use crate::node::Node;
 use crate::simulation::{Event, Simulation};
 
-/// Only one in this many runs has backups, because checking a restore to every second roughly doubles a run's duration.
+/// Only one in this many runs has backups. The checker tries a point-in-time restore for each second of the run, which
+/// roughly doubles the run's duration.
 const RUNS_ONE_IN: u8 = 6;
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// The true time of day when a run begins.
@@ -74,7 +75,7 @@ struct Process {
     results: Vec<(Instant, Lane, Result<Outcome, Error>)>,
 }
 
-/// Decides whether the run has backups, and draws their settings.
+/// Decides at random whether this run has backups, and if so, picks random backup settings.
 pub(crate) fn set_up(sim: &mut Simulation) {
     let mut rng = sim.plan.rng("archive");
     if rng.u8(..RUNS_ONE_IN) > 0 {
@@ -92,8 +93,8 @@ pub(crate) fn set_up(sim: &mut Simulation) {
         target: String::new(),
         schedule: Schedule::parse(interval).expect("a valid interval"),
         log_schedule: Schedule::parse(log_interval),
-        // Scale the limit by the default WAL segment size. The member converts it to a number of segments using that
-        // size, even though the simulation's segments are smaller.
+        // Use a multiple of the default WAL segment size, because the member divides this limit by the default size to
+        // get a number of segments, even though the simulation's segments are smaller.
         log_hold_bytes: wal::SEGMENT_BYTES << rng.u32(..7),
         options: StoreOptions {
             policy: Some(policy),

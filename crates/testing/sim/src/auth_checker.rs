@@ -159,8 +159,8 @@ impl Simulation {
         let mut callers = self.callers(pending);
         let checked = match op {
             // For a serializable read, the member checks the permission first and reads afterwards. It may only respond
-            // if its auth revision is then still the one it checked against, or equals the revision in the caller's
-            // signed token.
+            // if, after the read, its auth revision equals either the revision that it checked against or the revision
+            // in the caller's signed token.
             Op::Read(read) if read.serializable => {
                 let now = model
                     .cluster_state_at(applied)

@@ -18,7 +18,7 @@ use crate::client::Op;
 use crate::plan::Plan;
 use crate::secrets;
 
-/// The number of users and of roles besides root.
+/// How many user names and role names the simulation uses, not counting `root`.
 const NAMES: u8 = 3;
 
 /// The key ranges used in permissions. The model requires each to start at a different key.
@@ -63,7 +63,7 @@ impl Identity {
         }
     }
 
-    /// The index of the entry that granted a simple token, otherwise 0.
+    /// The index of the log entry that granted this identity's simple token, or 0 if it has no simple token.
     pub fn granted_at(&self) -> LogIndex {
         let token = self.token.as_deref().unwrap_or_default();
         let before = token.split_once('.').and_then(|(_, index)| index.parse().ok());
@@ -94,7 +94,7 @@ pub struct Account {
     rng: fastrand::Rng,
     user: String,
     uses_tokens: bool,
-    /// The last token is the newest.
+    /// The tokens that the client has kept, oldest first.
     tokens: Vec<String>,
     /// Whether a member has rejected the newest token.
     is_refused: bool,
@@ -205,7 +205,8 @@ macro_rules! op {
     }};
 }
 
-/// The next change of users and roles. The first changes prepare and enable authentication.
+/// Generates the next request that changes users or roles. The first requests set up the root user and enable
+/// authentication.
 fn change(users: &Users, rng: &mut fastrand::Rng) -> Op {
     let root = users.users.get(ROOT);
     let has_root = root.is_some_and(|roles| roles.contains(ROOT));

@@ -1,4 +1,4 @@
-//! Invariants that are checked after each turn of a member: its applied state, its membership and its votes.
+//! Checks a member's applied state, membership and votes each time the simulation has let that member run.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Simulation {
         self.after(delay, Event::Start(node_index));
     }
 
-    /// Compares the state that a member has applied since the last check with the model.
+    /// Checks a member's state against the model, covering what the member has applied since the last check.
     pub(crate) fn check_state(&mut self, node_index: usize, view: &mvcc::View) -> Result<(), String> {
         let node = &self.nodes[node_index];
         let Some(running) = &node.running else {

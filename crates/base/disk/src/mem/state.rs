@@ -313,7 +313,7 @@ impl State {
         self.lookup(path)?.ok_or_else(|| errno(libc::ENOENT))
     }
 
-    /// The parent directory of `path`, and the name in it.
+    /// Returns the ID of the parent directory of `path`, and the last component of `path`.
     pub(super) fn parent_of(&self, path: &Path) -> io::Result<(u64, String)> {
         let mut names = components(path)?;
         let name = names.pop().ok_or_else(|| errno(libc::EINVAL))?;

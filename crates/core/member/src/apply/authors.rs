@@ -27,8 +27,8 @@ impl ApplyStage {
         }
     }
 
-    /// Tells a lease expiry from an explicit revocation. In the log an expiry looks like a revocation by root, so only
-    /// the member that proposed the entry can be sure which it was.
+    /// Distinguishes a lease expiry from an explicit revocation. In the log an expiry looks like a revocation by root,
+    /// so only the member that proposed the entry can be sure which it was.
     fn cause_of_revocation(&self, id: u64, user: &[u8]) -> Cause {
         match (self.shared.is_own(id), self.shared.fronts_of(id).is_empty()) {
             (true, true) => Cause::LeaseExpired,

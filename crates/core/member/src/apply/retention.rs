@@ -21,7 +21,8 @@ use crate::router::Router;
 /// The API server of Kubernetes writes this key before each compaction (k8s.io/apiserver: pkg/storage/etcd3/compact.go).
 const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
 
-/// Kubernetes counts as inactive after this long without a compaction, which is three of its default intervals.
+/// Kubernetes counts as inactive after this long without a compaction. This is three times its default compaction
+/// interval.
 const KUBERNETES_IDLE: Duration = Duration::from_secs(15 * 60);
 
 /// Automatic compaction normally pauses while Kubernetes compacts the store, but it resumes once this percentage of the

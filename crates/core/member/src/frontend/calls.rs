@@ -415,7 +415,7 @@ impl Frontend {
         occupied.is_none_or(|size| self.quota.available(size, cost))
     }
 
-    /// Proposes the NOSPACE alarm of this member each time a request is refused for lack of space (etcd:
+    /// Proposes a NOSPACE alarm for this member. Called each time a request is refused for lack of space (etcd:
     /// v3rpc/quota.go).
     fn raise_no_space(&mut self, token: Token, context: &Context) -> Answer {
         // The alarm blocks writes across the cluster, so a client without a login must not be able to raise it.
@@ -432,7 +432,8 @@ impl Frontend {
             .map_err(|_| error::NO_SPACE)
     }
 
-    /// Proposes a change of keys or leases. Under overload, it waits in the write queue first.
+    /// Proposes a request that changes keys or leases. If the member is overloaded, the request waits in the write
+    /// queue first.
     fn write(
         &mut self,
         token: Token,

@@ -76,7 +76,7 @@ impl Read {
         }
     }
 
-    /// Whether the caller may read this, according to the users and roles in the view that is read.
+    /// Checks that the caller has permission for this read, according to the users and roles in `view`.
     fn check(&self, caller: &Caller, view: &View) -> Result<(), Status> {
         let auth = auth_of(view)?;
         match self {
@@ -545,7 +545,7 @@ fn is_large(view: &View, read: &Read) -> bool {
     left == 0
 }
 
-/// How many keys a range visits, at most `keys_max`.
+/// Estimates how many keys a range request would visit. Stops counting at `keys_max`.
 fn range_cost(view: &View, request: &RangeRequest, keys_max: usize) -> usize {
     let reader = view.reader();
     let (key, end) = (&request.key[..], &request.range_end[..]);

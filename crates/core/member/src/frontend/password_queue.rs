@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use super::auth_calls::Secret;
 use crate::password_sources::{PasswordSources, Rank, Source};
 
-/// How many passwords may wait in a front thread.
+/// The maximum number of requests that may wait for a password job in one front thread.
 const WAITING_MAX: usize = 1024;
 
-/// The passwords that wait for a job in one front thread.
+/// The requests in one front thread that are waiting for a job to hash or check their password.
 #[derive(Default)]
 pub(super) struct PasswordQueue {
-    /// Request IDs and their work, by rank and then by arrival.
+    /// The ID of each waiting request and its password work, ordered by rank and then by order of arrival.
     waiting: BTreeMap<(Rank, u64), (u64, Secret)>,
     arrived: u64,
     /// The ID of the request whose job is running.

@@ -127,9 +127,9 @@ fn open_checked(
     }
 }
 
-/// Refuses a received data file that is older than its snapshot record, before it replaces anything. Replay starts at
-/// the record, so the entries in between would be silently lost (etcd: `server/etcdserver/bootstrap.go`,
-/// `recoverSnapshot`).
+/// Refuses a data file received from the leader if it is older than its snapshot record in the WAL. Call this before
+/// the file replaces anything. Replay starts at the record, so the entries between the file's index and the record's
+/// would be silently lost (etcd: `server/etcdserver/bootstrap.go`, `recoverSnapshot`).
 fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: LogIndex) -> Result<(), Error> {
     let options = bbolt::Options {
         read_only: true,
@@ -274,9 +274,9 @@ mod tests {
         // During a downgrade, the cluster version (3.6) is lowered before the storage version (3.7). The file still
         // needs 3.7.
         assert_eq!(found("3.6.0", "3.7.0"), Some(ReleaseLine::V3_7));
-        // etcd 3.5 has run on a restored snapshot of 3.6.
+        // etcd 3.5 has run on a data file that was restored from a 3.6 snapshot.
         assert_eq!(found("3.5.0", "3.6.0"), Some(ReleaseLine::V3_5));
-        // A new cluster that does not know all of its members yet.
+        // A new cluster reports the placeholder version 3.0.0 until it knows the versions of all its members.
         assert_eq!(found("3.0.0", ""), None);
         assert_eq!(found("", ""), None);
         let empty = disk::mem::MemDisk::new().shared();

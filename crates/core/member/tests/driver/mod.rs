@@ -333,7 +333,7 @@ impl Driver {
         })
     }
 
-    /// Proposes a request, and waits for the reply. `None` if the member has failed before.
+    /// Proposes a request, and waits for the reply. Returns `None` if the member fails before it replies.
     pub fn call(&mut self, request: InternalRaftRequest) -> Option<Result<Bytes, Status>> {
         let id = self.propose(request);
         self.advance_until(|driver| driver.answers.contains_key(&id));

@@ -1,4 +1,5 @@
-//! Adapts raft 3.6's reads for comparison with ours. It uses different heartbeat contexts, and may answer a read later.
+//! Adapts the reads of Go's raft 3.6 so that they can be compared with ours. Raft 3.6 uses different heartbeat
+//! contexts, and may answer a read later than we do.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -38,7 +39,7 @@ impl OldReads {
         for line in own.extract_if(.., |line| answer(line)) {
             ahead[queue(&line)].push_back(line);
         }
-        // An answer that is out of order stays, and makes the comparison fail.
+        // An answer that is out of order stays in Go's output, which makes the comparison fail.
         other.retain(|line| {
             let expected = answer(line) && ahead[queue(line)].front() == Some(line);
             if expected {
@@ -48,8 +49,8 @@ impl OldReads {
         });
     }
 
-    /// Rewrites Go's heartbeat contexts to ours where both refer to the same request, ignoring requests that our core
-    /// has already answered.
+    /// Replaces the context in each of Go's heartbeats (`other`) with the context in our matching heartbeat (`own`), if
+    /// both contexts refer to the same read request. Requests that our raft core has already answered are ignored.
     pub fn heartbeats(&mut self, own: &[String], other: &mut [String]) {
         for line in own.iter().filter(|line| line.starts_with("m 8 ")) {
             let fields: Vec<&str> = line.split(' ').collect();

@@ -131,9 +131,9 @@ pub struct Write {
 /// The state from which a member restarts; see `Restored`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restart {
-    /// From the snapshot: all entries after it are applied again (etcd 3.5 and 3.6).
+    /// The member restarts from its snapshot, and applies all later entries again (etcd 3.5 and 3.6).
     FromSnapshot,
-    /// From the data file of the application (etcd 3.7).
+    /// The member restarts from the application's data file (etcd 3.7).
     FromApplication,
 }
 
@@ -147,7 +147,7 @@ pub struct Node {
     pub app: App,
     pub writes: VecDeque<Write>,
     pub written: u64,
-    /// Messages that wait for a write.
+    /// Messages that can't be sent until a disk write has completed, each with the number of that write.
     pub held: Vec<(u64, Message)>,
     /// Messages that are ready to be sent.
     pub outbox: Vec<Message>,
@@ -160,7 +160,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A member with this disk that is not running.
+    /// Creates a member with the given disk. The member is not started yet.
     pub fn new(config: Config, disk: Disk) -> Node {
         Node {
             config,
@@ -371,7 +371,8 @@ impl Node {
         }
     }
 
-    /// Takes a snapshot and drops the entries before it; `keep` of them stay in memory.
+    /// Takes a snapshot at the applied index, and drops the entries that it covers from the disk. The last `keep` of
+    /// those entries stay in raft's in-memory log.
     pub fn compact(&mut self, keep: u64) {
         if self.raft().durable_index() < self.app.index || self.app.index <= self.disk.mark.index {
             return;

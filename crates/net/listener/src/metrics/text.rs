@@ -1,4 +1,5 @@
-//! Writes Prometheus' text format like Go's client, which sorts families by name.
+//! Writes metrics in the Prometheus text format. Like the Prometheus client library for Go, it sorts metric families by
+//! name.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};

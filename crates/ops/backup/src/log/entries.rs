@@ -14,7 +14,7 @@ use crate::replayer::Rules;
 /// An archived entry.
 pub(crate) struct Archived {
     pub(crate) entry: Entry,
-    /// The first time mark at or after the entry, which tells us by when the entry had been applied.
+    /// The first time mark at or after the entry. The entry was applied no later than this mark's time.
     pub(crate) mark: Mark,
     pub(crate) rules: Rules,
 }

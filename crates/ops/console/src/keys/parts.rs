@@ -50,7 +50,7 @@ pub(super) fn value_of(store: &Store<'_>, change: &Change) -> Option<Json> {
         .then(|| value(&store.value(change), change.bytes(), false))
 }
 
-/// The time, the author and the cause of a revision. Only root sees addresses.
+/// The time, the author and the cause of a revision. Only the root user is shown the author's IP address.
 pub(super) fn origin(context: &Context<'_>, revision: Revision) -> Json {
     let origin = context.member.usage().origin(revision);
     let by = origin.by.map(|client| {
@@ -64,7 +64,8 @@ pub(super) fn origin(context: &Context<'_>, revision: Revision) -> Json {
     json!({"time": origin.time, "by": by, "cause": origin.cause})
 }
 
-/// The offset after the first separator in `key[from..]`. An empty separator is never found.
+/// Returns the offset in `key` just past the first separator in `key[from..]`. Returns `None` if there is no separator
+/// there, or if `separator` is empty.
 pub(super) fn folder_end(key: &[u8], from: usize, separator: &[u8]) -> Option<usize> {
     let at = key
         .get(from..)?

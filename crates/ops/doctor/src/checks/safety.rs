@@ -53,9 +53,9 @@ pub(super) const PEER_ACCESS: Check = Check {
     },
 };
 
-/// Finds a URL that other machines can use without a certificate. `listening` has the URLs on which the member reports
-/// that it needs no certificate. If it doesn't report them, we fall back to its advertised URLs, where we can only be
-/// sure about those without TLS.
+/// Finds a URL that other machines can use without a certificate. `listening` holds the URLs that, according to the
+/// member's own report, need no certificate. If there is no such report, we fall back to the member's advertised URLs
+/// and consider only those without TLS, because we can't tell whether the others require a certificate.
 fn open_url<'a>(listening: Option<&'a [String]>, advertised: &'a [String]) -> Option<&'a String> {
     match listening {
         Some(urls) => urls.iter().find(|url| is_remote(url)),

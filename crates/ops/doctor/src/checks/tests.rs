@@ -1,4 +1,5 @@
-//! Each check finds its problem in a cluster that has it, and nothing in a healthy one.
+//! Tests that each check reports its problem in a cluster that has that problem, and reports nothing in a healthy
+//! cluster.
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
 use types::{LogIndex, MemberId, Revision};

@@ -1,4 +1,4 @@
-//! The keys with the highest value of some measure.
+//! A ranking of the top keys by one measure, such as their size or their number of revisions.
 
 use mvcc::Rev;
 
@@ -14,7 +14,7 @@ const KEPT: usize = 2 * SHOWN;
 pub struct RankedKey {
     /// The key, or its beginning.
     pub key: Vec<u8>,
-    /// Whether `key` is only the beginning.
+    /// Whether `key` was truncated, and so holds only the beginning of the real key.
     pub is_cut: bool,
     /// Bytes or revisions.
     pub value: u64,

@@ -151,7 +151,7 @@ fn random_key(prefix: &str, length: usize) -> Bytes {
     key.into()
 }
 
-/// The clients of a check and their keys.
+/// One run of a check: its clients, and the prefix, key length and value that they write with.
 struct Run {
     clients: Vec<Rc<Client>>,
     prefix: String,
@@ -281,7 +281,7 @@ impl Run {
     }
 }
 
-/// Prints the progress on a terminal.
+/// Prints the progress to standard error. If that is not a terminal, only the final count is printed.
 fn progress(done: u32, of: u32) {
     let mut stderr = std::io::stderr();
     if stderr.is_terminal() || done == of {

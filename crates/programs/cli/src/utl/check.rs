@@ -281,7 +281,7 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
     Ok(report)
 }
 
-/// An error as a sentence for the operator.
+/// Formats an error for the operator, and appends the repair advice if `is_damage` is set.
 fn problem(error: &impl std::fmt::Display, is_damage: bool) -> String {
     match is_damage {
         true => format!("{error}; {REPAIR}"),
@@ -616,7 +616,7 @@ mod tests {
         files.wal_dir.join("0000000000000000-0000000000000000.wal")
     }
 
-    /// The offset of the last record with an entry of this index.
+    /// The offset of the first WAL record that holds an entry with this index.
     fn offset_of(files: &Files, index: u64) -> u64 {
         let mut records = Records::open(&*files.disk, &files.wal_dir).unwrap();
         loop {

@@ -191,7 +191,8 @@ fn open_snapshot(parsed: &Parsed, path: &str) -> Result<Db, Failure> {
 /// The pause between two attempts to lock a file (bbolt: flockRetryTimeout).
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// Opens a data file as soon as no other process has locked it. Waits for at most `--timeout`, or forever if that is 0.
+/// Opens a data file, waiting while another process holds its lock. Waits for at most `--timeout`, or forever if that
+/// is 0.
 fn open_waiting(parsed: &Parsed, path: &Path, options: Options) -> Result<Db, Failure> {
     let disk: Arc<dyn Disk> = RealDisk::shared();
     wait_for_lock(parsed, || Db::open(&disk, path, options.clone()))
@@ -246,7 +247,7 @@ fn one_file<'a>(parsed: &'a Parsed, command: &str) -> Result<&'a str, Failure> {
     }
 }
 
-/// The arguments of a command that takes `N` of them.
+/// Returns the command's arguments, or an error unless there are exactly `N` of them.
 fn exactly<const N: usize>(parsed: &Parsed) -> Result<&[String; N], Failure> {
     let args = parsed.args.as_slice().try_into();
     args.map_err(|_| failed(format!("accepts {N} arg(s), received {}", parsed.args.len())))
@@ -358,7 +359,7 @@ fn print(
     Ok(())
 }
 
-/// Copies the data file without its free pages, and replaces it by the copy.
+/// Copies the data file without its free pages, and then replaces the original with the copy.
 fn defrag(parsed: &Parsed) -> Result<(), Failure> {
     let dir = parsed.text("data-dir");
     if dir.is_empty() {

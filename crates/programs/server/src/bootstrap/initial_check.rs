@@ -119,7 +119,7 @@ impl InitialCheck<'_> {
     }
 }
 
-/// Explains an error response to the operator.
+/// Returns a message for the operator that explains a peer's error response, or `None` if we don't recognize the error.
 fn refusal_of(response: &HttpResponse) -> Option<&'static str> {
     match response.status {
         400 if has_error(response, &FUTURE_REV) => Some("cannot fetch hash from slow remote peer"),

@@ -1,5 +1,5 @@
-//! The counters of one front thread. Only this thread writes them, so it needs no atomic read-modify-write. Any
-//! thread may read them.
+//! The counters of one front thread. Only that thread writes them, so updates need no atomic read-modify-write
+//! operations. Any thread may read them.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub const VERSIONS_MAX: usize = 32;
 /// The number of gRPC methods that always appear on the metrics page: those of etcd's core services and of the health
 /// service.
 pub const ROUTES_SHOWN: usize = Method::ALL.len() + HealthMethod::ALL.len();
-/// The total number of gRPC methods. This adds the lock and election methods, which, as in etcd, only appear on the
-/// metrics page after their first call.
+/// The total number of gRPC methods: those in `ROUTES_SHOWN`, plus the lock and election methods. As in etcd, a lock or
+/// election method only appears on the metrics page after its first call.
 pub const ROUTES: usize = ROUTES_SHOWN + Recipe::ALL.len();
 
 /// The index of a route in [`FrontMetrics::calls`].
@@ -60,7 +60,8 @@ pub fn labels(route: Route) -> String {
 /// The `type` label of `etcd_server_request_duration_seconds`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// A request that etcd sends through the raft log, whether or not we do.
+    /// A kind of request that etcd sends through the raft log. We use the same label even if we serve the request
+    /// without the log.
     Op(OpKind),
     /// A transaction that only reads.
     ReadonlyTxn,
@@ -288,7 +289,7 @@ impl FrontMetrics {
         self.requests[kind.number()][usize::from(succeeded)].observe_alone(span);
     }
 
-    /// Counts a call by the index of its client version.
+    /// Counts a call under its client version. `version` is the index of that version in `by_version`.
     pub fn by_version(&self, version: usize, shape: Shape) {
         let is_stream = usize::from(shape != Shape::Unary);
         self.by_version[version.min(VERSIONS_MAX)][is_stream].add(1);

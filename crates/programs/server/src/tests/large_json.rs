@@ -48,7 +48,7 @@ fn json_in_pieces_equals_the_json_of_the_whole_response() {
     running.server.stop(TIMEOUT).unwrap();
 }
 
-/// Makes the call over gRPC, and converts its response in one piece.
+/// Makes the call over gRPC, and converts the whole response to JSON at once rather than in chunks.
 fn whole_json(client: &mut Client, name: &str, request: &Value) -> String {
     use api::method::Method;
     let route = listener::route::Route::Member(if name == "txn" { Method::Txn } else { Method::Range });

@@ -272,7 +272,8 @@ fn split_leaf(leaf: &mut Leaf, inserted: Result<usize, usize>) -> Split {
     }
 }
 
-/// See [`super::KeyIndex::visit`]. Returns `false` at the end of the range.
+/// See [`super::KeyIndex::visit`]. Returns `false` if the walk should stop, because the range has ended or `found` has
+/// returned `false`.
 pub(super) fn visit(
     node: &Node,
     totals: Totals,

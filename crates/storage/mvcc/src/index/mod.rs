@@ -76,7 +76,8 @@ enum End<'a> {
 }
 
 impl<'a> KeyRange<'a> {
-    /// The range of a request. [`crate::RangeOptions::range_end`] defines `range_end`.
+    /// Builds the range from a request's key and `range_end`. See [`crate::RangeOptions::range_end`] for the special
+    /// values of `range_end`.
     pub(crate) fn new(start: &'a [u8], range_end: &'a [u8]) -> KeyRange<'a> {
         let end = match range_end {
             [] => End::Single,

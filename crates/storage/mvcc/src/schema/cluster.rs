@@ -109,7 +109,7 @@ pub fn put_member(backend: &mut Backend, member: &Member) {
     );
 }
 
-/// Moves a member to the removed members.
+/// Deletes a member from the `members` bucket, and records its ID in the `members_removed` bucket.
 pub fn delete_member(backend: &mut Backend, id: MemberId) {
     let key = member_id_text(id);
     backend.delete(MEMBERS, key.as_bytes());

@@ -119,7 +119,7 @@ pub fn grpc(data: &[u8]) {
     }
 }
 
-/// The input is a method and a body for the JSON gateway, in two pieces.
+/// Fuzzes the JSON gateway. The input selects a method and supplies a request body, which is delivered in two pieces.
 pub fn gateway(data: &[u8]) {
     let mut input = Input(data);
     let mut requests = protojson::Requests::new(Route::Member(input.choose(Method::ALL)));

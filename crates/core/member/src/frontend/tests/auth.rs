@@ -628,8 +628,8 @@ fn wrong_passwords_and_unknown_users_get_the_same_error() {
     assert_eq!(rig.decided(), []);
 }
 
-/// Everyone knows that `root` exists, so a specific error for that user reveals nothing. etcdctl uses the error to warn
-/// about a lockout.
+/// A password login as `root` gets a specific error if `root` has no password. Everyone knows that `root` exists, so
+/// this reveals no user name. etcdctl uses the error to warn about a lockout.
 #[test]
 fn a_password_for_root_without_one_gets_an_error_of_its_own() {
     let (mut rig, mut users) = (rig(false), Users::new());
@@ -876,7 +876,7 @@ fn watchers_are_cancelled_when_their_user_loses_the_permission() {
 }
 
 /// A frontend is told about views one at a time, but new requests read the newest view straight away. A watcher can
-/// therefore be newer than the view that the frontend is handling.
+/// therefore have been created from a newer view than the one that the frontend is currently handling.
 #[test]
 fn permissions_of_watchers_are_checked_in_the_newest_view() {
     let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -1115,8 +1115,8 @@ fn a_member_that_has_not_caught_up_reveals_only_its_status() {
     assert_eq!(read(&mut rig, Context::default(), "a", ""), Ok(()));
 }
 
-/// A token can have an auth revision that this member hasn't reached for two reasons. It may come from a member that is
-/// ahead of this one, or from a history that a restore has discarded.
+/// There are two reasons why a token's auth revision can be higher than this member's. The token may come from a member
+/// that is ahead of this one, or from a history that a restore has discarded.
 #[test]
 fn a_signed_token_with_a_future_revision_counts_only_if_the_member_reaches_it() {
     let (mut rig, mut users) = (rig(true), Users::new());

@@ -89,7 +89,8 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
     let urls = advertised.chain(listed.iter().map(|(_, url)| url)).filter(is_tcp);
     let unresolved = urls.filter_map(|url| Some((url.to_string(), addresses(url).err()?.to_string())));
     found.unresolved_urls = BTreeSet::from_iter(unresolved).into_iter().collect();
-    // Bucket access blocks on its own Tokio runtime, which isn't allowed on this runtime's thread.
+    // Use a separate thread, because the bucket client calls `block_on` on a Tokio runtime of its own. Tokio doesn't
+    // allow that on a thread that is already running async code.
     let backups = std::thread::scope(|scope| scope.spawn(|| try_backups(&config)).join());
     let backups = backups.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     found
@@ -175,9 +176,9 @@ pub(super) fn data_file(config: &Config) -> Option<bbolt::Db> {
     .ok()
 }
 
-/// Finds the process that is currently running this member, if any. A process must be using the data file, and the
-/// member's peer port must be taken. If the port is free, the process that has the data file is running a different
-/// member.
+/// Finds the process that is currently running this member, if any. We only count a process that is using the data
+/// file, and only if the member's peer port is taken as well. If the port is free, the process that uses the data file
+/// is running a different member.
 fn predecessor(config: &Config) -> Option<String> {
     let is_taken = |url| bind(url).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
     let has_port = config.listen_peer_urls.iter().filter(is_tcp).any(is_taken);

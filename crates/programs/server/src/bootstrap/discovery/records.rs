@@ -1,5 +1,5 @@
-//! Finds the members of a new cluster in the SRV records of a domain. DNS is accessed through functions, so that
-//! tests need no name server.
+//! Finds the members of a new cluster in the SRV records of a domain. The caller supplies the functions that query DNS,
+//! so that tests need no name server.
 //!
 //! etcd: server/embed/config.go, GetDNSClusterNames; client/pkg/srv/srv.go, GetCluster.
 

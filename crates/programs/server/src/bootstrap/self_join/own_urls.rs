@@ -11,14 +11,15 @@ use std::time::{Duration, Instant};
 use api::url::{Scheme, Url};
 use listener::{Listener, ListenerKind, ListenerSocket};
 
-/// The timeout for connecting, and again for the test bytes to arrive.
+/// The timeout for connecting to a URL. The same timeout applies again while we wait for the test bytes to arrive at
+/// our own listener.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 /// The maximum number of accepted connections that we keep open while waiting for their first bytes.
 const SILENT_MAX: usize = 64;
 
 /// Returns the URLs that lead to a peer listener of this process. As a side effect, this closes any connections waiting
-/// in the listeners' backlog, which other members opened to reach the member that used this URL before.
+/// in the listeners' backlog. Other members opened those connections to reach the previous owner of the URL.
 pub fn verify(urls: &[Url], listeners: &[Listener]) -> Vec<String> {
     let peers: Vec<&Listener> = listeners
         .iter()

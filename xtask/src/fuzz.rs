@@ -35,7 +35,8 @@ pub struct Options {
     targets: Vec<String>,
 }
 
-/// Fuzzes the named targets, or all of them. Fails at the end if one has a finding.
+/// Fuzzes the named targets, or all targets if none are named. If fuzzing a target finds a bug, the remaining targets
+/// still run before the error is returned.
 pub fn run_all(options: &Options) -> Result<(), String> {
     let corpus = root().join("crates/testing/fuzz/corpus");
     let mut chosen: Vec<PathBuf> = options.targets.iter().map(|name| corpus.join(name)).collect();
@@ -130,7 +131,8 @@ impl Fuzzer {
         Ok(())
     }
 
-    /// Saves a minimal set of inputs with the same edge coverage, dropping the largest if the set exceeds the limits.
+    /// Reduces the accumulated inputs to a minimal set that covers the same control-flow edges, and saves that set as
+    /// the corpus. If it exceeds the corpus limits, the largest inputs are dropped.
     fn save(&self) -> io::Result<()> {
         let minimal = self.work.join("minimal");
         fs::create_dir_all(&minimal)?;

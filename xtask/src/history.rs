@@ -6,7 +6,7 @@ use std::path::Path;
 
 pub const PAGE: &str = "docs/contributing/bug-history.md";
 
-/// The mistakes in the page, one line each.
+/// Checks the bug history page, and returns a one-line message for each mistake in it.
 pub fn violations(root: &Path) -> Result<Vec<String>, String> {
     let page = fs::read_to_string(root.join(PAGE)).map_err(|error| format!("{PAGE}: {error}"))?;
     let read = |path: &str| fs::read_to_string(root.join("crates").join(path)).ok();

@@ -17,8 +17,8 @@ use crate::{peers, root, run, target};
 /// The time limit for tests that aren't marked `long`. It is twice as long as the slowest of them takes with etcd.
 const TEST_SECONDS_MAX: u64 = 120;
 
-/// The time limit for tests marked `long`. It is three times as long as `TestMemberAdd`, which starts about a hundred
-/// members, takes with etcd.
+/// The time limit for tests marked `long`. It is three times the duration of `TestMemberAdd` when run against etcd.
+/// That test starts about a hundred members.
 const LONG_SECONDS_MAX: u64 = 900;
 
 /// How long we let a test program run past its own time limit, so that it can print where it is stuck.
@@ -147,7 +147,7 @@ struct Site {
     etcd: PathBuf,
     /// The directory of etcd, etcdctl and etcdutl.
     bin: PathBuf,
-    /// The server of the previous release line.
+    /// The path of the etcd binary from the previous release line.
     last_release: PathBuf,
     /// The directory of test programs and logs.
     work: PathBuf,
@@ -157,7 +157,7 @@ struct Site {
     debug: bool,
 }
 
-/// Runs the tests of a scope. Fails if one of them fails.
+/// Runs the tests listed in `interop/suites/<scope>.txt`. Fails if one of them fails.
 pub fn run_all(options: &Options) -> Result<(), String> {
     let list = root().join(format!("interop/suites/{}.txt", options.scope));
     let text = fs::read_to_string(&list).map_err(|error| format!("{}: {error}", list.display()))?;
@@ -432,7 +432,7 @@ impl Site {
         }
     }
 
-    /// Returns whether the process succeeded, and its output. `None` means that it was killed.
+    /// Runs a test once. Returns whether its process succeeded (`None` if it was killed), and its output.
     fn try_test(&self, test: &Test, job: usize) -> Result<(Option<bool>, String), String> {
         let scratch = Scratch::new(self, &job.to_string())?;
         let folder = scratch.lay_out(self, &test.suite)?;
@@ -509,7 +509,8 @@ impl Site {
     }
 }
 
-/// Whether the process succeeded. `None` means that it was killed after the time limit.
+/// Waits for the process to exit, and returns whether it succeeded. If it is still running after `limit`, kills it and
+/// returns `None`.
 fn wait(child: &mut Child, limit: Duration) -> Option<bool> {
     let deadline = Instant::now() + limit;
     while Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! Defects of the lock and election services, which the simulator must find.
+//! Deliberate bugs to inject into the lock and election services. The simulator must detect each of them.
 
 use super::{Mutant, mutant};
 

@@ -113,7 +113,7 @@ pub struct Options {
     pub tick: Duration,
 }
 
-/// A stage whose work the scenario chooses.
+/// A stage that handles its messages with a closure, which each scenario supplies.
 type AnyStage<M> = Stage<Box<dyn FnMut(&mut Vec<M>, &Driver) + Send>, M>;
 
 /// A cut-down version of the server's driver, with only the parts needed to test the timer and the passing of work

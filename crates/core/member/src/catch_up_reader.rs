@@ -80,7 +80,8 @@ impl CatchUpReader {
             let last = last.filter(|last| last.term == wanted.term && last.index == wanted.previous);
             let mut found = last.and_then(|last| read(last, wanted));
             if found.is_none() {
-                // Reopen the WAL: either no position was cached, or it predates the segments that we need.
+                // Reopen the WAL. Either no matching position was cached, or the position was opened before the
+                // segments that we need existed.
                 let first = Records::open_from(&*disk, &dir, wanted.previous).ok();
                 found = first.and_then(|records| {
                     let (term, index) = (wanted.term, wanted.previous);
@@ -298,7 +299,8 @@ mod tests {
             .collect()
     }
 
-    /// Checks that reading term 2 after `previous`, limited to entry 10 and `bytes_max`, returns `expected`.
+    /// Reads the entries of term 2 that follow index `previous`, up to entry 10 and limited to `bytes_max`. Checks that
+    /// their indexes are `expected`.
     fn check(previous: u64, bytes_max: u64, expected: Option<std::ops::RangeInclusive<u64>>) {
         let disk = MemDisk::new().shared();
         let dir = Path::new("/wal");

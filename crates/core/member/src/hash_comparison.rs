@@ -14,7 +14,7 @@ use types::{MemberId, Revision};
 pub struct PeerHash {
     /// The current revision of the store.
     pub current_revision: Revision,
-    /// The compaction on which the hash is based.
+    /// The revision up to which the store had been compacted when the hash was computed.
     pub compact_revision: Revision,
     /// The hash at the requested revision.
     pub hash: u32,
@@ -139,7 +139,8 @@ pub(crate) fn compare(
     finding
 }
 
-/// Compares the hash of a compaction with the hashes of the other members for the same compaction.
+/// Compares the hash that the leader computed during a compaction with the hashes that the other members computed
+/// during the same compaction.
 pub(crate) fn compare_compaction(leader: MemberId, own: KeyValueHash, hashes: &PeerHashes) -> Finding {
     let mut finding = Finding::default();
     let leader_id = format!("{leader:x}");

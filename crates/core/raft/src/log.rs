@@ -198,7 +198,7 @@ impl Log {
         self.entries.range(begin..begin + count).cloned().collect()
     }
 
-    /// The size of the data in the entries (from, to] that have this term.
+    /// The total payload size of the entries that have `term`, among those after index `from` up to and including `to`.
     pub(crate) fn payload_bytes(&self, from: LogIndex, to: LogIndex, term: Term) -> u64 {
         (from + 1)
             .through(to)
@@ -356,7 +356,8 @@ impl Log {
             .any(|entry| entry.kind != EntryKind::Normal)
     }
 
-    /// Drops entries up to `index`, but none that is still needed. Returns the new base.
+    /// Drops the entries up to `index` from memory, except those that aren't both applied and durable yet. Returns the
+    /// index of the new `base`.
     pub(crate) fn compact(&mut self, index: LogIndex) -> LogIndex {
         let index = index.min(self.applied).min(self.durable);
         if index > self.base.0
@@ -433,7 +434,7 @@ impl Log {
         self.writes_begun
     }
 
-    /// The number of the last write that is not durable; 0 if there is none.
+    /// The sequence number of the latest WAL write that isn't durable yet, or 0 if all writes are durable.
     pub(crate) fn unfinished_write(&self) -> u64 {
         self.writes.back().map_or(0, |write| write.number)
     }

@@ -39,7 +39,7 @@ impl EntryKind {
 /// One entry of the raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
-    /// Whether the entry has data of the application or a membership change.
+    /// Whether the entry holds application data or a membership change.
     pub kind: EntryKind,
     /// The term of the leader that appended it; 0 while it is a forwarded proposal.
     pub term: Term,
@@ -74,13 +74,14 @@ fn varint_bytes(number: u64) -> u64 {
 pub struct HardState {
     /// The latest term that the member has seen.
     pub term: Term,
-    /// The member that it voted for in that term, or [`MemberId::NONE`].
+    /// The candidate that this member voted for in `term`, or [`MemberId::NONE`].
     pub vote: MemberId,
     /// The commit index. The stored value may lag, because a change to it alone doesn't trigger a sync.
     pub commit: LogIndex,
 }
 
-/// The membership as of some entry (raftpb.ConfState). Lists that this crate makes are sorted and have no duplicates.
+/// The cluster's membership as of a particular log entry (raftpb.ConfState). When this crate builds one, its lists are
+/// sorted and have no duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfState {
     /// The IDs of the members that vote.
@@ -107,7 +108,7 @@ impl ConfState {
     }
 }
 
-/// The kind of a membership change (raftpb.ConfChangeType, with its numbers).
+/// The kind of a membership change. The variants have the same numeric values as in `raftpb.ConfChangeType`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ConfChangeKind {
     /// Adds a voter, or promotes a learner to a voter.
@@ -115,7 +116,8 @@ pub enum ConfChangeKind {
     AddNode,
     /// Removes the member.
     RemoveNode,
-    /// Changes what the application knows of the member, such as its URLs. The core does nothing.
+    /// Updates a member's details, such as its URLs. Only the application stores those, so this crate ignores the
+    /// change.
     UpdateNode,
     /// Adds a learner, or demotes a voter to a learner.
     AddLearnerNode,
@@ -158,7 +160,7 @@ pub struct Snapshot {
     pub term: Term,
     /// The membership after that entry.
     pub conf_state: ConfState,
-    /// Data of the application, which the core only carries.
+    /// Application data, which this crate passes on without interpreting it.
     pub data: Bytes,
 }
 
@@ -178,9 +180,9 @@ pub enum MessageKind {
     Vote,
     /// Grants or rejects a vote.
     VoteResponse,
-    /// A snapshot, because the leader no longer has the entries that the follower lacks.
+    /// Carries a snapshot, which the leader sends when it no longer has the entries that the follower lacks.
     Snapshot,
-    /// Shows that the leader is alive. The response must return `context`.
+    /// Tells a follower that the leader is alive. The follower must copy `context` into its response.
     Heartbeat,
     /// Answers [`MessageKind::Heartbeat`].
     HeartbeatResponse,

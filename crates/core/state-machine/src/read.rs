@@ -11,8 +11,8 @@ use types::Revision;
 
 pub use crate::compare::compare;
 
-/// The error that a client gets for an error of the store. `None` if the store itself has failed, or would have had to
-/// wait for the disk.
+/// Converts a store error into the status to return to the client. Returns `None` if the request isn't at fault, for
+/// example because the store itself has failed or would have had to wait for the disk.
 pub fn refusal(error: &mvcc::Error) -> Option<Status> {
     match error {
         mvcc::Error::Compacted => Some(error::COMPACTED),
@@ -21,7 +21,7 @@ pub fn refusal(error: &mvcc::Error) -> Option<Status> {
     }
 }
 
-/// Converts a range request for the store.
+/// Converts a range request into the store's `RangeOptions`.
 pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
     RangeOptions {
         key: &range.key,

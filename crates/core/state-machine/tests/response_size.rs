@@ -1,5 +1,5 @@
-//! Responses that are too large for a gRPC message. The client gets an error, and the data file is the same as on every
-//! other member.
+//! Tests responses that are too large for a gRPC message. The client must get an error, but the member must still store
+//! the same data as every other member.
 
 use api::error::Code;
 use api::etcdserverpb::{self as pb, InternalRaftRequest, request_op::Request};

@@ -344,8 +344,8 @@ fn only_streams_that_keep_waiting_for_their_clients_are_reset_as_stalled() {
         widen(trickling, 100),
         widen(reading, 20_000),
         frame(DATA, 0, uploading, &[0; 1 << 14]),
-        // With this large stream window, `queued` uses up the connection's window. It then waits for the connection
-        // instead of its own window, so it must not be reset.
+        // With this large stream window, the stream `queued` uses up the connection's window. From then on it is
+        // blocked by the connection's window and not by its own, so it must not be reset.
         widen(queued, 1 << 20),
     ];
     assert_eq!(search(&progress), [frozen, trickling, incomplete]);

@@ -103,7 +103,8 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Records a chunk, and how long this member waited for it.
+    /// Records the size of a chunk and how long we waited for it. Fails if the sender is below the minimum transfer
+    /// rate.
     fn record(&mut self, waited: Duration, bytes: usize) -> Result<(), ReadError> {
         self.waited += waited;
         self.bytes += bytes as u64;

@@ -1,5 +1,6 @@
-//! The sending side of a stream: the endless body of the response to a peer's request (rafthttp/stream.go,
-//! streamWriter). It takes messages from the queue whenever the connection can send more.
+//! The sending side of a raft message stream (rafthttp/stream.go, streamWriter). A peer opens the stream with an HTTP
+//! request, and we send messages in the body of a response that never ends. Messages are taken from the peer's queue
+//! whenever the connection can send more.
 
 use std::io;
 use std::pin::Pin;

@@ -57,7 +57,7 @@ pub struct Options {
     pub calls_in_flight_max: usize,
 }
 
-/// The connections of a member to its peers. They end when it is dropped.
+/// A member's connections to its peers. Dropping the transport closes them.
 pub struct Transport {
     shared: Arc<Shared>,
     /// The peers that were passed to `join` and haven't appeared in our raft log yet. `set_members` must keep these
@@ -102,7 +102,7 @@ impl Transport {
     /// Starts the transport's thread. At first, the transport has no peers and accepts no connections.
     ///
     /// # Errors
-    /// If the system refuses a thread or the resources of the runtime.
+    /// If the thread or its tokio runtime cannot be created.
     pub fn start(options: Options, handler: Arc<dyn RaftHandler>) -> io::Result<Transport> {
         let identity = Identity {
             id: options.member_id,
@@ -173,7 +173,7 @@ impl Transport {
     }
 
     /// Sets the members of the cluster and their URLs. The transport connects to new members, and closes the
-    /// connections to removed ones. This member itself may be among them.
+    /// connections to removed ones. `members` may include this member itself, which is skipped.
     pub fn set_members<'a>(&self, members: impl IntoIterator<Item = (MemberId, &'a [String])>) {
         let mut wanted = BTreeMap::new();
         for (id, urls) in members {
@@ -224,8 +224,8 @@ impl Transport {
         self.shared
             .log(LogLine::info("starting remote peer").with_id("remote-peer-id", id));
         if let Some(remote) = self.shared.add_member(peer.clone()) {
-            // We knew this member as a remote until now. Let the remote finish sending its queued messages, which may
-            // include replies to the leader. etcd doesn't drop those either.
+            // Until now, this peer was a remote (a sender that isn't a known member). Let the remote's queued messages
+            // still be sent, because they may include replies to the leader. etcd doesn't drop those either.
             let _ = self.commands.send(Command::Retire(remote));
         }
         let _ = self.commands.send(Command::Start(peer));
@@ -281,7 +281,7 @@ impl Transport {
         }
     }
 
-    /// Closes all connections and waits for the end of the thread. Must not be called on that thread.
+    /// Closes all connections and waits for the transport's thread to exit. Must not be called on that thread.
     pub fn stop(&self) {
         let _ = self.commands.send(Command::Quit);
         if let Some(thread) = lock(&self.thread).take() {

@@ -1,4 +1,4 @@
-//! Cipher suites by Go's names (crypto/tls `CipherSuites` and `InsecureCipherSuites`,
+//! Maps Go's names for TLS cipher suites to rustls suites (crypto/tls `CipherSuites` and `InsecureCipherSuites`,
 //! client/pkg/tlsutil/cipher_suites.go).
 
 use rustls::CipherSuite;

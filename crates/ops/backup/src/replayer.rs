@@ -40,8 +40,8 @@ impl Default for Rules {
     }
 }
 
-/// A data file opened for applying more entries. Memory use is the key index plus a bounded amount of pages and
-/// changes. After an error or a crash, the file must be discarded.
+/// Applies further raft entries to an existing data file. It keeps the whole key index in memory, but only a bounded
+/// number of pages and uncommitted changes. After an error or a crash, the file must be discarded.
 pub struct Replayer {
     machine: Machine,
     file: File,
@@ -77,7 +77,8 @@ impl Replayer {
     /// Applies the entries that the file does not have yet. Each call starts a thread, so pass many entries at once.
     ///
     /// # Errors
-    /// [`Error::Replay`] if an entry is missing or invalid, and [`Error::Store`] if the file fails.
+    /// [`Error::Replay`] if an entry is missing or invalid, and [`Error::Store`] if reading or writing the data file
+    /// fails.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<(), Error> {
         self.apply_until(entries, Revision::MAX).map(drop)
     }
@@ -159,7 +160,7 @@ impl Replayer {
             .map_err(|error| Error::Store(error.to_string()))
     }
 
-    /// Writes all changes without a sync, and returns the content of the file.
+    /// Writes all changes without syncing the file, and returns a read-only snapshot of it.
     pub(crate) fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
         // During a downgrade, members lower the storage version in their data file without writing a log entry. A
         // replay has to do the same, because an older etcd would refuse a file with a higher version.

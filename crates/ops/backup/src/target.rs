@@ -27,6 +27,6 @@ pub trait Target: Send + Sync {
 pub struct Listing {
     /// The name and the size in bytes of each file.
     pub files: Vec<(String, u64)>,
-    /// The names of the folders in it.
+    /// The names of the subfolders.
     pub folders: Vec<String>,
 }

@@ -1,4 +1,5 @@
-//! The tree of a document in JSON, YAML or protobuf. A masked node can be compared, but never read.
+//! A parsed JSON, YAML or protobuf document, represented as a tree. Secrets are replaced by masked nodes, which can be
+//! compared with each other but never reveal their content.
 
 use std::fmt;
 
@@ -7,7 +8,7 @@ use serde::{Serialize, Serializer};
 
 use crate::text;
 
-/// The most nodes in one document.
+/// The maximum number of nodes in one document.
 pub(crate) const NODES_MAX: usize = 100_000;
 /// The deepest nesting in YAML and protobuf. The JSON parser has its own limit of 128.
 pub(crate) const DEPTH_MAX: usize = 64;
@@ -33,12 +34,14 @@ pub(crate) struct Masked {
 }
 
 impl Node {
-    /// Parses JSON. `None` if it is not valid, or may have too many nodes.
+    /// Parses JSON. Returns `None` if it is invalid, or if an upper estimate of its number of nodes exceeds
+    /// `NODES_MAX`.
     pub(crate) fn from_json(bytes: &[u8]) -> Option<Node> {
         (json_nodes_max(bytes) <= NODES_MAX).then(|| serde_json::from_slice(bytes).ok())?
     }
 
-    /// A node that shows `before`, and then only the length of `secret`.
+    /// Creates a masked node. It is displayed as the text in `before`, followed by a placeholder that reveals only the
+    /// length of `secret`.
     pub(crate) fn masked(before: &str, secret: &[u8]) -> Node {
         let unit = if secret.len() == 1 { "byte" } else { "bytes" };
         Node::Masked(Masked {
@@ -73,7 +76,7 @@ impl Node {
         Some(&mut fields.iter_mut().find(|field| field.0 == name)?.1)
     }
 
-    /// A field that is a string and is not masked.
+    /// The text of the field `name`. `None` if the field is missing, masked or not a string.
     pub(crate) fn text_of(&self, name: &str) -> Option<&str> {
         match self.get(name)? {
             Node::Text(text) => Some(text),
@@ -81,7 +84,7 @@ impl Node {
         }
     }
 
-    /// The number of scalars in this tree that are `wanted`.
+    /// Counts the scalars in this tree for which `wanted` returns true.
     pub(crate) fn count(&self, wanted: fn(&Node) -> bool) -> usize {
         match self {
             Node::List(items) => items.iter().map(|item| item.count(wanted)).sum(),

@@ -42,7 +42,7 @@ pub(crate) enum Right {
     SignedIn,
     /// The root role.
     Root,
-    /// A user who has switched editing on. The member checks the permissions on keys.
+    /// A user who has switched editing on. Permissions on keys are checked by the member when it runs the call.
     Editing,
 }
 

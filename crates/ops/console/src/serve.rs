@@ -115,15 +115,17 @@ impl Console {
         observer.observe(&self.state, member);
     }
 
-    /// The sustained growth of the used part of the data file. `None` during the first 18 minutes.
+    /// The sustained rate at which the used space in the data file is growing. `None` until we have 18 minutes of
+    /// samples.
     pub fn growth_bytes_per_second(&self) -> Option<f64> {
         lock(&self.state.series).growth_bytes_per_second()
     }
 
-    /// A report in JSON for the console of another member.
+    /// Builds the named report as JSON, in response to a request from another member's console.
     ///
     /// # Errors
-    /// [`PeerState::NotReported`] if the name is not known, or [`PeerState::Refused`].
+    /// [`PeerState::NotReported`] if the name is not known. [`PeerState::Refused`] if it isn't safe to send key
+    /// and user names to peers, in which case only the status report is available.
     pub fn report(&self, member: &dyn Member, name: &str) -> Result<Bytes, PeerState> {
         let found = PEER_ROUTES.iter().find(|(known, _)| *known == name);
         let (_, handler) = found.ok_or(PeerState::NotReported)?;

@@ -1,4 +1,4 @@
-//! Chooses among the members that this machine has, and combines the choice with what the operator has given.
+//! Selects one of the members found on this machine, and combines its settings with those that the operator has given.
 
 use std::path::PathBuf;
 
@@ -8,8 +8,9 @@ use crate::launch::{Installation, Launch, View, flag_name};
 use crate::machine::{Machine, is_same};
 use crate::{files, pod, process, systemd, words};
 
-/// The environment variable that replaces `/` as the place to search, including /proc. It keeps tests that run side by
-/// side from finding each other's members, and also serves for a disk that is mounted on a rescue system.
+/// The environment variable that names a directory to search in place of `/`. Even `/proc` is then read below that
+/// directory. Tests set it so that they don't find each other's members when they run in parallel. It is also useful
+/// for searching a disk that is mounted on a rescue system.
 pub const ROOT_VARIABLE: &str = "MAINSTAY_ROOT";
 
 /// If the operator gives one of these flags, we take their flags as the complete description of a member. Other flags
@@ -191,7 +192,8 @@ impl Found {
     fn choose(self) -> Result<Installation, Error> {
         let (mut members, blank): (Vec<_>, Vec<_>) = self.installed.into_iter().partition(is_configured);
         match self.installed_error {
-            // If a script that we can't analyse starts the member, its running process still reveals the settings.
+            // The member may be started by a script that we can't analyse. If the member is running, we can still get
+            // its settings from its process.
             Some(Error::Unsupported { .. }) if members.is_empty() && !self.running.is_empty() => {}
             Some(error) => return Err(error),
             None => {}

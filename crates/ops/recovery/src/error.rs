@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why files could not be read, written or exchanged.
+/// Why files could not be read, written or replaced.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An operation on this path has failed.

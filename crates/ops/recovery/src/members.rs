@@ -29,7 +29,7 @@ impl Members {
         self.removed.contains(&id)
     }
 
-    /// Adds a member, or more facts about a known one.
+    /// Adds a member. If its ID is already known, merges its name, URLs and learner status into the existing record.
     pub fn add(&mut self, member: Member) {
         let known = self.named.entry(member.id).or_insert_with(|| member.clone());
         known.is_learner &= member.is_learner;
@@ -46,7 +46,7 @@ impl Members {
         }
     }
 
-    /// Adds the members and the removals in a data file.
+    /// Reads the current members and the IDs of removed members from a data file, and adds them to this set.
     pub fn add_file(&mut self, rows: &bbolt::Snapshot) -> Result<(), mvcc::Error> {
         for row in schema::members(rows)? {
             self.add(Member::from_row(row));

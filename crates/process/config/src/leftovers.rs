@@ -8,7 +8,8 @@ use api::version::ReleaseLine;
 
 use crate::Config;
 
-/// When etcd would act on a setting for a feature that Mainstay lacks.
+/// For a setting that asks for a feature that Mainstay lacks, the circumstances in which the setting would take effect
+/// in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The setting takes effect whenever the member runs as etcd 3.5.

@@ -59,7 +59,7 @@ pub(crate) const fn text_flag(name: &'static str, help: &'static str) -> Flag {
     flag(name, Kind::Text, "", help)
 }
 
-/// The output format, which both tools have.
+/// The flag that selects the output format. Both `etcdctl` and `etcdutl` have it.
 pub(crate) const WRITE_OUT: Flag = flag(
     "write-out",
     Kind::Text,
@@ -426,7 +426,7 @@ impl Tool {
         format!("{heading}Examples:{heading:#}\n{text}\n\n")
     }
 
-    /// The environment variable of a global flag, if it is set.
+    /// Returns the name of the environment variable for a global flag, if that variable is set and not empty.
     fn variable(&self, flag: &Flag) -> Option<String> {
         let name = flag.name.to_uppercase().replace('-', "_");
         let variable = format!("{}_{name}", self.env_prefix?);
@@ -438,12 +438,12 @@ impl Tool {
 /// A tip for users who mistake `--lease` for a TTL.
 pub(crate) const LEASE_TIP: &str = "'lease grant 60' prints the ID of a lease of 60 seconds, for '--lease'";
 
-/// Parses a decimal number. The errors are those of Go.
+/// Parses a decimal number. The error messages match Go's.
 pub(crate) fn parse_int(value: &str) -> Result<i64, String> {
     parse_radix(value, 10)
 }
 
-/// Parses a number of the given base. The errors are those of Go.
+/// Parses a number in the given base. The error messages match Go's.
 pub(crate) fn parse_radix(value: &str, radix: u32) -> Result<i64, String> {
     use std::num::IntErrorKind::{NegOverflow, PosOverflow};
     i64::from_str_radix(value, radix).map_err(|error| {
@@ -455,12 +455,12 @@ pub(crate) fn parse_radix(value: &str, radix: u32) -> Result<i64, String> {
     })
 }
 
-/// Parses a member ID in hexadecimal. The errors are those of Go.
+/// Parses a member ID in hexadecimal. The error messages match Go's.
 pub(crate) fn parse_id(value: &str) -> Result<MemberId, String> {
     parse_unsigned(value, 16).map(MemberId)
 }
 
-/// Parses a number without a sign. The errors are those of Go.
+/// Parses an unsigned number. The error messages match Go's.
 pub(crate) fn parse_unsigned(value: &str, radix: u32) -> Result<u64, String> {
     let error = match u64::from_str_radix(value, radix) {
         Ok(id) if !value.starts_with('+') => return Ok(id),

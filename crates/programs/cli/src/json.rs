@@ -1,5 +1,5 @@
-//! The format `-w json`. It is that of Go's encoding/json: the field names of the .proto files, 64-bit integers and
-//! enums as numbers, bytes in base64, and no fields with the value zero.
+//! The output format for `-w json`, which matches Go's encoding/json. Fields are named as in the .proto files, 64-bit
+//! integers and enums are written as numbers, bytes are base64-encoded, and fields with a zero value are omitted.
 
 use std::sync::LazyLock;
 

@@ -183,8 +183,8 @@ impl Server {
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
-        // Start backups before the driver, which purges old WAL segments. This lets the log archive first protect the
-        // segments that it hasn't uploaded yet.
+        // Start backups before the driver, because the driver purges old WAL segments. The log archive must first have
+        // a chance to protect the segments that it hasn't uploaded yet.
         let backups = backups.map(|settings| {
             backups::start(
                 settings,
@@ -628,7 +628,7 @@ fn announce_directory(config: &Config, log: &Log, disk: &dyn Disk) -> bool {
     is_member
 }
 
-/// Logs the settings in etcd's order: embed/etcd.go print.
+/// Logs the settings in the same order as etcd does (etcd: embed/etcd.go, print).
 fn announce_start(config: &Config, log: &Log, cores: usize, is_initialized: bool) {
     let number = |size: usize| u64::try_from(size).unwrap_or(u64::MAX);
     let wal_dir = config.wal_dir.as_ref();

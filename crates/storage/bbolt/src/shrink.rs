@@ -41,8 +41,8 @@ pub struct Shrink {
     has_begun: bool,
     /// The size of the file when the current pass began.
     size_before: u64,
-    /// The txid of the newest commit when the defragmentation started, or when its latest pass ended. A reader of an
-    /// earlier commit keeps us from freeing and erasing pages in the next steps.
+    /// The txid of the newest commit when the defragmentation started, or when its latest pass ended. As long as a
+    /// reader is using an earlier commit, the next steps can't free or erase the pages that it holds.
     barrier: u64,
 }
 
@@ -257,7 +257,8 @@ impl<'a> Step<'a> {
         Ok((plan, Stage::Cut { commits_left }))
     }
 
-    /// Reads the leaf that covers `key` and its following siblings, until their branch or the step's budget ends.
+    /// Reads the leaf that covers `key`, and the leaves that follow it under the same branch page. Stops early if the
+    /// step's read or write budget runs out.
     fn group(&mut self, root: u64, key: &Bytes) -> Result<Group, Error> {
         let mut group = Group {
             leaves: Vec::new(),
@@ -293,7 +294,8 @@ impl<'a> Step<'a> {
         }
     }
 
-    /// Adds the leaves of a branch from child `at` on.
+    /// Adds the child leaves of `branch` to `group`, starting with child `at`. Stops early if the step's read or write
+    /// budget runs out.
     fn siblings(&mut self, branch: &Page, at: usize, group: &mut Group) -> Result<(), Error> {
         let pager = &self.snapshot.pin.inner.pager;
         let high_water = self.snapshot.pin.state.meta.high_water;

@@ -1,4 +1,4 @@
-//! Readers during commits, readers that refuse to wait, and readers of a failing device.
+//! Tests reading during commits, reading without waiting for the disk, and reading from a failing disk.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,7 +110,7 @@ fn a_refused_read_can_be_repeated_with_waiting() {
     refused(snapshot.get_many(b"key", &[&key], Wait::Refuse, |_, _| true));
     refused(snapshot.cursor(b"key", Wait::Refuse).map(drop));
     assert!(snapshot.get(b"key", &key, Wait::Block).unwrap().is_some());
-    // The cache now has the page of this key and the pages above it, but no page of other keys.
+    // The cache now holds the leaf page that contains this key and the branch pages above it, but no other leaves.
     assert!(snapshot.get(b"key", &key, Wait::Refuse).unwrap().is_some());
     refused(snapshot.get(b"key", &common::key(3), Wait::Refuse).map(drop));
     let mut cursor = snapshot.cursor(b"key", Wait::Refuse).unwrap();
@@ -247,7 +247,8 @@ fn a_cursor_moves_in_both_directions() {
     }
 }
 
-/// If the disk is too full for a commit, a stream can still deliver the file with that commit.
+/// Even if the disk is too full to commit a batch, we can still stream a copy of the data file that includes the
+/// batch's changes.
 #[test]
 fn a_stream_can_include_a_commit_that_was_not_written() {
     let disk = MemDisk::new();

@@ -30,8 +30,8 @@ const BYTES: u8 = 2;
 const FIXED32: u8 = 5;
 
 impl<'a> Record<'a> {
-    /// Decodes a pair, or returns `None` if it is not valid. As in protobuf, unknown fields are skipped, and the last
-    /// value of a repeated field counts.
+    /// Decodes a key-value pair, or returns `None` if it is not valid. As in protobuf, unknown fields are skipped, and
+    /// if a field appears more than once, its last value is used.
     pub fn decode(bytes: &'a [u8]) -> Option<Record<'a>> {
         let mut record = Record::default();
         let mut rest = bytes;

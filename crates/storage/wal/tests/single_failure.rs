@@ -17,7 +17,7 @@ fn snap_dir() -> &'static Path {
     Path::new("/data/snap")
 }
 
-/// The content that a member finds at its start.
+/// The state that a member recovers from its WAL at startup.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     entries: BTreeMap<LogIndex, Entry>,
@@ -104,7 +104,8 @@ fn empty_disk() -> MemDisk {
     memory
 }
 
-/// Opens the WAL as a member does: after the newest valid snapshot record, whose snapshot file must exist.
+/// Opens the WAL as a member does, reading the entries that follow the newest valid snapshot record. The snapshot file
+/// for that record must exist.
 fn open_newest(memory: &MemDisk) -> Result<(Wal, Model), Error> {
     let (records, _) = wal::valid_snapshot_records(memory, dir())?;
     let newest = records.last().cloned().unwrap_or_default();
@@ -189,7 +190,7 @@ fn brief(model: &Model) -> String {
     format!("{:?} {:?} {entries:?}", model.snapshot, model.vote)
 }
 
-/// Checks that each kind of crash leaves one of the expected contents.
+/// Simulates each kind of crash, and checks that the WAL then recovers to one of the `expected` states.
 fn check_crashes(memory: &MemDisk, expected: &[Model], context: &str) {
     for mode in CrashMode::ALL {
         for seed in 0..3 {

@@ -30,7 +30,7 @@ enum Outcome {
     Opens(usize),
     /// Opens with this many entries, after an incomplete record was removed.
     Repaired(usize),
-    /// Opens with this many entries, after bytes behind the last record were erased.
+    /// The WAL opens with this many entries, after erasing stray bytes that followed the last record.
     Erased(usize),
     Refused(&'static str),
 }
@@ -82,7 +82,8 @@ fn check(what: &str, damage: impl Fn(&MemDisk, u64, u64), want: Outcome) {
     assert_eq!(outcome, want, "{what}");
 }
 
-/// Checks that the WAL opens without another repair, and keeps a new entry.
+/// Checks that the WAL opens with `n` entries and needs no further repair, and that a newly saved entry survives a
+/// crash.
 fn check_appends(memory: &MemDisk, n: usize) {
     let (mut wal, recovered) = open(&memory.shared()).unwrap();
     assert_eq!((recovered.entries.len(), &recovered.repaired), (n, &None));

@@ -78,7 +78,7 @@ impl Harness {
         if self.is_long { &PAIRS } else { &PAIRS[..1] }
     }
 
-    /// The path of a program of etcd: `etcd_program("3.6", "etcdctl")`.
+    /// The path of a binary from an etcd release line, for example `etcd_program("3.6", "etcdctl")`.
     pub fn etcd_program(&self, line: &str, program: &str) -> PathBuf {
         self.peers.join(line).join(program)
     }
@@ -657,7 +657,8 @@ impl Drop for Server {
     }
 }
 
-/// Sends an HTTP/1.1 request to a server on this machine and returns the whole response.
+/// Sends a raw HTTP request to a server on this machine, and returns everything that the server sends until it closes
+/// the connection.
 pub fn http(port: u16, request: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -697,8 +698,8 @@ pub fn signal(child: &Child, name: &str) {
     );
 }
 
-/// Finds a free port below the kernel's ephemeral range. An outgoing connection could grab an ephemeral port while the
-/// server is restarting.
+/// Finds a free port below the kernel's ephemeral range. We avoid that range because an outgoing connection could grab
+/// the port while the server is restarting.
 pub fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     // Derive the first port from the process ID, so that test programs running in parallel don't try the same ports.

@@ -3,8 +3,8 @@
 //! Each page runs in an empty directory and a network namespace of its own. The word after ```` ```sh ```` says how a
 //! code block runs:
 //!
-//! - None: the commands must succeed. If a ```` ```text ```` block follows, their output must contain its lines. Words
-//!   with a digit match any others, and `...` matches any text.
+//! - No word: the commands must succeed. If a ```` ```text ```` block follows, their output must contain that block's
+//!   lines. A word that contains a digit matches any other word with a digit, and `...` matches any text.
 //! - `server`: the commands occupy a terminal of their own, and the next block runs when the server is ready.
 //! - `background`: the commands occupy a terminal of their own, and the next block runs at once.
 //! - `packaged`: the commands need systemd or several machines, so packaging/try-containers runs them.
@@ -12,8 +12,8 @@
 //!
 //! The plain blocks before the first server share one terminal, and those after it share another. A variable that is
 //! set in one terminal does not exist in the others. Code blocks inside HTML comments run as well, which is how a page
-//! sets the scene without showing it. They find the real etcd in `$MAINSTAY_PEERS/3.7`, and this repository in
-//! `$REPOSITORY`.
+//! sets the scene without showing it. These hidden blocks can find the real etcd in `$MAINSTAY_PEERS/3.7`, and this
+//! repository in `$REPOSITORY`.
 //!
 //! `MAINSTAY_PAGE=guides/backups.md` runs only the pages whose path ends like that.
 
@@ -278,7 +278,8 @@ pub(crate) fn root() -> PathBuf {
     root.canonicalize().expect("the repository")
 }
 
-/// The files below `folder` whose names end in one of `endings`, without build products.
+/// The files below `folder` whose names end in one of `endings`. The `target` and `node_modules` directories are
+/// skipped.
 pub(crate) fn files(folder: &Path, endings: &[&str]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).expect("a folder") {
@@ -318,7 +319,7 @@ fn commands_in_the_documents_succeed() {
     }
 }
 
-/// The names of metrics in the expressions of docs/alerts.yaml, without the suffix of histograms.
+/// Extracts the metric names from the alert rules in docs/alerts.yaml. The `_bucket` suffix of histograms is removed.
 fn alert_metrics(rules: &str) -> BTreeSet<&str> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = rules.split(|c| !is_name(c));

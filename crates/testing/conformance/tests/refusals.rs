@@ -43,7 +43,8 @@ fn used(bytes: &[u8]) -> usize {
         .map_or(0, |last| (last + 8) / 8 * 8)
 }
 
-/// The number of pages according to the newer meta page. Further pages are only preallocated.
+/// The number of pages in a data file, according to the newer of its two meta pages. Any space beyond those pages is
+/// preallocated and unused.
 fn pages(bytes: &[u8]) -> usize {
     let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     let (first, second) = (number(64), number(4096 + 64));
@@ -84,8 +85,8 @@ const DAMAGES: &[Damage] = &[
                 bytes[at] ^= 0x01;
             });
         },
-        // Expect only the directory in the error. If the flipped bit is in a record's length, the WAL just appears to
-        // end early.
+        // Only require the error to name the WAL directory, because the exact error varies. If the flipped bit is in a
+        // record's length, for example, the WAL just appears to end early.
         &["member/wal"],
     ),
     (

@@ -17,7 +17,8 @@ const SNAPSHOTS: SnapshotSettings = SnapshotSettings {
 /// How many operations must succeed through each member before the test moves leadership on.
 const LED: u32 = 25;
 
-/// Replaces the programs of the members in the order of `steps`. `how` selects the signal for each step.
+/// Runs a rolling migration, in which each of the `steps` restarts one member with another program. `how` selects the
+/// signal that stops the member in each step.
 fn roll(
     harness: &Harness,
     programs: [Program; 3],
@@ -55,7 +56,7 @@ fn roll(
     }
 }
 
-/// Makes each member the leader once, and the given one last.
+/// Makes each member the leader in turn, ending with member `last`.
 fn lead_all(cluster: &Cluster<'_>, client: &mut CheckingClient, last: usize) {
     for at in 1..=3 {
         cluster.make_leader((last + at) % 3);
@@ -69,7 +70,7 @@ fn there_and_back(members: usize, etcd: Program, ours: Program) -> Vec<(usize, P
     there.chain((0..members).map(|at| (at, etcd))).collect()
 }
 
-/// Runs all steps, once with each signal.
+/// Runs all steps twice: first stopping members with SIGTERM, and then with SIGKILL.
 fn roll_with_each_signal(harness: &Harness, programs: [Program; 3], steps: &[(usize, Program)]) {
     let line = programs[0].line();
     roll(harness, programs, &format!("rolling-term-{line}"), steps, |_| {

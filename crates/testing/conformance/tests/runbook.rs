@@ -22,7 +22,8 @@ fn read(cluster: &Cluster, at: usize, path: &str) -> String {
     fs::read_to_string(cluster.members[at].dir.join(path)).expect(path)
 }
 
-/// Installs our unit, and a `systemctl` that only records its last command. The harness runs the servers.
+/// Installs our systemd unit file, and a fake `systemctl` that only records its last command. The test harness starts
+/// and stops the servers itself.
 fn install_unit(cluster: &Cluster, at: usize, more: &str) {
     let unit = include_str!("../../../../packaging/etcd.service");
     write(cluster, at, "etc/systemd/system/etcd.service", unit);
@@ -80,7 +81,7 @@ spec:
         cluster.endpoint(at),
         cluster.members[at].data().display()
     );
-    // The pod sees the certificates under another path than the host.
+    // The certificates have a different path inside the pod than on the host.
     let keys = cluster.members[0].dir.join("keys").display().to_string();
     let flags = cluster
         .flags
@@ -231,7 +232,8 @@ fn overwrite(cluster: &Cluster, at: usize, file: &str, offset: u64, bytes: &[u8]
 
 const SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
 
-/// Starts a member that must refuse its files, and returns the output of the command that its log recommends.
+/// Starts a member with damaged files and checks that it exits with an error. Then runs the command that the member's
+/// log recommends, and returns that command's output.
 fn follow_advice(cluster: &mut Cluster, at: usize) -> String {
     cluster.spawn(at, &[]);
     assert!(!cluster.server(at).wait().success());

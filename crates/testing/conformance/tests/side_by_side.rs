@@ -27,7 +27,8 @@ fn side(program: Program) -> &'static str {
 
 // ---- flags
 
-/// The flags in `--help` with their defaults. etcd quotes some of the defaults and leaves out others.
+/// Parses the flags and their defaults from the output of `--help`. etcd prints some defaults in quotes, and omits
+/// others altogether.
 fn help(harness: &Harness, which: Program) -> Observations {
     let mut program = program(harness, which);
     if which != ETCD {
@@ -414,7 +415,8 @@ fn shape_of(value: &Value) -> Value {
     }
 }
 
-/// Each JSON parser describes errors in its own words, so only the fact that there is an error is compared.
+/// Normalises an error message. Each JSON parser words its errors differently, so all parse errors are replaced with
+/// the same text.
 fn parser_words(text: &str) -> String {
     let text = words(text);
     let of_parser = [

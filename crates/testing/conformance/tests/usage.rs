@@ -40,7 +40,8 @@ fn signed_in(member: &Member, user: &str) -> Console {
     console
 }
 
-/// Waits for a row, and returns it with the whole response.
+/// Repeats a console request until the response has a row that satisfies `is_wanted`. Returns that row and the whole
+/// response.
 fn row(console: &Console, name: &str, request: Value, is_wanted: impl Fn(&Value) -> bool) -> (Value, Value) {
     eventually(&format!("{name} {request} has the row"), || {
         let response = console.ok(name, request.clone());

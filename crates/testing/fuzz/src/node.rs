@@ -104,7 +104,7 @@ impl Node {
         );
     }
 
-    /// Returns false if the member is idle.
+    /// Does one piece of pending work. Returns false if there was none.
     fn step(&mut self) -> bool {
         let (member, frontend, queue, now) = (&mut self.member, &mut self.frontend, &self.queue, self.now);
         if let Some(output) = frontend.poll() {

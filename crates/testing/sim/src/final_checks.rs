@@ -144,7 +144,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Counts which of the writes without a response were applied.
+    /// Counts how many of the writes that got no response were applied, and how many were dropped.
     fn count_unknown_writes(&mut self) {
         for (key, value) in std::mem::take(&mut self.unknown_writes) {
             let counted = self.state_checker.model.ever_had(&key, &value);

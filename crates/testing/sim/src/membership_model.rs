@@ -120,7 +120,7 @@ impl Membership {
         }
     }
 
-    /// Applies the attributes of a member, or the cluster version.
+    /// Applies a request that sets the cluster version, or a member's name and client URLs. Other requests are ignored.
     pub fn request(&mut self, request: &pb::InternalRaftRequest) {
         if let Some(set) = &request.cluster_version_set {
             self.version.clone_from(&set.ver);

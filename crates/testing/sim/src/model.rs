@@ -66,7 +66,7 @@ pub struct Effect {
     pub revoked: Option<LeaseId>,
     /// The ID of the granted lease, and its TTL.
     pub granted: Option<(LeaseId, i64)>,
-    /// The kind of an alarm, and whether it is active now.
+    /// If the entry raised or cleared an alarm, the alarm's kind and whether it is now active.
     pub alarm: Option<(i32, bool)>,
     /// Whether users, roles or permissions changed.
     pub users: bool,
@@ -77,7 +77,7 @@ pub struct Effect {
 #[derive(Clone, Debug)]
 pub struct Model {
     keys: BTreeMap<Vec<u8>, Vec<Version>>,
-    /// The changed keys of each revision, in order.
+    /// For each revision, the keys that it changed, in the order of the changes.
     events: BTreeMap<Revision, Vec<Vec<u8>>>,
     pub cluster: ClusterState,
     /// The state after each entry, by index. Index 0 is the initial state.
@@ -369,7 +369,7 @@ impl Model {
         version.value.is_some().then_some(version)
     }
 
-    /// The changes of a range in the revisions `from..=to`: revision and key.
+    /// Returns the revision and key of every change made to the key range during the revisions `from..=to`.
     pub fn events(&self, key: &[u8], end: &[u8], from: Revision, to: Revision) -> Vec<(Revision, &[u8])> {
         if from > to {
             return Vec::new();

@@ -51,7 +51,8 @@ impl Plan {
         !self.without_actors.contains(&actor)
     }
 
-    /// Whether the run contains a fault.
+    /// Whether the fault with this sequence number and kind may be injected, which is the case unless the plan leaves
+    /// it out.
     pub fn allows_fault(&self, number: u64, kind: &str) -> bool {
         !self.without_faults.contains(&number) && !self.without_kinds.contains(kind)
     }

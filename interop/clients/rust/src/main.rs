@@ -1,4 +1,4 @@
-//! Tests a server with the Rust client `etcd-client`. Exits at the first difference.
+//! Tests a server with the Rust client `etcd-client`. Exits at the first unexpected result.
 
 use std::time::{Duration, Instant};
 

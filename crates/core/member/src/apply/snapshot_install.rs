@@ -98,14 +98,14 @@ impl ApplyStage {
         self.step_install(router);
     }
 
-    /// Whether a commit or a job works on the present data file.
+    /// Whether a commit or a background job is still using the current data file.
     fn is_file_in_use(&mut self) -> bool {
         self.replica.machine.store().is_committing()
             || self.defrag.is_stepping()
             || self.replica.compaction.is_scanning()
     }
 
-    /// Opens the received data file when no job uses the present one any more.
+    /// Starts opening the received data file, unless a job is still using the current data file.
     pub(super) fn step_install(&mut self, router: &dyn Router) {
         if self.is_file_in_use() || !matches!(self.installing, Installing::Waiting(_)) {
             return;
@@ -176,7 +176,7 @@ impl ApplyStage {
             index > applied,
             "the published view must never go back, but a snapshot at {index} would replace the store at {applied}"
         );
-        // A job that was still running on the old data file would deliver its result to the new store.
+        // No job may still be running on the old data file, because it would deliver its result to the new store.
         invariant!(
             !self.is_file_in_use(),
             "all work on a data file must end before a snapshot replaces it"

@@ -44,7 +44,7 @@ pub(super) struct VerifiedTokens {
 #[derive(Clone, Debug)]
 struct Verified {
     caller: Caller,
-    /// Whether the token was issued by another cluster, or for another password.
+    /// Whether the token was issued by another cluster, or while the user had a different password.
     is_foreign: bool,
 }
 
@@ -65,7 +65,7 @@ pub(super) enum Identity {
     GrantedAt(LogIndex),
 }
 
-/// What a call has waited for so far.
+/// The reason, if any, for which a call has already been postponed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Waited {
     No,

@@ -17,7 +17,8 @@ pub struct FrontendJob {
 pub struct FrontendJobDone(pub(super) Box<dyn FnOnce(&mut Frontend) + Send>);
 
 impl FrontendJob {
-    /// `work` runs on the pool thread, and the closure that it returns on the front thread.
+    /// Creates a job that runs `work` on a pool thread. `work` returns a closure, which is then run on the front
+    /// thread.
     pub(super) fn new<D>(kind: JobKind, work: impl FnOnce() -> D + Send + 'static) -> FrontendJob
     where
         D: FnOnce(&mut Frontend) + Send + 'static,

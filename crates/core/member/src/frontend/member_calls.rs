@@ -98,7 +98,8 @@ impl Frontend {
         Ok(self.propose_change(token, change, WaitFor::Done, context))
     }
 
-    /// Refuses a change that could cost the quorum. Clients get this answer at once, even if there is no leader.
+    /// Refuses a membership change that could leave the cluster without a quorum. Clients get the error at once, even
+    /// if there is no leader.
     pub(super) fn check_member_change(&self, method: Method, raw: &Bytes) -> Result<(), Status> {
         match method {
             Method::MemberAdd => {

@@ -36,7 +36,8 @@ pub enum Delivery {
     Whole,
     /// As a single buffer while the member has memory to spare, and otherwise as a [`StreamedResponse`].
     Either,
-    /// Always as a [`StreamedResponse`]. Converting to JSON, for example, takes several times the memory of the input.
+    /// Always as a [`StreamedResponse`]. This is for callers that would need too much memory to process a whole
+    /// response at once. Converting one to JSON, for example, takes several times its size.
     Pieces,
 }
 
@@ -48,7 +49,8 @@ pub(super) struct Recipient {
 }
 
 impl Recipient {
-    /// The largest response that may be buffered right now, or `None` if the caller cannot stream it anyway.
+    /// The size up to which a response may currently be buffered whole, instead of being streamed. `None` if the caller
+    /// can't accept a streamed response, so that there is no such threshold.
     pub(super) fn whole_bytes_max(&self) -> Option<usize> {
         let spare = WHOLE_BYTES_MAX
             .min(self.memory.limit() / 32)

@@ -17,16 +17,16 @@ use super::encode::{self, Header, RangeTail};
 /// The longest message that gRPC can send (etcd: v3rpc/grpc.go, maxSendBytes).
 pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Overlapping ranges in a transaction can return the same key many times. We refuse a transaction if the key-value
-/// pairs left to stream outnumber the keys in the store by more than this, because each pair takes some memory even
-/// before it is read.
+/// Limits how many more key-value pairs a transaction may have left to stream than there are keys in the store.
+/// Overlapping ranges can return the same key many times, and each pair takes some memory even before it is read, so we
+/// refuse a transaction that exceeds this limit.
 const REPEATED_PAIRS_MAX: u64 = 1 << 20;
 
-/// The most bytes of the data file that one request may read on a front thread. Limiting the response size isn't
-/// enough, because a comparison or a sort can read far more than it returns.
+/// The maximum number of bytes that one request may read from the data file on a front thread. Limiting the response
+/// size isn't enough, because a comparison or a sort can read far more than it returns.
 const INLINE_FILE_BYTES_MAX: usize = 512 << 10;
 
-/// Why a read has no response.
+/// The reason why a read failed.
 #[derive(Debug)]
 pub(super) enum Failure {
     /// The error of the store.
@@ -50,7 +50,8 @@ impl From<budget::Refused> for Failure {
     }
 }
 
-/// Refuses a response that is too long before memory is allocated for it.
+/// Fails if the key-value pairs in `results` would take more than `len_max` bytes when encoded. This lets us refuse a
+/// response before allocating memory for it.
 fn check_len(results: &[RangeResult], len_max: usize) -> Result<(), Failure> {
     let pairs = results.iter().flat_map(|result| &result.kvs);
     let len: usize = pairs.map(|kv| message_len(2, kv.len())).sum();
@@ -69,7 +70,8 @@ pub(super) enum Response {
 /// The results of a read that reached its byte limit. The remaining pairs are read while the response is streamed.
 pub(super) struct Incomplete {
     pub(super) header: Header,
-    /// The result of the comparisons of a transaction. `None` for a range request, which has one result.
+    /// Whether the transaction's comparisons all succeeded. `None` for a plain range request, in which case `results`
+    /// has exactly one element.
     pub(super) succeeded: Option<bool>,
     pub(super) results: Vec<RangeResult>,
     /// For each result, whether its request leaves out the values.
@@ -338,7 +340,8 @@ fn key_after(kv: &[u8]) -> Result<Bytes, mvcc::Error> {
 mod tests {
     use super::*;
 
-    /// A response with many references to the same value is refused by its length, before it is encoded.
+    /// The size check must work on the computed length, before the response is encoded. The pairs here all share one
+    /// buffer, so they add up to 2 GiB without using that much memory.
     #[test]
     fn a_response_longer_than_a_grpc_message_is_refused() {
         let value = Bytes::from(vec![0; 1 << 20]);

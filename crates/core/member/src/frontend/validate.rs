@@ -21,7 +21,8 @@ pub(super) fn check_range(request: &RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// A range stream must also be in key order, and must not have revision filters.
+/// Validates a range stream request. It must pass the checks for a range request, must not ask for any order other than
+/// ascending by key, and must not have revision filters.
 pub(super) fn check_range_stream(request: &RangeRequest) -> Result<(), Status> {
     check_range(request)?;
     let by_key =
@@ -143,8 +144,8 @@ struct Touched {
 }
 
 /// Refuses a list of operations that may write a key twice. This is exactly etcd's rule (checkIntervals): a put must
-/// not touch a key that this level or an earlier nested transaction deletes. Deletes may overlap each other, and the
-/// two branches of a nested transaction may put the same key.
+/// not touch a key that is deleted directly in `ops` or in an earlier nested transaction. Deletes may overlap each
+/// other, and the two branches of a nested transaction may put the same key.
 fn check_intervals(ops: &[RequestOp]) -> Result<Touched, Status> {
     let mut touched = Touched::default();
     for op in ops {

@@ -33,12 +33,14 @@ use crate::router::Router;
 
 pub(crate) use store::{contradicts, has_revisions, is_freshly_restored};
 
-/// The most leaders whose history checks (trials) we remember. There is one trial for each member that has been leader.
+/// The maximum number of trials (checks of a leader's history) that we remember. There is one trial for each member
+/// that has been leader.
 const TRIALS_MAX: usize = 64;
 
-/// We check a new leader's history by asking it to resend our last committed entry with data (the witness). If it
-/// ignores this many requests and an election timeout has passed, we trust it anyway. A leader only ignores the request
-/// if we have already acknowledged that entry, and without us it may be unable to commit anything.
+/// We check a new leader's history by asking it to resend our last committed entry with data (the witness). We ask by
+/// answering its appends. If it ignores this many answers and an election timeout has passed, we trust it anyway. A
+/// leader only ignores them if we have already acknowledged that entry, and it may be unable to commit anything until
+/// we follow it.
 const ANSWERS_MAX: u32 = 8;
 
 /// After we find that a leader has a different history, we refuse to vote for it for this many election timeouts. This
@@ -57,7 +59,7 @@ const NEVER_RESTORED: LogIndex = LogIndex(1);
 pub(crate) enum Verdict {
     Pass,
     Drop,
-    /// End the member with this explanation.
+    /// Stop this member, and report `reason` as the cause.
     Stop {
         reason: String,
         /// Whether this member has data that the leader's quorum lacks.
@@ -68,8 +70,8 @@ pub(crate) enum Verdict {
 /// Examines the messages of other members before raft sees them.
 pub(crate) struct Guard {
     witness: Option<Entry>,
-    /// Whether the member started from a store that was just restored from a snapshot, and that no leader had changed
-    /// yet.
+    /// Whether, at startup, the member's store was freshly restored from a snapshot and had not yet been changed by any
+    /// leader.
     started_restored: bool,
     trials: BTreeMap<MemberId, Trial>,
     /// Append responses that must not be sent until our term is durable.
@@ -467,7 +469,7 @@ impl Guard {
                 trial.standing = trusted
             }
             _ => {
-                // Rate-limit our answers, because a leader that ignores one repeats its message immediately.
+                // Rate-limit our answers. If the leader ignores an answer, it immediately sends the same message again.
                 if trial
                     .answered
                     .is_none_or(|(index, at)| index != message.index || now >= at + self.tick)
@@ -482,7 +484,7 @@ impl Guard {
         true
     }
 
-    /// Answers an append so that the leader continues with the entry at `witness`.
+    /// Responds to an append in a way that makes the leader send the entry at index `witness` next.
     fn ask_for(
         &mut self,
         witness: LogIndex,
@@ -513,7 +515,8 @@ impl Guard {
         };
         // Check whether the leader lacks entries that we have committed. This can be a false alarm, because an etcd
         // that is the sole voter reports a stale commit index right after it starts. Learners therefore skip the check.
-        // For voters, the first low answer only makes us ignore the leader, and doesn't stop this member.
+        // A voter only ignores the leader after the first response that fails the check. It doesn't stop unless a later
+        // response fails too.
         let lacks =
             (response.index < trial.committed.0 || response.term < trial.committed.1) && !raft.is_learner();
         match trial.standing {
@@ -564,12 +567,14 @@ fn stop(leader: MemberId, evidence: Evidence, has_witness: bool) -> Verdict {
 }
 
 /// The path of the marker file, which tells `mainstay recover` that the running cluster lacks this member's data.
-/// `recover` can't always work that out itself, because the other history may have the longer log.
+/// `recover` can't always work that out itself, because the cluster's raft log may be longer than this member's even
+/// though it has a different history.
 fn marker(config: &Config) -> PathBuf {
     config.member_dir().join("other-history")
 }
 
-/// Removes the `other-history` marker file, once this member follows a leader with its own history again.
+/// Removes the `other-history` marker file. This is called once this member is again following a leader that shares its
+/// history.
 pub(crate) fn remove_marker(disk: &dyn Disk, config: &Config) {
     if matches!(disk.metadata(&marker(config)), Ok(Some(_))) {
         // If this fails, the next purge tries again.

@@ -14,7 +14,8 @@ pub enum ToPeer {
     Message(Box<raft::Message>),
     /// A snapshot for a follower that needs entries which this member no longer has.
     Snapshot(Box<SnapshotTransfer>),
-    /// A request to the leader, for a client of this member. [`crate::ToApply::LeaderResponse`] always follows.
+    /// A request to the leader on behalf of one of this member's clients. The transport always replies with a
+    /// [`crate::ToApply::LeaderResponse`].
     LeaderRequest {
         /// The leader.
         to: MemberId,
@@ -22,10 +23,11 @@ pub enum ToPeer {
         id: u64,
         /// The request.
         request: LeaderRequest,
-        /// The token of a client that promotes a learner.
+        /// The client's auth token, if the request is to promote a learner.
         auth_token: Option<String>,
     },
-    /// A request to a member for the hash of its store. [`crate::ToApply::PeerHash`] always follows.
+    /// A request to a member for the hash of its store. The transport always replies with a
+    /// [`crate::ToApply::PeerHash`].
     HashRequest {
         /// The member.
         to: MemberId,
@@ -65,7 +67,7 @@ pub enum LeaderResponse {
     Lease(LeaseInfo),
     /// There is no such lease.
     NoLease,
-    /// The learner is a voter now. These are the members.
+    /// The learner was promoted to a voter. Carries the updated member list.
     Promoted(Vec<MemberInfo>),
     /// The leader refuses. Asking again would not help.
     Refused(Status),

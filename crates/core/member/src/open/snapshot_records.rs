@@ -1,4 +1,4 @@
-//! Finds the snapshot record in the WAL from which a member starts.
+//! Chooses the snapshot record from which a member replays its WAL at startup.
 
 use disk::Disk;
 use types::LogIndex;

@@ -7,15 +7,15 @@ use types::LogIndex;
 
 /// The batches that were sent to the apply stage and are not applied yet.
 pub(super) struct Unapplied {
-    /// The last index and the bytes of each batch.
+    /// For each batch, the index of its last entry and its size in bytes.
     batches: VecDeque<(LogIndex, usize)>,
     bytes: usize,
     bytes_max: usize,
 }
 
 impl Unapplied {
-    /// Sets the limit to half of the client memory limit, and at least 8 MiB. The entries are not charged to the client
-    /// budget, because they come from the leader.
+    /// Creates a tracker whose limit is half of the client memory limit, but at least 8 MiB. The entries are not
+    /// charged to the client budget, because they come from the leader.
     pub(super) fn new(client_memory_bytes: usize) -> Unapplied {
         Unapplied {
             batches: VecDeque::new(),
@@ -40,7 +40,8 @@ impl Unapplied {
         }
     }
 
-    /// Whether the member must take no further entries for now.
+    /// Whether the unapplied entries exceed the memory limit, in which case the member must not accept more entries for
+    /// now.
     pub(super) fn is_full(&self) -> bool {
         self.bytes > self.bytes_max
     }

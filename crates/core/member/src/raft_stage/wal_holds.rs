@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use types::{LogIndex, MemberId};
 
-/// How long the leader keeps the entries of a follower that does not respond.
+/// How long the leader keeps WAL entries for a follower that has stopped responding.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// For each follower, the oldest index it needs and when that hold expires.

@@ -78,7 +78,7 @@ const LEFT: usize = 0;
 const RIGHT: usize = 1;
 
 impl Ranges {
-    /// Inserts the ranges in this order.
+    /// Builds the tree by inserting `spans` in the given order, which determines the tree's shape.
     pub(super) fn new(spans: impl Iterator<Item = Span>, tie_break: TieBreak) -> Ranges {
         let mut ranges = Ranges::default();
         for span in spans {

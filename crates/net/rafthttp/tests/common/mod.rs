@@ -1,4 +1,5 @@
-//! A member that records the callbacks of its transport.
+//! Test helpers, built around a fake member that has a real transport and records the callbacks that it receives from
+//! it.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -1,5 +1,5 @@
-//! Tests the archiver decisions that the simulator doesn't cover: the timing of turns, and what happens after a member
-//! starts without its data.
+//! Tests the archiver decisions that the simulator doesn't cover: when a member takes its turn to upload, and what
+//! happens after a member starts without its data.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::{Chain, Folder, Inventory, LogFile, Point, Schedule};
 
 const START: i64 = 1_000_000;
 
-/// The archiver of the leader in a cluster of three, so its turn comes last. The other members have no backup target.
+/// The archiver of the leader in a cluster of three. Because it is the leader, its turn to upload comes last. The other
+/// members have no backup target.
 struct Leader {
     archiver: Archiver,
     seen: Observation,
@@ -178,8 +179,8 @@ fn a_large_backlog_is_uploaded_before_the_interval_ends() {
 
 #[test]
 fn a_member_with_another_history_neither_extends_the_chain_nor_prunes() {
-    // The log file ends at entry 10, whose fingerprint matches the member's own entry in all three cases. That
-    // fingerprint therefore can't reveal that the last two files belong to a different history.
+    // In all three cases, the log file ends at entry 10, and that entry's fingerprint matches the member's own entry.
+    // So this fingerprint can't reveal that the files in the second and third cases belong to a different history.
     for (end, is_own) in [
         (file(OWN, 5), true),
         (file(&[8, 2], 5), false),

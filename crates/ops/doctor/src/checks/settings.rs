@@ -59,7 +59,8 @@ pub(super) const DIFFER: Check = Check {
 
 fn value(member: &Member, flag: &str) -> Option<String> {
     match flag {
-        // Without a quota, etcd reports the negative value of the flag, and Mainstay reports 0.
+        // If the quota is turned off, etcd reports the flag's value, which is negative, whereas Mainstay reports 0.
+        // Treat both as 0.
         QUOTA => Some(
             member
                 .metrics

@@ -11,7 +11,7 @@ use types::Revision;
 use super::ranking::{RankedKey, Ranking};
 use crate::prefix;
 
-/// The number of prefixes in the table.
+/// The maximum number of prefixes in the table.
 const PREFIXES_MAX: usize = 4000;
 /// When the table is full, sibling prefixes are folded into their parent's row, provided that there are at least this
 /// many.
@@ -46,7 +46,7 @@ pub struct Tally {
     pub keys: u64,
     /// The size of their newest revisions.
     pub bytes: u64,
-    /// Replaced revisions and deletions, which a compaction removes.
+    /// The number of superseded revisions and tombstones, which a compaction can remove.
     pub old_revisions: u64,
     /// Their size.
     pub old_bytes: u64,
@@ -93,7 +93,7 @@ impl Tally {
 pub struct Census {
     /// The revision that was counted.
     pub revision: Revision,
-    /// When the store had this revision.
+    /// The time at which the store was at `revision`.
     pub at: Instant,
     /// The keys whose prefixes did not fit into the table.
     pub others: Tally,
@@ -198,8 +198,8 @@ impl Census {
         self.prefixes.insert(parent, sum);
     }
 
-    /// Resets the counts for a full scan, keeping the samples of earlier sizes. If the table is full, its smallest
-    /// quarter is dropped first.
+    /// Resets the counts in preparation for a full scan, but keeps the samples of earlier sizes. If the table is full,
+    /// its smallest rows are dropped first, until a quarter of the table is free.
     pub(super) fn clear(&mut self) {
         self.prefixes.retain(|_, tally| tally.total() > 0);
         if std::mem::take(&mut self.is_full) {

@@ -136,7 +136,7 @@ pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// The first endpoint that serves a console. This needs no leader.
+/// Finds the first endpoint that serves a console. This works even if the cluster has no leader.
 async fn choose_member(context: &Context) -> Result<Upstream, Failure> {
     let mut errors = Vec::new();
     for endpoint in context.endpoints() {

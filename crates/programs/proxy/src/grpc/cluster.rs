@@ -25,7 +25,7 @@ use crate::grpc::caller::Caller;
 use crate::grpc::session::Session;
 use crate::grpc::store::Store;
 
-/// Pause between two attempts to register or to watch: etcd allows one per second.
+/// The pause before retrying a registration or a watch. etcd also limits these to one attempt per second.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long one request may take.

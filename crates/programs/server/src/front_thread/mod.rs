@@ -39,8 +39,8 @@ const OVERHEAD_BYTES: usize = 512 << 10;
 /// How many bytes to take from a stream's responses at a time.
 const STREAM_BATCH: usize = 64 << 10;
 
-/// Whoever started a call, such as a gRPC connection. The owner is called back when there is a response, and `slot` is
-/// the number by which it identifies the call.
+/// The originator of a call, such as a gRPC connection. The owner is called back when there is a response. In these
+/// callbacks, `slot` is the owner's own number for the call.
 pub trait Owner {
     /// Delivers the response for the call in `slot`, after which its token is no longer valid. If [`Context::delivery`]
     /// allows it, a large response comes in `pieces`, and `result` then lacks the keys and values.
@@ -60,7 +60,7 @@ pub trait Owner {
     }
 }
 
-/// The state of a unary call right after its start.
+/// The result of starting a unary call, which either completes immediately or is still pending.
 pub enum Started {
     /// The encoded response, or an error.
     Done(Result<Bytes, Status>),
@@ -179,7 +179,7 @@ pub struct Front {
     stopping: Cell<bool>,
     connections: Cell<usize>,
     last_connection_number: Cell<u64>,
-    /// When an eviction was last logged, in seconds since the clock started.
+    /// When we last logged closing a connection to free its memory, in seconds since the clock started.
     eviction_logged_at: Cell<Option<u64>>,
     stop_notify: tokio::sync::Notify,
     empty_notify: tokio::sync::Notify,
@@ -428,7 +428,8 @@ impl Front {
         self.mailbox.notify();
     }
 
-    /// Takes the responses that a stream has ready. The token is free once this returns the end of the stream.
+    /// Takes the responses that are ready to be sent on a stream. Once the result reports that the stream has ended,
+    /// the token is no longer valid.
     pub fn stream_poll(&self, token: Token) -> StreamPoll {
         let now = self.now();
         let polled = self.frontend.borrow_mut().stream_poll(token, STREAM_BATCH, now);

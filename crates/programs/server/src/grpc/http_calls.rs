@@ -95,8 +95,8 @@ fn head_and_body(response: Response<Body>) -> (HeaderBlock, Body) {
     (with_headers(status, &parts.headers), body)
 }
 
-/// The next bytes of the body, once the client accepts more. `None` at the end, or if the stream is
-/// reset.
+/// Polls for the next chunk of the response body, waiting until flow control allows sending more. Returns `None` at the
+/// end of the body, or if the stream is reset.
 fn next(stream: &Stream, body: &mut Body, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
     if stream.poll_reset(cx).is_ready() {
         return Poll::Ready(None);

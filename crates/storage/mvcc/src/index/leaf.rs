@@ -153,7 +153,8 @@ impl Leaf {
         [self.prefix(), self.suffix(position)].concat()
     }
 
-    /// Calls `each` for several keys, until it returns `false`.
+    /// Calls `each` with the position and the full key for every position in `positions`. Stops and returns `false` as
+    /// soon as `each` returns `false`.
     pub(super) fn for_keys(
         &self,
         positions: Range<usize>,
@@ -382,7 +383,7 @@ impl Leaf {
         self.slots.push(slot);
     }
 
-    /// Moves the keys from `position` on to a new leaf. Each leaf must get at least one key.
+    /// Moves the key at `position` and all later keys into a new leaf. Both leaves must end up with at least one key.
     pub(super) fn split_off(&mut self, position: usize) -> Leaf {
         let mut left = Leaf::with_prefix_of(Some([(self, 0), (self, position - 1)]));
         left.copy_from(self, 0..position);
@@ -423,7 +424,7 @@ impl Leaf {
         self.histories.shrink_to_fit();
     }
 
-    /// The approximate memory use, not counting the chunks of histories.
+    /// The approximate heap memory used by this leaf, not counting what each `History` allocates for its revisions.
     pub(super) fn heap_bytes(&self) -> usize {
         self.keys.capacity()
             + self.slots.capacity() * size_of::<Slot>()

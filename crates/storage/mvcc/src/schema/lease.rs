@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! key:   the lease ID, 8 bytes, big-endian
-//! value: leasepb.Lease { 1 ID, 2 TTL, 3 remaining TTL }, without zeros
+//! value: leasepb.Lease { 1 ID, 2 TTL, 3 remaining TTL }, with zero-valued fields omitted
 //! ```
 
 use bytes::BytesMut;

@@ -40,7 +40,7 @@ pub const META: &str = "meta";
 pub const LEASE: &str = "lease";
 /// Active alarms.
 pub const ALARM: &str = "alarm";
-/// The cluster version and the downgrade.
+/// The bucket for the cluster version and the state of any downgrade.
 pub const CLUSTER: &str = "cluster";
 /// Members.
 pub const MEMBERS: &str = "members";

@@ -12,7 +12,7 @@ use types::LeaseId;
 
 use super::*;
 
-/// The number of seeds in a normal run. `FRONT_WATCH_SEEDS` sets another one.
+/// The default number of seeds to test. The environment variable `FRONT_WATCH_SEEDS` overrides it.
 const SEEDS: u64 = 60;
 
 #[derive(Clone)]
@@ -173,7 +173,7 @@ impl Run {
         });
     }
 
-    /// A transaction of puts and deletes of different keys.
+    /// Runs a random transaction of puts and deletes, each on a different key.
     fn write(&mut self, publish: bool) {
         let revision = self.model.revision + 1;
         let mut writes = Vec::new();
@@ -387,7 +387,8 @@ impl Run {
     }
 }
 
-/// etcd issues 15271 and 15274: each event arrives once and in order, and none from before the start.
+/// Checks that each event arrives once and in order, and that no event from before the watch's start revision arrives
+/// (etcd issues 15271 and 15274).
 #[test]
 fn every_watcher_receives_its_part_of_the_history() {
     let seeds = std::env::var("FRONT_WATCH_SEEDS").map_or(SEEDS, |n| n.parse().unwrap());

@@ -21,7 +21,8 @@ impl Backups<'_> {
         })
     }
 
-    /// The point in time that the flags select. Fails if they are combined with `--from`, `--rev` or `--all`.
+    /// The point in time selected by `--at`, `--revision`, `--before` or `--before-change`, if any. Fails if one of
+    /// those flags is combined with `--from`, `--rev` or `--all`.
     pub(super) fn moment(&self) -> Result<Option<Moment>, Failure> {
         let parsed = &self.context.parsed;
         let mut names = parsed.command.flags.iter().map(|flag| flag.name);

@@ -1,4 +1,4 @@
-//! `--experimental-leasing-prefix`: reads from memory while writes are in flight.
+//! Tests `--experimental-leasing-prefix`, with which the proxy serves reads from its cache, while writes are in flight.
 
 use api::error::{Code, Status};
 use api::etcdserverpb as pb;
@@ -166,7 +166,8 @@ fn delete_leasing_key(owners: &mut Call, revision: i64) {
     });
 }
 
-/// The member may still apply an unanswered write at any time, so the cached value can't be trusted again.
+/// If a write gets no response, the member may still apply it at any later time. The proxy can therefore no longer
+/// trust its cached value for that key.
 #[test]
 fn a_write_without_a_response_gives_up_its_key() {
     run(async {

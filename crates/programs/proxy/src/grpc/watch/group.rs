@@ -32,7 +32,7 @@ pub struct Span {
     pub requires_leader: bool,
 }
 
-/// Watchers that share one watch of a member.
+/// A set of client watchers that are all served by a single watch on a member.
 pub struct Group {
     pub span: Span,
     /// The auth token used for the member's watch. Watchers may have different tokens, so the permissions of each

@@ -100,7 +100,7 @@ pub fn archive(minutes: u32) -> Result<(), String> {
 
 /// Runs the long differential test of our Raft core against both versions of etcd's Raft library.
 pub fn oracle(steps: u64, first_seed: u64) -> Result<(), String> {
-    /// Each seed is one cluster with its own settings.
+    /// How many steps to run with each seed. Each seed creates a new cluster with its own settings.
     const STEPS_PER_SEED: u64 = 10_000;
     let mut tests = cargo_test(&["--test=raft", "--", "--ignored", "--nocapture"]);
     tests

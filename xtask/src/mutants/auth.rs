@@ -1,4 +1,4 @@
-//! Defects of authentication, permissions and TLS.
+//! Deliberate bugs in authentication, permissions and TLS, which the tests must catch.
 
 use super::{Mutant, mutant};
 

@@ -108,7 +108,7 @@ fn panic(name: &str) -> ! {
 }
 
 impl Points {
-    /// Sets the failpoints of a text such as `name=panic;name=sleep(100)`.
+    /// Sets each failpoint that is listed in `text`, which has the form `name=panic;name=sleep(100)`.
     pub(crate) fn set_all(&mut self, text: &str) -> Result<(), String> {
         for part in text.split(';').filter(|part| !part.is_empty()) {
             let (name, term) = part

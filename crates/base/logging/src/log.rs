@@ -215,7 +215,7 @@ impl<'a> Line<'a> {
         self.field(key, value.as_ref())
     }
 
-    /// A text field from any value that can be displayed.
+    /// Adds a text field, formatted with the value's `Display` implementation.
     pub fn show(self, key: &str, value: impl Display) -> Line<'a> {
         match self.body {
             Some(_) => self.text(key, value.to_string()),
@@ -223,7 +223,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// A duration, as Go prints it.
+    /// Adds a duration field, formatted as Go prints durations.
     pub fn span(self, key: &str, value: Duration) -> Line<'a> {
         match self.body {
             Some(_) => self.text(key, gocompat::duration(value)),

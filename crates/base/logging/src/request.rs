@@ -1,5 +1,5 @@
-//! Prints requests for the server log like etcd: values appear only with their size, and passwords not at all
-//! (etcd: api/etcdserverpb/raft_internal_stringer.go).
+//! Formats requests for the server log as etcd does (api/etcdserverpb/raft_internal_stringer.go). Values are replaced
+//! by their size, and passwords are left out.
 
 use std::fmt::Write;
 
@@ -46,7 +46,7 @@ struct Header {
     auth_revision: u64,
 }
 
-/// Prints an entry of the raft log.
+/// Formats the request in a raft log entry as text. Returns an empty string if the entry can't be decoded.
 pub fn entry(data: &[u8]) -> String {
     let Ok(request) = Entry::decode(data) else {
         return String::new();
@@ -87,7 +87,7 @@ pub fn entry(data: &[u8]) -> String {
     cut(out)
 }
 
-/// Prints a put, with the size of its value.
+/// Formats a put as text, showing the size of its value instead of the content.
 pub fn put(request: &pb::PutRequest) -> String {
     let mut out = String::new();
     bytes(&mut out, "key", &request.key);
@@ -131,7 +131,7 @@ pub fn delete_range(request: &pb::DeleteRangeRequest) -> String {
     cut(out)
 }
 
-/// Prints a transaction, with the sizes of its values.
+/// Formats a transaction as text, showing the size of each value instead of its content.
 pub fn txn(request: &pb::TxnRequest) -> String {
     let list = |out: &mut String, items: &mut dyn Iterator<Item = String>| {
         for (at, item) in items.enumerate() {

@@ -65,9 +65,9 @@ pub struct StageCounters {
     pub leader_changes: Counter,
     /// Heartbeats that were sent late.
     pub heartbeats_late: Counter,
-    /// Snapshots of the leader that are being installed: 0 or 1.
+    /// 1 while a snapshot from the leader is being installed, and 0 otherwise.
     pub snapshots_applied_now: Counter,
-    /// Snapshots of the leader that were installed.
+    /// The number of snapshots from the leader that have been installed.
     pub snapshots_installed: Counter,
     /// Rows deleted by compactions.
     pub compacted_rows: Counter,
@@ -78,12 +78,12 @@ pub struct StageCounters {
 }
 
 impl StageCounters {
-    /// A lease was granted for `ttl` seconds.
+    /// Records that a lease was granted with a TTL of `ttl` seconds.
     pub(crate) fn lease_granted(&self, ttl: i64) {
         let seconds = u64::try_from(ttl).unwrap_or(0);
         self.leases_granted.add(1);
         self.lease_ttl_seconds.add(seconds);
-        // The first bound is 1, and each further one is twice the one before.
+        // The buckets' upper bounds are powers of two: 1 second, 2, 4 and so on.
         let bucket = match seconds {
             0 | 1 => 0,
             more => (u64::BITS - (more - 1).leading_zeros()) as usize,

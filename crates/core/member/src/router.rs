@@ -21,7 +21,7 @@ pub trait Router: Log {
     fn to_apply(&self, message: ToApply);
     /// To the backend stage.
     fn to_backend(&self, message: ToBackend);
-    /// To a front thread, counted from 0.
+    /// Sends a message to the front thread with index `front`, counting from 0.
     fn to_front(&self, front: usize, message: ToFront);
     /// Sends a message to another member. If the queue is full, the message is dropped, and the drop must be reported
     /// as described for [`ToPeer`].
@@ -33,11 +33,11 @@ pub trait Router: Log {
     fn fatal(&self, fatal: Fatal);
     /// Reports that a graceful shutdown is complete and everything is on disk.
     fn stopped(&self);
-    /// A stage begins or ends a piece of work. The driver timestamps it for the metrics.
+    /// Reports that a stage has begun or finished a piece of work. The driver timestamps the report for the metrics.
     fn measure(&self, _measure: Measure<'_>) {}
 }
 
-/// Ends the member: it acknowledges nothing any more, and the process must exit.
+/// Stops the member after a fatal error. From now on it acknowledges no requests, and the process must exit.
 pub(crate) fn fail(shared: &Shared, router: &dyn Router, fatal: Fatal) {
     shared.raft_status.set_stopped();
     for front in 0..shared.fronts {
@@ -60,7 +60,7 @@ pub enum JobKind {
     Hash,
     /// A password hash or a signature, which needs tens of milliseconds of CPU time.
     Password,
-    /// A part of a snapshot for a client.
+    /// Reading the next part of a snapshot that is being streamed to a client.
     SnapshotStream,
     /// One step of a defragmentation.
     Defragment,

@@ -15,7 +15,7 @@ use crate::step::TRANSFER_CONTEXT;
 /// The kind of a campaign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Campaign {
-    /// Asks for pre-votes, in the present term.
+    /// Asks for pre-votes, without leaving the current term.
     Pre,
     /// Asks for votes in a new term.
     Election,
@@ -52,7 +52,7 @@ impl Raft {
     /// Steps down if no quorum has responded since the last check.
     fn check_quorum(&mut self) {
         let own = self.config.id;
-        // The leader counts as active without a message to itself.
+        // The leader always counts itself as active, since it sends no messages to itself.
         let heard = self.peers.iter().filter(|peer| !peer.learner);
         let active =
             vote_result(heard.map(|peer| Some(peer.recent_active || peer.id == own))) == VoteResult::Won;

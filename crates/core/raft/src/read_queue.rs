@@ -17,7 +17,7 @@ use types::{LogIndex, MemberId};
 pub(crate) struct ReadRequest {
     /// The member that asked: this one, or a follower that forwarded the request.
     pub(crate) from: MemberId,
-    /// The context that the response returns.
+    /// Opaque bytes from the requester, which are sent back in the response.
     pub(crate) context: Bytes,
 }
 
@@ -62,7 +62,8 @@ impl ReadQueue {
         (!self.awaiting_quorum.is_empty()).then(|| self.confirmed + self.awaiting_quorum.len() as u64)
     }
 
-    /// The context of a heartbeat: the number of the newest request, or nothing.
+    /// The context to attach to a heartbeat: the number of the newest read request that is waiting for a quorum. It is
+    /// empty if no request is waiting.
     pub(crate) fn heartbeat_context(&self) -> Bytes {
         self.newest()
             .map_or_else(Bytes::new, |number| Bytes::copy_from_slice(&number.to_le_bytes()))

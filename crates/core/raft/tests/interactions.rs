@@ -1,13 +1,14 @@
-//! The interaction tests of go.etcd.io/raft/v3. Each file of its testdata is read from the Go module and run on our
-//! core. The output for each Ready, message, raft log and progress must be the same, line by line; Go's log lines are
-//! ignored.
+//! Runs the interaction tests of go.etcd.io/raft/v3 against our raft core. The test scripts are read from the Go
+//! module's testdata. What we print for each `Ready`, message, raft log and follower progress must match Go's output
+//! line by line, except that Go's log lines are ignored.
 //!
-//! One `process-ready` in Go's synchronous mode is one poll whose write is durable at once. Some differences are
-//! normalised:
-//! - Go starts its members in term 0 with entries of term 1. Our core starts at least in the term of the last entry, so
-//!   its terms are one higher, except those of the first entries.
-//! - Within a Ready, Go puts the responses that wait for the disk last.
-//! - In Go a Ready with only a snapshot has no MustSync. Our core numbers that write.
+//! A `process-ready` command in Go's synchronous mode corresponds to one poll of our core, whose write becomes durable
+//! immediately. Some differences are normalised:
+//! - Go starts its members in term 0, although their first entries have term 1. Our core never starts in a term below
+//!   that of its last entry, so all our terms are one higher than Go's, except in those first entries.
+//! - Within a `Ready`, Go lists the responses that wait for the disk after all other messages.
+//! - Go doesn't set `MustSync` on a `Ready` that has only a snapshot. Our core gives that write a number, which means
+//!   that it has to be reported as durable.
 //! - Some files propose a single change as ConfChangeV2. Here it is a ConfChange, the only kind that etcd writes.
 //!
 //! `LEFT_OUT` lists the files that cannot run, with the reasons.
@@ -57,13 +58,13 @@ struct Member {
     raft: Raft,
     inflight_messages_max: usize,
     told: HardState,
-    /// The stored entries after `base`, and the snapshot at the applied index.
+    /// The index just before the first entry in `stored`. `state` is a snapshot at the member's applied index.
     base: LogIndex,
     stored: Vec<Entry>,
     state: Snapshot,
 }
 
-/// A command: its words, the input lines below it, and the output of Go.
+/// A command in a test script: its words, the input lines below it, and the output that the Go library produces for it.
 struct Command {
     words: Vec<String>,
     input: String,
@@ -96,12 +97,12 @@ fn member_id(text: &str) -> MemberId {
     MemberId(number(text))
 }
 
-/// Converts our term to the corresponding member term in Go (see the module documentation).
+/// Converts a member's current term from our numbering to that of the Go library (see the module documentation).
 fn term(ours: Term) -> u64 {
     ours.0 - 1
 }
 
-/// Converts our term to the corresponding entry term in Go.
+/// Converts the term of a log entry from our numbering to that of the Go library.
 fn log_term(ours: Term) -> u64 {
     if ours == Term::ZERO {
         0
@@ -327,7 +328,8 @@ impl Member {
         }
         self.told = hard_state;
         self.store(output.snapshot.as_ref(), &output.entries);
-        // In Go's order: first membership changes take effect, then the write is reported, then the applied index.
+        // Follow the same order as Go: apply membership changes first, then report the write as durable, and finally
+        // report the applied index.
         for entry in &output.committed {
             if entry.kind == EntryKind::ConfChange {
                 let change = decode_change(&entry.data);
@@ -543,7 +545,7 @@ impl Stage {
         }
     }
 
-    /// Returns whether there was anything to do.
+    /// Processes the member's next output, and puts its messages on the network. Returns `false` if it had no output.
     fn process(&mut self, id: MemberId) -> bool {
         let member = self.member(id);
         let Some(output) = member.raft.poll() else {

@@ -93,8 +93,8 @@ impl Recipe for Release {
         match kv.filter(|_| is_wanted) {
             Some(kv) => self.delete(Some(Revision(kv.mod_revision))),
             None if self.is_deleting => self.released(response.header),
-            // There is no key to release. Send a deletion that can't match anyway, so that a caller without write
-            // permission gets an error, as it would from etcd.
+            // There is no key to release. We still send a deletion, with a condition that can't match any key, so that
+            // a caller without write permission gets an error, as it would from etcd.
             None => self.delete(Some(Revision::ZERO)),
         }
     }

@@ -1,4 +1,4 @@
-//! The kinds of requests in entries, with the names that etcd's metrics use (etcd:
+//! The kinds of request that a log entry can hold, with their names in etcd's metrics (etcd:
 //! server/etcdserver/apply/uber_applier.go, dispatch).
 
 use crate::entry::Request;

@@ -19,7 +19,7 @@ use crate::window::{DEFAULT_WINDOW_BYTES, ReceiveWindow, SendWindow};
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// The window of a connection. It provides backpressure when requests arrive faster than the server reads them.
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// How many unread request bytes stalled streams may hold on top of the connection's window.
+/// The limit on the unread request bytes in stalled streams that we exempt from the connection's flow-control window.
 pub(crate) const STALLED_BYTES_MAX: usize = 24 << 20;
 /// How many IDs of recently reset streams to remember, so that late frames for them can be ignored. If a frame arrives
 /// for a stream that we have forgotten, we reset that stream again, which is harmless.
@@ -57,7 +57,7 @@ pub(crate) struct State {
     pub is_reset: bool,
     /// The server has dropped its handle.
     is_dropped: bool,
-    /// The task that waits for request bytes, for an empty queue, or for a reset.
+    /// Wakes the task that is waiting for request bytes to arrive, for the send queue to drain, or for a reset.
     pub waker: Option<Waker>,
 
     pub received: Vec<u8>,
@@ -83,7 +83,7 @@ pub(crate) struct State {
 
 enum Response {
     Open,
-    /// The response ends after the queued data, with these trailers.
+    /// The response will end once its queued data is sent. Holds the trailers, if any, to send after that data.
     Ending(Option<HeaderBlock>),
     Ended,
 }

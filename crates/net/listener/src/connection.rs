@@ -39,7 +39,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a closing connection may take to write its final frames.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much input to read and discard while closing a connection. A client that is only receiving sends far less.
+/// The maximum amount of input to read and discard while closing a connection. A client that is only receiving
+/// responses sends far less than this.
 const LAST_READ_BYTES_MAX: u64 = 64 << 10;
 
 /// While a connection is short of memory, streams that have been waiting for the client this long are reset.
@@ -84,7 +85,8 @@ pub trait Handler {
     }
 }
 
-/// The outcome of [`Task::poll_turn`], when it has no reason to wait for the client or the handler.
+/// Why [`Task::poll_turn`] ended a turn. If the task has to wait for the client or the handler, it returns `Pending`
+/// instead.
 pub enum Turn {
     /// Work is left for the next turn.
     CutShort,

@@ -139,7 +139,8 @@ fn rejection_of(error: &io::Error, addresses: Option<(SocketAddr, SocketAddr)>) 
     }
 }
 
-/// Rejects connections whose first bytes cannot be TLS, with the texts of crypto/tls/conn.go readRecordOrCCS.
+/// Rejects a connection whose first bytes cannot be TLS. The error messages match Go's (crypto/tls/conn.go
+/// readRecordOrCCS).
 async fn check_first_record(plain: &mut Plain) -> Result<(), Rejection> {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
@@ -176,7 +177,8 @@ async fn check_first_record(plain: &mut Plain) -> Result<(), Rejection> {
 /// Rejects clients that only support TLS 1.1 or older, with an alert that says so. rustls would give a confusing error
 /// about missing TLS 1.2 extensions instead.
 async fn check_hello(plain: &mut Plain) -> Result<(), Rejection> {
-    /// The offset just past the version in a `ClientHello`: record header, message type and length, then the version.
+    /// The offset at which the version field of a `ClientHello` ends. The field takes 2 bytes, and follows the record
+    /// header and 4 bytes of message type and length.
     const VERSION_END: usize = RECORD_HEADER_LEN + 4 + 2;
     const CLIENT_HELLO: u8 = 1;
     const TLS10: u16 = 0x0301;

@@ -75,7 +75,7 @@ impl HttpResponse {
         find(&self.headers, name)
     }
 
-    /// An error as Go's `http.Error` sends it.
+    /// Builds an error response in the same format as Go's `http.Error`.
     pub fn error(status: u16, text: &str) -> HttpResponse {
         let header = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         HttpResponse {
@@ -103,8 +103,8 @@ fn find<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
         .map(|(_, value)| value.as_str())
 }
 
-/// Sends the response to an [`HttpRequest`], from any thread. If it is dropped without a response, the connection ends,
-/// as it does in Go when a handler panics.
+/// Sends the response to an [`HttpRequest`], from any thread. Dropping a `Responder` without responding closes the
+/// connection, which is also what happens in Go when a handler panics.
 #[derive(Debug)]
 pub struct Responder(pub(crate) oneshot::Sender<HttpResponse>);
 
@@ -134,17 +134,17 @@ pub enum Count {
     RoundTrip(MemberId, Duration),
     /// A clock sample from a probe: the local time before it, the peer's time, and the local time after it.
     Clock(MemberId, [SystemTime; 3]),
-    /// The transfer of a snapshot to a peer began or ended: `snapshot_send_inflights_total`.
+    /// Sending a snapshot to a peer began (`true`) or ended (`false`): `snapshot_send_inflights_total`.
     SnapshotSending(MemberId, bool),
     /// `snapshot_send_success` and `snapshot_send_total_duration_seconds`.
     SnapshotSent(MemberId, Duration),
     /// `snapshot_send_failures`.
     SnapshotSendFailed(MemberId),
-    /// The transfer of a snapshot from a peer began or ended: `snapshot_receive_inflights_total`.
+    /// Receiving a snapshot from a peer began (`true`) or ended (`false`): `snapshot_receive_inflights_total`.
     SnapshotReceiving(MemberId, bool),
     /// `snapshot_receive_success` and `snapshot_receive_total_duration_seconds`.
     SnapshotReceived(MemberId, Duration),
-    /// The transfer of a data file ended, with or without success: `etcd_disk_backend_snapshot_duration_seconds`.
+    /// Sending a data file finished or failed after this long: `etcd_disk_backend_snapshot_duration_seconds`.
     SnapshotFileSent(Duration),
     /// A received data file was synced: `etcd_snap_db_fsync_duration_seconds`.
     SnapshotFileSynced(Duration),

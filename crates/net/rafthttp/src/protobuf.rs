@@ -29,7 +29,7 @@ pub enum Malformed {
     /// An entry has a kind that raft does not know.
     #[error("the message has an entry of unknown kind {0}")]
     EntryKind(i32),
-    /// The membership of a snapshot is larger than that of any cluster.
+    /// A snapshot's member list is larger than any real cluster's could be.
     #[error("the message has a membership of more than {METADATA_BYTES_MAX} bytes")]
     Metadata,
     /// The message has a field that raft uses only inside a member.

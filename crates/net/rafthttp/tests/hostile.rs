@@ -181,7 +181,7 @@ fn a_new_stream_replaces_the_old_one_of_its_kind() {
         let text = "closed TCP streaming connection with remote peer";
         (record.lines.iter().filter(|line| line.msg == text).count() >= 2).then_some(())
     });
-    // That in turn replaces our stream, which must end cleanly, with the final chunk of its HTTP body.
+    // The real member's new stream replaces ours, which must end cleanly with the final chunk of its HTTP body.
     let mut seen = Vec::new();
     stream
         .set_read_timeout(Some(std::time::Duration::from_secs(60)))
@@ -194,7 +194,8 @@ fn a_new_stream_replaces_the_old_one_of_its_kind() {
         .wait("a message", |record| (!record.delivered.is_empty()).then_some(()));
 }
 
-/// Sends the beginning of a snapshot of a few megabytes from `from`, and no more.
+/// Starts sending a snapshot of a few megabytes as member `from`, but stops after the first bytes and leaves the
+/// connection open.
 fn begin_snapshot(to: &Member, from: u64) -> std::net::TcpStream {
     let mut message = common::message(MessageKind::Snapshot, to.id.0, from, 5);
     message.snapshot = Some(raft::Snapshot {

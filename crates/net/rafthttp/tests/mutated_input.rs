@@ -58,8 +58,8 @@ fn check_message(data: &[u8]) {
     }
 }
 
-/// Reads the bytes as a stream of messages, at once and in small chunks. Both must give the same messages, and these
-/// must be the same after they were written and read again.
+/// Decodes the bytes as a stream of messages twice: all at once, and in small chunks. Both ways must give the same
+/// messages, and encoding and decoding those messages again must not change them.
 fn check_stream(data: &[u8]) {
     let at_once = read_stream(data, data.len().max(1));
     assert_eq!(at_once, read_stream(data, 3));
@@ -70,7 +70,7 @@ fn check_stream(data: &[u8]) {
     assert_eq!(read_stream(&written, 100), (at_once.0, None));
 }
 
-/// As `check_stream`, for the stream of appends.
+/// Like `check_stream`, but for the `msgappv2` stream, which carries append messages.
 fn check_msgappv2(data: &[u8]) {
     let at_once = read_msgappv2(data, data.len().max(1));
     assert_eq!(at_once, read_msgappv2(data, 3));

@@ -18,7 +18,7 @@ use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 use crate::certificate::{Use, is_good_for};
 use crate::{issuers, provider};
 
-/// The most intermediate CAs in a chain, as in webpki.
+/// The maximum number of intermediate CAs in a chain. webpki has the same limit.
 const INTERMEDIATES_MAX: usize = 6;
 /// The maximum number of issuers to try. The other side supplies the intermediates, and could otherwise make the search
 /// take exponential time.
@@ -200,7 +200,7 @@ fn is_signed_with(key: &SubjectPublicKeyInfo<'_>, cert: &X509Certificate<'_>) ->
 /// Encodes an algorithm identifier in the form that rustls uses, which is the content of its DER SEQUENCE.
 fn identifier(algorithm: &AlgorithmIdentifier<'_>) -> Option<Vec<u8>> {
     let oid = algorithm.algorithm.as_bytes();
-    // No supported algorithm has a longer OID.
+    // We only handle lengths that fit in one DER byte. No supported algorithm has an OID of 128 bytes or more.
     let mut content = vec![0x06, u8::try_from(oid.len()).ok().filter(|length| *length < 128)?];
     content.extend_from_slice(oid);
     if let Some(parameters) = &algorithm.parameters {
@@ -233,7 +233,7 @@ pub(crate) fn public_key<'a>(der: &'a CertificateDer<'_>) -> Option<SubjectPubli
     ))
 }
 
-/// Verifies a TLS 1.2 handshake signature, also for a certificate that rustls cannot read.
+/// Verifies a TLS 1.2 handshake signature. This works even if rustls cannot parse the certificate.
 pub(crate) fn verify_tls12(
     message: &[u8],
     der: &CertificateDer<'_>,
@@ -262,7 +262,7 @@ pub(crate) fn verify_tls12(
     }
 }
 
-/// Verifies a TLS 1.3 handshake signature, also for a certificate that rustls cannot read.
+/// Verifies a TLS 1.3 handshake signature. This works even if rustls cannot parse the certificate.
 pub(crate) fn verify_tls13(
     message: &[u8],
     der: &CertificateDer<'_>,

@@ -19,7 +19,7 @@ pub struct History {
 pub struct Change {
     /// The key.
     pub key: Vec<u8>,
-    /// The revision of the change. `None` if a compaction has removed it.
+    /// The revision of the change, or `None` if it is unknown because the change has been compacted away.
     pub revision: Option<Revision>,
     /// Whether the key was written or deleted.
     pub kind: ChangeKind,

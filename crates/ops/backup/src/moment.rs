@@ -17,7 +17,7 @@ pub enum Moment {
     /// A state with this revision. There may be several, because leases, users and members can change without a new
     /// revision.
     Revision(Revision),
-    /// The state right before the entry that has created this revision.
+    /// The state right before the log entry that created this revision.
     Before(Revision),
     /// The state right before the last archived change of this key.
     BeforeChange(Vec<u8>),

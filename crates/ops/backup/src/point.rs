@@ -1,4 +1,5 @@
-//! A position in the Raft log. Matching points are what links a log file to the backup or log file before it.
+//! Defines `Point`, a position in the Raft log. A log file continues a backup or another log file if it starts at the
+//! point where that one ends.
 
 use std::fmt;
 
@@ -14,7 +15,7 @@ pub struct Point {
     pub index: LogIndex,
     /// The revision after the entry.
     pub revision: Revision,
-    /// A Unix time, in seconds, before which the entry was committed.
+    /// An upper bound on the time at which the entry was committed, in Unix seconds.
     pub time: i64,
     /// The [`crate::fingerprint`] of the entry, or 0 if it is unknown.
     pub fingerprint: u64,

@@ -17,7 +17,7 @@ const DECODED_BYTES_MAX: usize = 2 << 20;
 /// larger than the value. The limit leaves room for the hex dump of any value that we decode.
 const RENDERED_BYTES_MAX: usize = HEX_DUMP_FACTOR * DECODED_BYTES_MAX;
 const HEX_DUMP_FACTOR: usize = 5;
-/// The most certificates of one value that are described.
+/// If a value holds several certificates, we describe at most this many.
 const CERTIFICATES_MAX: usize = 200;
 
 /// A decoded value whose secrets are masked.
@@ -377,7 +377,7 @@ fn encryption_header(bytes: &[u8]) -> Option<Node> {
     Some(Node::Map(fields))
 }
 
-/// Describes each certificate. `None` if the text has any other PEM block.
+/// Describes each certificate in a PEM text. Returns `None` if it finds a block that is not a certificate.
 fn certificates(text: &str) -> Option<Node> {
     let described = Pem::iter_from_buffer(text.as_bytes())
         .take(CERTIFICATES_MAX)

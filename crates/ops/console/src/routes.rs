@@ -89,11 +89,12 @@ pub(crate) struct Route {
 /// Overview page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
-    /// Files, sessions and reports for other members. They never wait for another member.
+    /// Requests for static files, session requests, and other members' requests for reports. None of these ever waits
+    /// for another member.
     Quick,
     /// The state of the cluster.
     Status,
-    /// Reads and changes of the store.
+    /// Requests that read or modify the store.
     Data,
     /// Password checks.
     Password,

@@ -88,7 +88,7 @@ impl Series {
         }
     }
 
-    /// Combines the newest `steps` points, after leaving out the newest `skipped` ones.
+    /// Skips the `skipped` newest points, and combines the `steps` points before them into one.
     fn summary(&self, skipped: usize, steps: usize) -> Values {
         std::array::from_fn(|column| {
             let values = self.points[0]

@@ -26,8 +26,8 @@ pub(crate) struct Quantile {
 
 /// The number of samples needed for a meaningful 99th percentile.
 const SAMPLES_MIN: f64 = 100.0;
-/// The number of samples that is enough for a percentile if the median is above `SLOW_SECONDS`. A very slow disk
-/// produces few samples.
+/// If the median is above `SLOW_SECONDS`, this many samples are enough for a percentile. We accept fewer in that case,
+/// because a very slow disk produces few samples.
 const SLOW_SAMPLES_MIN: f64 = 10.0;
 const SLOW_SECONDS: f64 = 0.1;
 
@@ -198,7 +198,8 @@ impl Window {
         self.after.sum(name)
     }
 
-    /// The 99th percentile of a histogram in seconds, over the series whose labels contain `label`. `None` if there are too few samples.
+    /// The 99th percentile of a histogram in seconds, over the series whose labels contain `label`. Returns `None` if
+    /// there are too few samples.
     pub(crate) fn p99(&self, name: &str, label: &str) -> Option<Quantile> {
         let (buckets, is_recent) = self.histogram(name, label, Buckets::is_significant)?;
         Some(Quantile {
@@ -215,8 +216,8 @@ impl Window {
             .quantile(share)
     }
 
-    /// The histogram of the window if it has enough samples, or else the histogram since the member started. The flag
-    /// is true in the first case.
+    /// The histogram of the samples between the two readings if there are enough of them, or else of all samples since
+    /// the member started. The returned `bool` is true in the first case.
     fn histogram(&self, name: &str, label: &str, suffice: fn(&Buckets) -> bool) -> Option<(Buckets, bool)> {
         let all = self.after.buckets(name, label);
         let recent = all.since(&self.before.buckets(name, label));
@@ -269,7 +270,8 @@ impl Buckets {
             || (self.count() >= SLOW_SAMPLES_MIN && self.quantile(0.5) > Some(SLOW_SECONDS))
     }
 
-    /// Interpolates within a bucket, as Prometheus does. `None` without samples.
+    /// Estimates a quantile by interpolating within its bucket, as Prometheus does. Returns `None` if there are no
+    /// samples.
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let rank = self.count() * share;
         let at = self

@@ -12,7 +12,7 @@ pub enum Error {
         "found no member on this machine: no systemd unit, static pod manifest, configuration file or running server"
     )]
     NotFound,
-    /// More than one member could be meant. Each text describes one of them.
+    /// Several members were found, and we can't tell which is meant. Each string describes one of them.
     #[error("found several members on this machine:\n  {}", .0.join("\n  "))]
     Several(Vec<String>),
     /// A file that may hold settings could not be read.

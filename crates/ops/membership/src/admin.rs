@@ -26,10 +26,10 @@ const URLS_MAX: usize = 256;
 /// Why an observation failed, or why a change was not confirmed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Another attempt may succeed. A change may have been applied nevertheless.
+    /// A failure that a retry may fix. If we were sending a change, the cluster may have applied it despite the error.
     #[error("{0}")]
     Temporary(String),
-    /// The cluster has refused the user.
+    /// The cluster rejected the user's credentials or denied permission.
     #[error("{0}")]
     Denied(String),
     /// The operator has to correct the endpoints or the TLS files.
@@ -37,7 +37,7 @@ pub enum Error {
     Settings(String),
 }
 
-/// A client that follows one cluster while its members change.
+/// A client that stays in contact with one cluster, even as members are added and removed.
 pub struct Admin {
     config: Config,
     request_timeout: Duration,
@@ -128,7 +128,8 @@ impl Admin {
         program_for(&self.config)
     }
 
-    /// The members to which the leader is connected, if its client URL serves metrics.
+    /// Reads the leader's metrics to find out which members it is connected to. Returns `None` if the leader's client
+    /// URL doesn't serve metrics.
     async fn active_peers(&self, leader: MemberId) -> Option<BTreeSet<MemberId>> {
         let config = Config {
             endpoints: vec![self.leader_url.clone()],
@@ -334,7 +335,8 @@ impl Admin {
         }
     }
 
-    /// Sends a request over a new connection, so that each observation shows whether the server still accepts one.
+    /// Sends a request over a new connection, so that each observation also shows whether the server still accepts
+    /// connections.
     async fn call<R: Message + Default>(
         &self,
         url: &str,

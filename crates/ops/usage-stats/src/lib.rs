@@ -105,7 +105,7 @@ pub struct Metrics {
     pub slow_requests: u64,
     /// The result of the last complete scan of the store.
     pub census: Option<Arc<Census>>,
-    /// The traffic of the last minute, if [`Usage::tick`] was asked for it.
+    /// The traffic of the last minute. `None` unless [`Usage::tick`] was called with `with_traffic` set.
     pub traffic: Option<Traffic>,
 }
 
@@ -116,7 +116,8 @@ pub struct Growth {
     pub prefix: Vec<u8>,
     /// The growth in bytes, including old revisions.
     pub bytes: u64,
-    /// The start of the period in Unix milliseconds: about an hour ago, or the start of the member.
+    /// When the period began, in Unix milliseconds. That is about an hour ago, or when the member started if that is
+    /// later.
     pub since: u64,
     /// The last writer.
     pub by: Option<Client>,
@@ -181,13 +182,13 @@ impl Usage {
         lock(&self.metrics).clone()
     }
 
-    /// The requests of this member's clients.
+    /// Statistics on the requests that this member's clients sent during `window`.
     pub fn traffic(&self, window: Window) -> Traffic {
         let tables = self.collected();
         tables.windows.traffic(window, tables.collected_at)
     }
 
-    /// The mean time per stage of writes and of reads.
+    /// The mean time that requests spent in each stage. The first element is for writes, and the second for reads.
     pub fn latency(&self, window: Window) -> [Stages; 2] {
         self.traffic(window).latency
     }
@@ -213,7 +214,7 @@ impl Usage {
         lock(&self.space).step(&self.host.view(), self.host.now(), true)
     }
 
-    /// Converts a time of a [`Census`] to Unix milliseconds.
+    /// Converts an `Instant`, such as those in a [`Census`], to Unix milliseconds.
     pub fn unix_ms(&self, at: Instant) -> u64 {
         self.host.unix_ms(at)
     }

@@ -25,9 +25,11 @@ const CLIENTS_MAX: usize = 2048;
 /// The facts about a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// When this member applied it, in Unix milliseconds: to within two seconds, or a minute for older revisions.
+    /// When this member applied the revision, in Unix milliseconds. The time is accurate to within two seconds, or to
+    /// within a minute for older revisions.
     pub time: Option<u64>,
-    /// The author. The address and user agent are only known on the member that received the request.
+    /// The client that wrote the revision. Its address and user agent are only known on the member that received the
+    /// request.
     pub by: Option<Client>,
     /// Set if the revision deleted keys because their lease expired or was revoked.
     pub cause: Option<&'static str>,
@@ -81,8 +83,8 @@ impl Origins {
                 self.seconds.add(&author.revisions, seconds);
                 self.minutes.add(&author.revisions, seconds / 60 * 60);
             }
-            // Show no author for the end of a lease. The leader revokes expired leases in the name of root, which would
-            // be misleading.
+            // Show no author for the end of a lease. The leader revokes expired leases as root, so showing that user
+            // would be misleading.
             let user = match (author.user(), author.cause) {
                 ([], _) | (_, Cause::LeaseExpired | Cause::LeaseEnded) => None,
                 (user, _) => self.shared(&Client {

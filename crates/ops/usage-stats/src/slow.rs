@@ -46,7 +46,7 @@ impl SlowRequest {
             && self.prefix() == other.prefix()
     }
 
-    /// The prefix, and whether the request has a single key.
+    /// The prefix of the requested keys, and whether the request is for a single key rather than a range.
     fn prefix(&self) -> Option<(&[u8], bool)> {
         Some(match self.range.as_ref()? {
             KeyRange::Key(key) => (prefix::of(key), true),

@@ -1,4 +1,4 @@
-//! [`Usage`] with a real store, one recorder and a manual clock.
+//! Tests [`Usage`] with a real store, one recorder and a manually advanced clock.
 
 use std::collections::BTreeMap;
 
@@ -389,8 +389,8 @@ fn a_count_in_steps_folds_prefixes_and_ignores_later_writes() {
         1,
     );
     rig.commit();
-    // Publish the larger file first. A scan that began before the file grew would count as outdated, and be repeated at
-    // once.
+    // Publish a view with the file's new size before the scan starts. Otherwise the file would seem to grow during the
+    // scan, so the scan would count as outdated and be repeated at once.
     rig.store.publish();
     assert!(rig.usage.space().progress.is_some());
     rig.fill(["/z/a/b".to_owned(), "/z/a/c".to_owned()], 1);

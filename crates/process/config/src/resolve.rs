@@ -84,7 +84,7 @@ impl Settings<'_> {
         }
     }
 
-    /// A number for which zero selects the default.
+    /// The value of a numeric flag, or the flag's default if the value is zero.
     fn nonzero(&self, name: &str) -> u64 {
         match (self.uint(name), self.default(name)) {
             (0, Value::Uint(default)) => default,
@@ -106,7 +106,7 @@ impl Settings<'_> {
         }
     }
 
-    /// A duration for which zero selects a default.
+    /// The value of a duration flag, or `default_ms` milliseconds if the value is zero.
     fn span_or(&self, name: &str, default_ms: u64) -> Duration {
         match self.span(name) {
             Duration::ZERO => Duration::from_millis(default_ms),
@@ -392,7 +392,7 @@ fn join_of(s: &Settings<'_>) -> Join {
     }
 }
 
-/// The TLS settings of the client side or, with the prefix `peer-`, of the peer side.
+/// The TLS settings for client connections if `prefix` is empty, or for peer connections if it is `peer-`.
 fn tls_info(s: &Settings<'_>, prefix: &str) -> Result<tls::Info, ConfigError> {
     let text = |name: &str| s.text(&format!("{prefix}{name}"));
     let version = |name: &str| tls::Version::parse(&s.text(name)).map_err(invalid);
@@ -401,7 +401,8 @@ fn tls_info(s: &Settings<'_>, prefix: &str) -> Result<tls::Info, ConfigError> {
     let allowed = |what: &str| {
         let flag = format!("{who}cert-allowed-{what}");
         match s.list(&flag) {
-            // As in etcd, an empty flag allows only the empty name, instead of allowing all names.
+            // As in etcd, setting the flag to an empty value doesn't allow all names. It allows only a name that is
+            // itself empty.
             names if names.is_empty() && s.0.get(&flag).is_some() => vec![String::new()],
             names => names,
         }

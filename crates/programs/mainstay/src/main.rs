@@ -69,7 +69,8 @@ fn main() -> ExitCode {
         (_, Some("gateway" | "grpc-proxy")) => serve(program, rest),
         (_, Some("version" | "-v" | "-V")) => serve(program, &["--version".to_string()]),
         (_, Some("completion")) if rest.len() == 2 && !rest[1].starts_with('-') => {
-            // Complete the server's flags at the top level too, because the `server` subcommand is optional.
+            // Offer shell completion for the server's flags at the top level too, because the `server` subcommand is
+            // optional.
             let server = config::command();
             let flags = server.get_arguments().filter(|flag| flag.get_id() != "help");
             cli::complete(parts().args(flags), &rest[1..])

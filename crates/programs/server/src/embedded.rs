@@ -24,7 +24,7 @@ const DRAIN_MAX: Duration = Duration::from_millis(100);
 /// How long startup waits for a locked data file. The lock can outlive a stopped member for a moment, because a child
 /// process of the host program shares the host's file locks until it calls `exec`.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
-/// How long jobs such as a backup may keep the files open after the stop.
+/// How long we wait, after the server has stopped, for background jobs such as a backup to close the files.
 const RELEASE_MAX: Duration = Duration::from_secs(60);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
@@ -65,8 +65,8 @@ impl Embedded {
         let ((events, receiver), (opened, is_open)) = (channel(), channel());
         let progress = Arc::new(Progress::default());
         let (sender, reported) = (events.clone(), progress.clone());
-        // Start on a new thread, because starting blocks on async runtimes, which tokio forbids inside the caller's
-        // runtime.
+        // Start the server on a new thread. Startup makes blocking calls into its own async runtimes, and tokio forbids
+        // those if the calling thread is already inside a runtime.
         let run = move || {
             let started = Server::start(*config, log.clone(), RealDisk::shared(), sender, receiver);
             let result = started.map_err(|error| error.to_string()).and_then(|server| {

@@ -59,7 +59,7 @@ pub enum PageError {
 /// The kind of a page, as its header says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PageKind {
-    /// Keys that lead to other pages.
+    /// An inner page of a tree, whose elements point to child pages.
     Branch,
     /// Keys with their values.
     Leaf,
@@ -122,7 +122,7 @@ pub struct Element<'a> {
     pub content: Content<'a>,
 }
 
-/// The part of an element after its key.
+/// What the key of a page element refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content<'a> {
     /// The child page that a branch element points to.
@@ -159,7 +159,7 @@ impl RawPage {
         &self.bytes
     }
 
-    /// Changes the number in the header.
+    /// Changes the page number in the header.
     pub fn set_id(&mut self, id: u64) {
         self.bytes[..8].copy_from_slice(&id.to_le_bytes());
     }
@@ -322,7 +322,7 @@ impl RawMeta {
         bytes
     }
 
-    /// The checksum that the fields should have.
+    /// Computes the correct value of `checksum` from the other fields.
     #[must_use]
     pub fn sum(&self) -> u64 {
         let bytes = self.encode();
@@ -431,7 +431,7 @@ impl RawFile {
         Ok(self.file.sync_all()?)
     }
 
-    /// The header of a page, whatever the page contains.
+    /// Reads the header of a page, without checking that the page is valid.
     pub fn header(&self, id: u64) -> Result<PageHeader, PageError> {
         if id >= self.pages {
             return Err(PageError::PastEnd(id));
@@ -441,7 +441,7 @@ impl RawFile {
         Ok(PageHeader::of(&header))
     }
 
-    /// The bytes of a page without its overflow pages, whatever the page contains.
+    /// Reads a page without its overflow pages. Does not check that the page is valid.
     pub fn first(&self, id: u64) -> Result<Vec<u8>, PageError> {
         if id >= self.pages {
             return Err(PageError::PastEnd(id));
@@ -534,7 +534,7 @@ mod tests {
 
     const PATH: &str = "/db";
 
-    /// A file with a branch, leaves, a page with overflow and free pages.
+    /// Creates a file that contains a branch page, leaf pages (one of them with overflow pages) and free pages.
     fn filled() -> Arc<dyn Disk> {
         let disk = MemDisk::new().shared();
         let db = Db::open(&disk, Path::new(PATH), Options::default()).unwrap();
@@ -617,7 +617,8 @@ mod tests {
         assert_eq!(free(&disk), before);
     }
 
-    /// Writes random bytes over the file. Reading its pages must neither panic nor allocate more than the file has.
+    /// Writes random bytes over the file. Reading its pages must never panic, or allocate more memory than the size of
+    /// the file.
     #[test]
     fn no_page_is_trusted() {
         let disk = filled();

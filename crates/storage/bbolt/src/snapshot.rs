@@ -96,7 +96,8 @@ impl Snapshot {
         Ok(())
     }
 
-    /// A cursor without a position. If the bucket does not exist, the cursor finds no keys.
+    /// Creates a cursor over a bucket, not yet positioned on any key. If the bucket does not exist, the cursor finds no
+    /// keys.
     pub fn cursor(&self, bucket: &[u8], wait: Wait) -> Result<Cursor, Error> {
         let root = self.bucket(bucket, wait)?.map(|(root, _)| root);
         Ok(Cursor::new(self.clone(), root, wait))
@@ -245,7 +246,7 @@ struct Path<'a> {
 }
 
 impl Path<'_> {
-    /// Moves to the leaf that can contain the key. The key must not be below the previous one.
+    /// Moves to the leaf where `key` belongs. `key` must not sort before the previous key.
     fn advance(&mut self, key: &[u8]) -> Result<(), Error> {
         // Most keys are in the same leaf as the previous key, so climb towards the root only as far as necessary. We
         // can stop at the first branch whose next child starts after `key`, because `key` then belongs to the child
@@ -265,7 +266,7 @@ impl Path<'_> {
         self.descend(page, Some(at), key)
     }
 
-    /// Starts again at the root, for a key below the previous one.
+    /// Restarts the search at the root, for a key that sorts before the previous key.
     fn rewind(&mut self, key: &[u8]) -> Result<(), Error> {
         self.at = 0;
         if self.branches.is_empty() {

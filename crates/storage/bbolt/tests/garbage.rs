@@ -109,7 +109,7 @@ impl File for OneFile {
     }
 }
 
-/// Runs every operation on the file. Returns whether one of them has found damage.
+/// Runs every operation on the file. Returns whether any of them detected damage.
 fn fuzz_body(bytes: Vec<u8>, options: &Options) -> bool {
     let disk: Arc<dyn Disk> = Arc::new(OneFile(Arc::new(Mutex::new(bytes))));
     let Ok(db) = Db::open(&disk, Path::new("db"), options.clone()) else {
@@ -197,7 +197,8 @@ fn files_with_random_damage_cause_no_panic() {
             let mut random = fastrand::Rng::with_seed(round);
             let mut damaged = bytes.clone();
             for _ in 0..random.usize(1..6) {
-                // Most changes hit page headers and element headers, where the structure is.
+                // Aim most of the damage at the start of a page, because the page header and element headers there
+                // define the file's structure.
                 let page = random.usize(0..bytes.len() / page_size) * page_size;
                 let at = page
                     + if random.u8(0..4) == 0 {

@@ -132,8 +132,8 @@ impl Wal {
             wal.restore_head()?;
         }
         // Sync the records that we found, because the caller is about to rely on them and the previous process may have
-        // been killed before syncing them. If a full disk has postponed their rewrite, set it aside for now so that it
-        // can't make this sync fail.
+        // been killed before syncing them. If `rewrite_tail` failed above because the disk is full, `sync` would try it
+        // again and fail too, so take the pending rewrite out of `wal` during this sync.
         let to_rewrite = std::mem::take(&mut wal.to_rewrite);
         wal.sync()?;
         wal.to_rewrite = to_rewrite;

@@ -172,7 +172,7 @@ impl Browser {
         self.call("Input.insertText", json!({"text": text}));
     }
 
-    /// Presses a character, `Tab`, `Enter`, `Escape` or `ArrowDown`.
+    /// Presses and releases a key. `key` is a single character, `Tab`, `Enter`, `Escape` or `ArrowDown`.
     pub fn press(&mut self, key: &str) {
         let (code, text) = match key {
             "Tab" => (9, ""),

@@ -501,7 +501,7 @@ fn lease_calls_return_the_same_as_in_etcd() {
     agree("calls-leases", &asked, &ignored);
 }
 
-/// The messages of a watch stream, and how many responses to wait for.
+/// The test cases for watches. Each has the requests to send on one stream, and the number of responses to wait for.
 const WATCHES: &[(&[&str], usize)] = &[
     (&["create_request: {}"], 1),
     (&["create_request: { key: 'w' }"], 1),

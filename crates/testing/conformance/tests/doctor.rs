@@ -315,7 +315,7 @@ fn a_machine_is_examined_before_the_start_and_after_the_stop() {
     );
     assert_eq!(fs::read_dir(&member.dir).expect("a directory").count(), 0);
     assert_eq!(preflight(&["--no-such-flag"]), "1: ");
-    // A host name with an empty label fails to resolve without any DNS query.
+    // `a..b` is not a valid host name, so resolving it fails without sending any DNS query.
     let others = format!("--initial-cluster=b={},c=http://a..b:1", peer_with_wrong_clock());
     assert_eq!(
         preflight(&[

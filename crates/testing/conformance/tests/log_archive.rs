@@ -1,5 +1,5 @@
-//! The log archive of running clusters, with members that are killed and a bucket that fails. `cargo xtask archive` runs
-//! the long forms.
+//! Tests the log archive on running clusters, including while members are killed or the bucket fails. `cargo xtask
+//! archive` runs longer versions of these tests.
 
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, thread};
@@ -19,7 +19,8 @@ fn long_form() -> Option<Duration> {
     Some(Duration::from_secs(minutes * 60))
 }
 
-/// Yields at least `count` round numbers. In a long run, it keeps yielding until the requested time is up.
+/// Numbers the rounds of a test from 0, for at least `count` rounds. In a long run, it continues until the requested
+/// time is up.
 fn rounds(count: usize) -> impl Iterator<Item = usize> {
     let end = Instant::now() + long_form().unwrap_or_default();
     (0..).take_while(move |round| *round < count || Instant::now() < end)
@@ -72,7 +73,8 @@ fn gaps(cluster: &Cluster<'_>) -> Vec<Value> {
         .collect()
 }
 
-/// The hash of the keys in a snapshot, and its revisions, leases, users and members. Deletes the file.
+/// Summarizes a snapshot file for comparison, and then deletes it. Returns the file's key-value hash, and a list of its
+/// revisions, leases, users and members.
 fn content(cluster: &Cluster<'_>, file: &str) -> [String; 2] {
     let rows = ["key", "lease", "authUsers", "members", "members_removed"]
         .map(|bucket| check(cluster, &format!("utl bbolt keys {file} {bucket}"), 0));

@@ -10,7 +10,7 @@ use conformance::{Harness, Member, Program, Question, Stop, eventually, http};
 
 const KV: &str = "etcdserverpb.KV";
 
-/// A page of metrics: the types by metric, and the values by series.
+/// A parsed `/metrics` page, with the type of each metric and the value of each series.
 struct Page {
     kinds: BTreeMap<String, String>,
     series: BTreeMap<String, f64>,
@@ -18,7 +18,7 @@ struct Page {
 
 impl Page {
     fn of(port: u16) -> Page {
-        // HTTP/1.0 has no chunked encoding, which could split a line.
+        // Use HTTP/1.0 to avoid chunked encoding, because a chunk boundary could fall in the middle of a line.
         let text = http(port, "GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").expect("a page");
         let (_, body) = text.split_once("\r\n\r\n").expect("headers and a body");
         let (mut kinds, mut series) = (BTreeMap::new(), BTreeMap::new());
@@ -41,7 +41,7 @@ impl Page {
         *found.unwrap_or_else(|| panic!("{series} is not on the page"))
     }
 
-    /// The names of all series without member IDs.
+    /// The names of all series, with member IDs and Go versions removed from their labels.
     fn shape(&self) -> BTreeSet<String> {
         self.series.keys().map(|series| without_ids(series)).collect()
     }
@@ -239,7 +239,8 @@ fn count_requests(harness: &Harness, member: &Member, program: Program) -> BTree
     counted.chain(calls).collect()
 }
 
-/// A watcher that receives two events. The server counts it until it disconnects.
+/// Runs a watcher that receives two events, and checks that the server's metrics count the watcher until it
+/// disconnects.
 fn watch(harness: &Harness, member: &Member) {
     let mut watcher = Watcher(
         Command::new(harness.etcd_program("3.7", "etcdctl"))

@@ -57,7 +57,7 @@ fn listed_messages_occur_in_the_sources() {
 #[test]
 fn every_client_error_is_listed() {
     let listed = entries("errors.md");
-    // Reading the source also finds the errors that are not in `api::error::TABLE`.
+    // Collect the errors from the source file, because `api::error::TABLE` doesn't list them all.
     let source = read(&root().join("crates/base/api/src/error.rs"));
     let constants = source.split(": Status =").skip(1);
     let mut missing: Vec<&str> = constants.filter_map(|rest| rest.split('"').nth(1)).collect();

@@ -202,7 +202,7 @@ pub(crate) fn start_lying_syncs(sim: &mut Simulation, node_index: usize) {
     sim.after(span, Event::EndFault(Fault::LyingSyncs(node_index)));
 }
 
-/// Syncs work again, and the device has stored everything written so far.
+/// Makes the disk perform its syncs again, and makes everything that was written so far durable.
 pub(crate) fn end_lying_syncs(sim: &mut Simulation, node_index: usize) {
     let node = &mut sim.nodes[node_index];
     if matches!(node.health, DiskHealth::Lying) {
@@ -438,7 +438,7 @@ fn ask(sim: &mut Simulation, method: Method, request: Vec<u8>) {
     }
 }
 
-/// After all faults have ended: checks or replaces each damaged member. This must finish in bounded time.
+/// Checks or replaces each damaged member once all faults have ended. The repairs must finish within a time limit.
 pub(crate) fn repair_all(sim: &mut Simulation) {
     for node_index in 0..sim.nodes.len() {
         end_lying_syncs(sim, node_index);

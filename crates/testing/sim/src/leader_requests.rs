@@ -91,7 +91,7 @@ impl Simulation {
         }
     }
 
-    /// Fails the calls to a process that ended.
+    /// Fails the forwarded calls that a node was still handling when its process ended.
     pub(crate) fn end_peer_calls(&mut self, node_index: usize) {
         let (dead, living) = std::mem::take(&mut self.peer_calls)
             .into_iter()

@@ -75,7 +75,7 @@ struct World<'a> {
     is_election: bool,
     cluster: Cluster,
     now: u64,
-    /// Numbers calls, requests and events in the order of their creation.
+    /// A counter that gives each new call, request and event the next number.
     sequence: u64,
     events: BTreeMap<(u64, u64), Event>,
     store: Store,
@@ -381,8 +381,8 @@ impl World<'_> {
             leader: Some(held),
             value,
         });
-        // Register the call without a key. If a call fails, its key is exempted from the check for stuck keys, and a
-        // failed proclamation shouldn't exempt the leader's key.
+        // Register the call without a key. When a call fails, the check for stuck keys starts to ignore that call's
+        // key, but it should keep checking the leader's key after a failed proclamation.
         let call = self.add_call(call.expect("the request names a leader"), Bytes::new());
         self.proclamations.insert(call, created);
         self.send(call, None, Input::Start);
@@ -423,7 +423,8 @@ impl World<'_> {
         }
         match input {
             Input::Cancelled if running.has_ended => return,
-            // A cancellation can't overtake its request, since both use the same connection. Send it again later.
+            // A cancellation can't overtake its request, since both use the same connection. The request hasn't arrived
+            // yet, so deliver the cancellation later.
             Input::Cancelled if !running.has_started => return self.send(call, None, input),
             Input::Cancelled => running.has_ended = true,
             _ => running.has_started = true,

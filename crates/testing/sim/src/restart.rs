@@ -20,8 +20,8 @@ const LINES: [ReleaseLine; 3] = [ReleaseLine::V3_5, ReleaseLine::V3_6, ReleaseLi
 /// How often the leader learns the versions of the other members.
 const VERSIONS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Draws small limits and short intervals, so that snapshots, compactions and purges happen often in a short run.
-/// Members don't need to agree on these settings.
+/// Randomly chooses small limits and short intervals, so that snapshots, compactions and purges happen often in a short
+/// run. Members don't need to agree on these settings.
 pub fn draw(config: &mut Config, rng: &mut fastrand::Rng) {
     config.snapshot_count = rng.u64(5..400);
     config.snapshot_catchup_entries = rng.u64(1..100);

@@ -10,10 +10,11 @@ use api::error::Status;
 use crate::node::Node;
 use crate::plan::Plan;
 
-/// No token expires within a run, even if clocks jump.
+/// Long enough that no token expires within a run, even if clocks jump.
 const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// Uses each password as its own hash. Hashes still differ, because the simulation never reuses a password.
+/// Uses each password as its own hash. Even without a salt, no two hashes are equal, because the simulation never
+/// reuses a password.
 #[derive(Debug)]
 struct PlainSecrets {
     signs: bool,
@@ -55,7 +56,8 @@ pub fn claims(token: &str) -> Option<Claims> {
     })
 }
 
-/// Either all members of a run sign their tokens, or none does.
+/// Configures the password and token stand-ins on every node. In each run, either all members sign their tokens or none
+/// does.
 pub fn set_up(nodes: &mut [Node], plan: &Plan) {
     let mut chance = plan.rng("secrets");
     let signs = chance.u8(0..3) == 0;

@@ -64,7 +64,7 @@ impl Search {
         self.attempt(plan)
     }
 
-    /// Ends the faults and clients earlier.
+    /// Tries to shorten the period in which faults are injected and clients are active.
     fn shorten(&mut self) {
         if self.report.time < self.plan.span {
             let end = Duration::from_secs(self.report.time.as_secs() + 1);

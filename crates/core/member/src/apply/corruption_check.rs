@@ -59,15 +59,15 @@ enum Step {
     },
 }
 
-/// The requests to the other members.
+/// Tracks our requests for the other members' hashes during one comparison.
 struct HashRequests {
     own: KeyValueHash,
     /// The members that have not responded.
     missing: BTreeSet<MemberId>,
     hashes: PeerHashes,
     until: Instant,
-    /// Set only in a compaction check, to our hashes of older compactions, newest first. If not all members can be
-    /// compared for the current compaction, the check continues with these.
+    /// In a compaction check, our hashes of the older compactions, newest first. If not all members can be compared for
+    /// the current compaction, the check continues with these. `None` in a full check.
     older: Option<Vec<KeyValueHash>>,
     /// The number of compactions that were checked.
     checked: u64,

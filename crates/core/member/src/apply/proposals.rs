@@ -30,7 +30,7 @@ impl ApplyStage {
         router.to_raft(ToRaft::Requests(vec![request]));
     }
 
-    /// As the leader, sets or changes the cluster version if that is due.
+    /// If this member is the leader, proposes a cluster version when one needs to be set or changed.
     pub(super) fn check_cluster_version(&mut self, router: &dyn Router) {
         let is_version =
             |proposal: &InternalProposal| matches!(proposal, InternalProposal::ClusterVersion(_));
@@ -60,7 +60,8 @@ impl ApplyStage {
         self.propose(InternalProposal::ClusterVersion(version), request, router);
     }
 
-    /// As the leader, ends a downgrade if every member runs its target version.
+    /// If this member is the leader, proposes to end the downgrade once every member runs the downgrade's target
+    /// version.
     pub(super) fn check_downgrade(&mut self, router: &dyn Router) {
         let membership = self.replica.machine.membership();
         if !self.is_leader()

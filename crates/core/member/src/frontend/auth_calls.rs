@@ -1,9 +1,9 @@
 //! Handles calls to the Auth service, which manages users and roles and issues tokens.
 //!
 //! Users and roles are part of the replicated state, so most calls simply become proposals. The frontend hashes or
-//! checks any password first, which keeps it out of the raft log. Password hashing is deliberately slow, so it runs in
-//! jobs on a pool thread, one job at a time for each front thread. [`password_queue`](super::password_queue) decides
-//! their order.
+//! checks any password first, so that plaintext passwords never reach the raft log. Password hashing is deliberately
+//! slow, so it runs in jobs on a pool thread, one job at a time for each front thread.
+//! [`password_queue`](super::password_queue) decides the order of these jobs.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ mod field {
     pub(super) const ROLE_REVOKE_PERMISSION: u32 = 1204;
 }
 
-/// Work on a password or a token, done by a job.
+/// An operation on a password or a token, which runs as a background job.
 pub(super) enum Secret {
     /// Hashes a password.
     Hash { password: String },
@@ -101,7 +101,8 @@ pub(super) enum PasswordRequest {
     Change(pb::AuthUserChangePasswordRequest, Caller),
     /// Authenticate: checks the password.
     Check(LoginAttempt),
-    /// Authenticate: signs the token. Holds the response, which is complete except for the token.
+    /// An `Authenticate` call that is waiting for its token to be signed. Holds the response, which is complete except
+    /// for the token.
     Sign(pb::AuthenticateResponse),
 }
 

@@ -19,7 +19,7 @@ pub(super) struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// `version` is the storage version. It is empty if the release line does not send it.
+    /// `version` is the storage version to report. It is empty if the emulated etcd release doesn't report one.
     pub(super) fn new(stream: bbolt::Stream, version: String) -> SnapshotReader {
         SnapshotReader {
             hash: Sha256::new(),

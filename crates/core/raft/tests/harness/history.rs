@@ -16,7 +16,7 @@ pub struct History {
     pub entries: BTreeMap<(LogIndex, Term), (Term, Entry)>,
     /// Each committed entry, with the lowest term in which a member knew that it was committed.
     pub committed: BTreeMap<LogIndex, (Entry, Term)>,
-    /// The digest of the application after each index.
+    /// For each index, a digest of the application's state after it has applied that entry.
     pub digests: BTreeMap<LogIndex, u64>,
     /// The highest index that any leader has committed.
     pub acknowledged: LogIndex,

@@ -233,7 +233,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
 mod tests {
     use super::*;
 
-    /// The results of Go's `sort.Sort`: seed, and the final order of the elements.
+    /// The results of Go's `sort.Sort`. Each line has the seed and parameters that generate an input, followed by the
+    /// final order of its elements.
     const GOLDEN: &str = include_str!("../../tests/golden/go_sort.txt");
 
     /// The same pseudo-random numbers as in the program that made the golden file (tests/golden/go_sort.go.txt).

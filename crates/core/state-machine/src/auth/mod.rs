@@ -77,7 +77,7 @@ impl From<User> for Arc<CachedUser> {
 }
 
 impl Auth {
-    /// Reads users and roles. Writes the first auth revision if there is none.
+    /// Loads the users and roles from the data file. If the file has no auth revision yet, writes the initial one.
     pub(crate) fn restore(backend: &mut Backend) -> Result<Auth, Error> {
         let mut auth = Auth {
             enabled: schema::auth_enabled(backend)?,
@@ -133,7 +133,7 @@ impl Auth {
         Ok(&known.user.roles)
     }
 
-    /// The permissions of a role. The role root permits everything, whatever is stored for it.
+    /// The permissions of a role. The `root` role always has full access, regardless of the permissions stored for it.
     pub fn permissions_of(&self, role: &[u8]) -> Result<Vec<Permission>, Status> {
         let found = self.roles.get(role).ok_or(error::ROLE_NOT_FOUND)?;
         Ok(match role == ROOT {
@@ -223,7 +223,7 @@ impl Auth {
         if self.users.contains_key(&request.name) {
             return Err(error::USER_ALREADY_EXIST.into());
         }
-        // etcd stores empty options if there are none.
+        // If the request has no options, store an empty options message anyway, as etcd does.
         let options = request.options.unwrap_or_default();
         let password = match options.no_password {
             true => Vec::new(),
@@ -266,7 +266,7 @@ impl Auth {
     /// Grants a role to a user. Returns false if the user already had it.
     fn grant_role(&mut self, request: &UserGrantRole, backend: &mut Backend) -> Result<bool, Status> {
         let mut user = self.user(&request.user)?;
-        // The role root permits everything, even if it does not exist.
+        // The `root` role can be granted even if it was never created, because it is built in and permits everything.
         if request.role != ROOT && !self.roles.contains_key(&request.role) {
             return Err(error::ROLE_NOT_FOUND);
         }

@@ -40,7 +40,7 @@ impl Auth {
         }
     }
 
-    /// Checks that the caller may read a range, given as in a request.
+    /// Checks that the caller may read a range. `key` and `range_end` have the same meaning as in a range request.
     pub fn check_read(&self, caller: &Caller, key: &Bytes, range_end: &Bytes) -> Result<(), Status> {
         self.checker(caller, None, TieBreak::ByEnd)
             .check(Type::Read, key, range_end)

@@ -1,4 +1,4 @@
-//! A machine on a disk in memory, for tests that apply entries one by one.
+//! A state machine backed by an in-memory disk, for tests that apply entries one by one.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use prost::Message;
 use state_machine::{Applied, Committed, EntryKind, Error, Machine, Options, Quota};
 use types::{LogIndex, MemberId, Term};
 
-/// The member and cluster IDs of a default single-member etcd, which recorded the golden files.
+/// The member and cluster IDs of a single-member etcd with default settings. The golden files were recorded with that
+/// setup.
 pub const MEMBER: MemberId = MemberId(0x8e9e_05c5_2164_694d);
 pub const CLUSTER: u64 = 0xcdf8_1819_4e3a_8c32;
 /// The term in which a new single member applies its first requests.

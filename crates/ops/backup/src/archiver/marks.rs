@@ -1,8 +1,8 @@
-//! Records when entries were applied, until they have been uploaded to the log archive.
+//! Records when entries were applied, and keeps those times until the entries have been uploaded to the log archive.
 //!
 //! Raft entries have no timestamps, but a restore by time needs them. The archiver therefore samples the member's
-//! applied index on every tick and keeps one [`Mark`] for each second in which it changed. Sampling adds no work to the
-//! write path.
+//! applied index on every tick and keeps one [`Mark`] for each second in which that index changed. Sampling adds no
+//! work to the write path.
 
 use std::collections::VecDeque;
 
@@ -16,9 +16,9 @@ use crate::point::Point;
 /// The limit on time marks that wait to be uploaded. It allows for three days of continuous changes, and takes 16 MB.
 /// Beyond this limit, new changes are merged into the last mark.
 const MARKS_MAX: usize = 1 << 18;
-/// A member that was paused or had no leader for longer than this may then be catching up on old entries. The times at
-/// which it applies them say little about when they were written, so its time marks are flagged as late for about this
-/// many seconds after the absence.
+/// If a member was paused or had no leader for more than this many seconds, it may have to catch up on old entries
+/// afterwards. The times at which it applies those entries say little about when they were written. Its time marks are
+/// therefore flagged as late after the absence, again for about this many seconds.
 const ABSENT_SECONDS_MAX: i64 = 3;
 
 #[derive(Default)]
@@ -85,7 +85,7 @@ impl Marks {
         newest.saturating_sub(self.archived_bytes)
     }
 
-    /// The first waiting time mark whose index is at least `index`.
+    /// Of the time marks that are waiting to be uploaded, returns the first whose index is at least `index`.
     pub(super) fn first_from(&self, index: LogIndex) -> Option<Mark> {
         let position = self.waiting.partition_point(|waiting| waiting.mark.index < index);
         self.waiting.get(position).map(|waiting| waiting.mark)
@@ -100,9 +100,9 @@ impl Marks {
             self.archived_bytes = last.applied_bytes;
         }
         if let Some(first) = self.waiting.front_mut() {
-            // If the end of the archive has moved back, the target has lost a file. We have already dropped the time
-            // marks of that file's entries, so the first remaining mark has to cover them. Its time is too late for
-            // those entries, so we flag it.
+            // If the end of the archive has moved back, the backup target has lost a file. We have already dropped the
+            // time marks of that file's entries, so the first remaining mark has to cover those entries too. That
+            // mark's time is later than their real time, so we flag the mark as late.
             first.mark.is_late |= index < self.archived;
         }
         self.archived = index;

@@ -26,9 +26,9 @@ pub use worker::Worker;
 /// The state machine that drives a member's backups and log uploads.
 ///
 /// Call [`Archiver::handle`] with [`Input::Tick`] about ten times a second, and carry out the outputs. Pass each
-/// [`Output::Run`] to a [`Worker`], and its result back as [`Input::Done`]. Each [`Lane`] has at most one action at a
-/// time, and every action must get exactly one result. If the options have a log schedule, hold the whole WAL until the
-/// first [`Output::HoldWal`].
+/// [`Output::Run`] to a [`Worker`], and pass the worker's result back as [`Input::Done`]. Each [`Lane`] has at most one
+/// action at a time, and every action must get exactly one result. If the options have a log schedule, the caller must
+/// not delete any WAL segment until it receives the first [`Output::HoldWal`].
 pub struct Archiver {
     options: ArchiverOptions,
     marks: Marks,
@@ -86,7 +86,7 @@ impl Archiver {
         std::mem::take(&mut cx.outputs)
     }
 
-    /// The time of the oldest change that this member has not found in the log archive, in seconds since 1970.
+    /// The time of the oldest change that is not yet archived as far as this member knows, in seconds since 1970.
     pub fn waiting_since(&self) -> Option<i64> {
         self.marks.first_from(LogIndex::ZERO).map(|oldest| oldest.time)
     }

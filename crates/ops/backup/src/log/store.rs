@@ -27,10 +27,8 @@ const SECOND_RESERVE_BYTES: u64 = 8 << 20;
 const ENCODE_BYTES: usize = 64 << 10;
 
 impl Archive {
-    /// Uploads the entries after `header.from` up to the last mark as one log file, and reads it back.
-    ///
-    /// # Errors
-    /// Fails if the WAL or the target fails, or if the bytes read back differ from the upload.
+    /// Uploads one log file with the entries after `header.from`, up to the last time mark in `header`. Then reads the
+    /// file back to verify it.
     pub fn store_log(
         &self,
         folder: Folder,
@@ -112,8 +110,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Returns the last intact file of the newest chain, and the folder for the next file. Unless the file is `known`,
-    /// it is downloaded and checked, because its writer may have died before reading it back.
+    /// Returns the last intact file of the newest chain, and the folder for the next file. Unless that last file equals
+    /// `known`, we download and check it, because its writer may have died before reading it back.
     pub fn log_end(&self, known: Option<&LogFile>) -> Result<Option<(LogFile, Folder)>, Error> {
         for mut folder in self.log_folders()?.into_iter().rev() {
             let files = self.log_files_in(folder)?;

@@ -12,8 +12,8 @@ use crate::inventory::Span;
 use crate::snapshot::KeyRange;
 
 impl Restorer<'_> {
-    /// Calls `found` for each change since the time `since`, oldest first, along with a time before which the change
-    /// happened. Damaged files are skipped, and a warning is returned for each of them.
+    /// Calls `found` for each change since the time `since`, oldest first. `found` also receives an upper bound on the
+    /// time of the change. Damaged files are skipped, and a warning is returned for each of them.
     pub fn find(
         &self,
         range: KeyRange<'_>,
@@ -68,8 +68,8 @@ impl Restorer<'_> {
         Ok(notes)
     }
 
-    /// Finds the time and revision of a key's last change. The search starts at the newest backup, and doubles the
-    /// number of backups that it goes back in each round.
+    /// Finds the time and revision of a key's last change. The search starts at the newest backup, and each further
+    /// round goes back twice as many backups as the round before.
     pub(super) fn last_change(&self, key: &[u8]) -> Result<(i64, Revision), Error> {
         let entries = self.inventory.catalog.entries.iter().rev().zip(1usize..);
         let starts = entries.filter(|(_, number)| number.is_power_of_two());

@@ -108,7 +108,7 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
 }
 
 /// Looks up the put at revision `expected`, which is the value that the user was looking at. Returns `None` if there is
-/// no such put. Unless `expected` is 0 (a new key), the write will then report a conflict.
+/// no such put. In that case the caller's write will report a conflict, unless `expected` is 0 (a new key).
 fn original(store: &Store<'_>, key: &Key, expected: Revision) -> Result<Option<Change>, Error> {
     match store.change(&key.0, Some(expected)) {
         Err(error) if error.kind == Kind::Compacted => Ok(None),

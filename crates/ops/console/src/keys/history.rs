@@ -18,7 +18,7 @@ const HISTORY_ROWS_MAX: usize = 50;
 /// Limits on the number of events in one response and on the total size of their keys. Further events are only counted.
 const EVENTS_MAX: usize = 2000;
 const EVENT_KEY_BYTES_MAX: usize = 256 << 10;
-/// How many events in one response get a summary of the change.
+/// At most this many events in one response come with a summary of what changed.
 const SUMMARIES_MAX: usize = 100;
 /// Events that don't fit into a response are counted by prefix. These are the limits on the number of such prefixes and
 /// on their length.
@@ -28,7 +28,7 @@ const COUNTED_PREFIX_BYTES_MAX: usize = 512;
 #[derive(Deserialize)]
 pub(crate) struct HistoryRequest {
     key: Key,
-    /// The cursor of the previous response.
+    /// The paging cursor from the previous response, which says where to continue in the key's history.
     before: Option<Revision>,
 }
 
@@ -154,7 +154,8 @@ pub(crate) fn watch(context: &Context<'_>, request: WatchRequest) -> Result<Json
     }))
 }
 
-/// Adds an omitted event to `counts`, under the folder one level below the watched prefix that contains its key.
+/// Counts an event that was omitted from the response. Events are grouped in `counts` by the key's folder one level
+/// below the `watched` prefix, or under `watched` itself if there is no such folder or a limit is exceeded.
 fn count_by_prefix(counts: &mut BTreeMap<Vec<u8>, u64>, key: &[u8], watched: &[u8]) {
     let end = parts::folder_end(key, watched.len() + 1, b"/").filter(|end| *end <= COUNTED_PREFIX_BYTES_MAX);
     let prefix = end.map(|end| &key[..end]);

@@ -1,5 +1,5 @@
-//! Finds out which programs are behind Kubernetes' writes. Our client is always the API server, so we sample recently
-//! written objects, which name their real writer.
+//! Finds out which programs are behind Kubernetes' writes. The client that we see is always the API server, so we
+//! sample recently written objects instead, because an object records which program wrote it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -60,7 +60,7 @@ impl Printer {
         Ok(true)
     }
 
-    /// The error for a format that cannot show a response.
+    /// The error to return if the command doesn't support the selected output format.
     pub(crate) fn unsupported(&self) -> Failure {
         let name = match self.format {
             Format::Simple => "simple",
@@ -220,7 +220,7 @@ impl Printer {
         say!("\"{prefix}Lease\" : {}", self.lease_id(LeaseId(kv.lease)));
     }
 
-    /// A lease ID in the format `fields`.
+    /// Formats a lease ID for the `fields` output format.
     pub(super) fn lease_id(&self, id: LeaseId) -> String {
         if self.hex {
             hex_lease_id(id)
@@ -229,7 +229,7 @@ impl Printer {
         }
     }
 
-    /// A member ID or cluster ID in the format `fields`.
+    /// Formats a member ID or cluster ID for the `fields` output format.
     pub(crate) fn id(&self, id: u64) -> String {
         if self.hex {
             format!("{id:x}")

@@ -58,7 +58,7 @@ pub(super) struct QueueEntry {
 }
 
 impl QueueEntry {
-    /// Adds a key at the end of the queue below `name`.
+    /// Joins the queue for the lock or election `name`, by creating a key under its prefix.
     pub(super) async fn join(
         client: &Client,
         session: &Session,
@@ -236,7 +236,7 @@ async fn if_created_at(
 
 type Seen = (Option<pb::ResponseHeader>, Vec<Event>);
 
-/// A watch that continues at another member if one is lost.
+/// A watch that resumes on another member if the connection to its current member is lost.
 struct Watch<'a> {
     connection: &'a Connection<'a>,
     client: Arc<Client>,

@@ -1,5 +1,6 @@
-//! Finds the snapshot in the file that the user has named. Backup tools compress, archive and encrypt snapshots, and
-//! such a file must never be called damaged: we unpack gzip, and explain how to unpack the other formats.
+//! Finds the snapshot in the file that the user has named. Backup tools may compress, archive or encrypt a snapshot,
+//! and we must never report the resulting file as damaged. Instead we unpack gzip ourselves, and explain how to unpack
+//! the other formats.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -57,7 +57,7 @@ impl Reply {
         }
     }
 
-    /// The response to a call with a stream of messages.
+    /// Creates a streaming response, whose messages come from `outbox`.
     pub fn to_stream(outbox: Rc<Outbox>) -> Response<Reply> {
         grpc(Reply::Stream(outbox))
     }
@@ -139,7 +139,7 @@ impl State {
 /// The queue of outgoing messages on one stream to a client.
 pub struct Outbox {
     state: RefCell<State>,
-    /// Wakes tasks that wait for room. Several queues may share it.
+    /// Wakes tasks that are waiting for room in the queue. Several outboxes may share one `Notify`.
     room: Rc<Notify>,
     closed: Notify,
     record: CallRecord,
@@ -206,8 +206,9 @@ impl Outbox {
         wake(&mut state);
     }
 
-    /// Charges this client in full for its unsent messages, including those shared with other clients. Once the others
-    /// have received their copies, this client alone keeps the messages in memory.
+    /// Charges this client in full for its unsent messages, including those shared with other clients. This is needed
+    /// when a watcher leaves its group: once the other clients have received their copies, only this client keeps the
+    /// messages in memory.
     pub fn stop_sharing(&self) {
         let mut state = self.state.borrow_mut();
         state.shared_bytes = 0;

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use member::ToRaft;
 use raft::Message;
 
-/// The most bytes that may be queued. A leader has at most a few hundred messages in flight to one member. For
-/// comparison, etcd queues up to 4096 messages of about 1 MB each.
+/// The limit on the total size of the queued messages. A leader has at most a few hundred messages in flight to one
+/// member. For comparison, etcd queues up to 4096 messages of about 1 MB each.
 const BYTES_MAX: u64 = 128 << 20;
 /// The estimated memory overhead per message and per log entry.
 const MESSAGE_BYTES: u64 = 256;
 const ENTRY_BYTES: u64 = 64;
 
-/// The bytes of all queued peer messages.
+/// Tracks the total size of the queued peer messages, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct PeerQueueBudget {
     used: AtomicU64,

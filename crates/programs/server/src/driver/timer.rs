@@ -12,7 +12,7 @@ use member::ToRaft;
 use super::Driver;
 use crate::clock::nanos;
 
-/// When a stage needs to run even if no message arrives.
+/// The time at which a stage must next run, even if no message arrives for it.
 pub(super) struct Alarm(AtomicU64);
 
 impl Alarm {

@@ -45,7 +45,8 @@ impl<S> Metered<S> {
         self.read_bytes = 0;
     }
 
-    /// Notes that a buffer has held this many bytes.
+    /// Records that a buffer has grown to `bytes`, and raises the memory reservation to match. This never lowers the
+    /// reservation.
     pub(super) fn note_buffer(&mut self, bytes: usize) {
         let bytes = self.memory.budget().cap(bytes);
         self.memory.set(bytes.max(self.memory.bytes()));

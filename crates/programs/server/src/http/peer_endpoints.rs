@@ -26,15 +26,15 @@ use crate::peer_codec;
 /// How long a forwarded lease request waits for the leader to apply the entries that were already committed when it
 /// arrived (etcd: lease/leasehttp/http.go, applyTimeout).
 const LEASE_MAX: Duration = Duration::from_secs(1);
-/// The largest request about a lease (etcd: leasehttp/http.go, maxLeaseHTTPRequestSize).
+/// The size limit for a forwarded lease request (etcd: leasehttp/http.go, maxLeaseHTTPRequestSize).
 const LEASE_BYTES_MAX: usize = 64 << 10;
 
 const PROMOTE: &str = "/members/promote/";
 const JSON: &str = "application/json";
 const PROTOBUF: &str = "application/protobuf";
 
-/// Responds to a request from another member. For requests that make etcd's handler panic, we do what the peer would
-/// see from etcd, and close the connection without a response.
+/// Responds to a request from another member. If the request would make etcd's handler panic, we close the connection
+/// without a response, because that is what the peer would see from etcd.
 pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responder) {
     let path = request.path.as_str();
     let response = match path {

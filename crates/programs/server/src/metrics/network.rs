@@ -201,7 +201,7 @@ impl NetworkMetrics {
         saved.write(text, "etcd_snap_db_save_total_duration_seconds", help);
     }
 
-    /// Writes all families. `own` is the ID of this member.
+    /// Writes all the `etcd_network_*` metrics. `own` is the ID of this member.
     pub fn write(&self, text: &mut Text, own: MemberId) {
         let numbers = lock(&self.numbers);
         for (family, name, kind, label_name, help) in FAMILIES {

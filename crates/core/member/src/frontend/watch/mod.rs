@@ -51,7 +51,7 @@ pub use self::list::WatcherInfo;
 /// The watch ID in responses that belong to no watcher (etcd: clientv3.InvalidWatchID).
 const NO_WATCH_ID: i64 = -1;
 
-/// The memory of a watcher and its index entries, without its keys.
+/// The estimated memory use of a watcher and its index entries, not counting its keys.
 const WATCHER_BYTES: usize = 512;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -77,8 +77,8 @@ struct Watcher {
     /// The revision in the watcher's last progress notification. The client relies on having all events up to it.
     notified: Revision,
     state: WatcherState,
-    /// When the watcher fell behind, by the logical clock of [`catch_up::CatchUp`]. Scans that started earlier don't
-    /// serve it.
+    /// When the watcher fell behind, by the logical clock of [`catch_up::CatchUp`]. A catch-up scan that started before
+    /// then delivers no events to this watcher.
     behind_since: u64,
     no_put: bool,
     no_delete: bool,
@@ -128,15 +128,16 @@ pub(super) struct Hub {
     /// Synced watchers have received all events up to this revision.
     revision: Revision,
     /// The revision of the last published batch of events, or of the snapshot that replaced the store. The `revision`
-    /// field can be ahead of this one, because creating a watcher can advance it to the newest view.
+    /// field can be ahead of `last_published`, because creating a watcher can advance `revision` to that of the newest
+    /// view.
     last_published: Revision,
     catch_up: catch_up::CatchUp,
     progress: BTreeSet<(Instant, Token)>,
     wakes: Vec<Token>,
     jitter: u64,
-    /// The events in the queues of all streams.
+    /// The number of events that are queued on all streams together.
     events_pending: u64,
-    /// The events that were taken from the queues to be sent.
+    /// The number of events that have been taken from the queues to be sent.
     events_sent: u64,
 }
 
@@ -220,7 +221,7 @@ impl Hub {
         }
     }
 
-    /// Ends all watchers of a stream. Its queue remains.
+    /// Ends all watchers of a stream, but keeps the messages that are already queued for it.
     pub(super) fn cancel_all(&mut self, token: Token) {
         if let Some(stream) = self.streams.get_mut(&token) {
             for id in std::mem::take(&mut stream.ids).into_values() {
@@ -473,8 +474,8 @@ impl Hub {
         }
     }
 
-    /// Moves back a watcher that couldn't receive the events of `revision`, so that it reads them from the store later.
-    /// It is parked if its stream is blocked.
+    /// Marks a watcher as behind because it couldn't receive the events of `revision`. It will read them from the store
+    /// later. If its stream is blocked, the watcher is parked.
     fn fall_behind(&mut self, id: WatcherId, revision: Revision) {
         self.remove_from_index(id);
         self.watcher_mut(id).next = revision;
@@ -553,8 +554,8 @@ impl Hub {
         }
     }
 
-    /// Takes about `bytes_max` bytes of messages for a client. Returns the frames, whether to poll again, and the
-    /// message counts for the metrics.
+    /// Takes messages from a stream's queue, up to about `bytes_max` bytes, to send to its client. Returns the frames,
+    /// whether to poll again, and the message counts for the metrics.
     pub(super) fn poll(
         &mut self,
         token: Token,
@@ -731,8 +732,8 @@ impl Hub {
     }
 }
 
-/// The keys of a request; `None` if the range is empty. An empty key means the smallest one, and the range end `"\0"`
-/// means that there is no upper bound.
+/// The key or key range that a request watches, or `None` if the range is empty. An empty key stands for the smallest
+/// possible key, and the range end `"\0"` means that there is no upper bound.
 fn span_of(request: &WatchCreateRequest) -> Option<Span> {
     let key = match request.key.is_empty() {
         true => Bytes::from_static(&[0]),

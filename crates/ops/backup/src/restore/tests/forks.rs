@@ -22,7 +22,7 @@ struct World {
     second: i64,
     /// The state of the cluster at the beginning of each second.
     states: Vec<Model>,
-    /// The end of the log archive in the present history.
+    /// How far the cluster's current history has been archived.
     archived: Option<Point>,
     /// For each history that the cluster has discarded, the last second that was archived.
     discarded: Vec<i64>,
@@ -71,7 +71,8 @@ impl World {
         let (run, known) = (&mut self.run, self.states.len());
         let first = run.entries.len();
         run.advance(run.steps.len());
-        // Real membership changes have unique IDs, like all requests.
+        // Give each membership change a request ID, because in a real cluster they have unique IDs like all other
+        // requests.
         for entry in run.entries[first..]
             .iter_mut()
             .filter(|entry| entry.kind == EntryKind::ConfChange)
@@ -91,7 +92,7 @@ impl World {
         run.steps = self.run.steps[..kept].to_vec();
         let index = run.steps.last().map_or(LogIndex::ZERO, |(point, _)| point.index);
         run.entries = self.run.entries[..index.0 as usize].to_vec();
-        // Keep the original directory, because it contains the target.
+        // Keep the original directory, because it contains the backup target.
         std::mem::swap(&mut run.dir, &mut self.run.dir);
         self.run = run;
         self.discarded.extend(

@@ -1,5 +1,5 @@
-//! The commands `etcdutl bbolt`: they show, check, copy and repair a data file, as the tool of bbolt does. Damaged files
-//! can be read page by page.
+//! The `etcdutl bbolt` commands, which show, check, copy and repair a data file like bbolt's own command-line tool.
+//! Damaged files can be read page by page.
 
 mod pages;
 mod rows;
@@ -106,7 +106,7 @@ pub(super) use surgery::{
 
 const VALUE_FORMATS: &str = "Output format: auto, ascii-encoded, hex, bytes or redacted";
 
-/// Runs a command. `words` are those after `bbolt`.
+/// Runs a `bbolt` subcommand. `words` holds the words that name it, without the leading `bbolt`.
 pub(super) fn run(words: &[&str], parsed: &Parsed) -> Result<(), Failure> {
     match words {
         ["check"] => pages::check(parsed),

@@ -53,7 +53,7 @@ const LEADER_ATTEMPTS: usize = 8;
 /// The maximum number of watchers on one client stream. It stops a client that forgets to cancel its watches from using
 /// up the memory that others need.
 const STREAM_WATCHERS_MAX: usize = 1 << 14;
-/// The memory of a watcher, without its key range.
+/// The estimated memory use of a watcher, not counting its key range.
 const WATCHER_BYTES: usize = 512;
 /// How often a group that is catching up sends a progress request, to find out whether it has received all events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! The watchers of one client stream, and the responses to it.
+//! Tracks the watchers on one client's stream, and sends their responses to that client.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -232,8 +232,9 @@ impl Watcher {
             .push_shared(Piece::from_parts(vec![head, events]), shared_bytes);
     }
 
-    /// Records that this watcher has received all events up to the header's revision, and tells the client if it asked.
-    /// Does nothing if the watcher is already past that revision.
+    /// Records that this watcher has received all events up to the header's revision. If `is_response` is set, this
+    /// counts towards answering the client's progress request. Otherwise the client gets a progress notification, if it
+    /// asked for those. Does nothing if the watcher is already past that revision.
     pub fn progress(&self, header: &ResponseHeader, is_response: bool) {
         if Revision(header.revision) + 1 < self.next.get() {
             return;

@@ -169,7 +169,8 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
     }
 }
 
-/// Measures each row with both servers, each time on an empty directory, and prints the table.
+/// Runs each selected benchmark against both servers, each time with an empty data directory, and prints the results as
+/// a table.
 pub fn run_all(options: &Options) -> Result<(), String> {
     let rows = rows(options)?;
     let peers = peers::build(&[peers::CURRENT_LINE])?;
@@ -264,7 +265,7 @@ fn requests(
     })
 }
 
-/// A number in a line of JSON.
+/// Extracts the numeric field `name` from a line of JSON.
 pub fn field(text: &str, name: &str) -> Result<f64, String> {
     let at = text
         .find(&format!("\"{name}\":"))

@@ -41,7 +41,7 @@ const CLIENTS: [Client; 4] = [
     },
 ];
 
-/// Runs each program against a new server of each binary.
+/// Runs each client library's test program against each of the server `binaries`, starting a fresh server every time.
 pub fn run_all(binaries: &[PathBuf]) -> Result<(), String> {
     for client in &CLIENTS {
         if let Some(missing) = client.tools.iter().find(|tool| !is_installed(tool)) {

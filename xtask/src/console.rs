@@ -17,7 +17,8 @@ const BROWSERS: [&str; 5] = [
     "chromium-browser",
 ];
 
-/// axe-core checks accessibility. Its licence is MPL-2.0, and it is never shipped.
+/// The version of axe-core, the accessibility checker that these tests use. It is licensed under MPL-2.0, and we never
+/// ship it.
 const AXE_VERSION: &str = "4.14.1";
 const AXE_SHA256: &str = "e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745";
 

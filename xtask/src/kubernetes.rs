@@ -21,7 +21,7 @@ const PACKAGES: [&str; 4] = [
     "./pkg/storage/storagebackend/factory/...",
 ];
 
-/// Tests of the watch cache that mostly wait for timeouts. The quick form skips them.
+/// Tests of the watch cache that spend most of their time waiting for timeouts. `--quick` skips them.
 const WAITING: &str = "^(TestConsistencyCheckerDigestMatches|TestCacher(NoLeakWithMultipleWatchers|Sends?.*)|\
 TestWaitUntilWatchCacheFresh.*|TestBookmark.*|TestEmptyWatchEventCache|TestDispatchEventWillNotBe.*|\
 TestGuaranteedUpdateWithTTL|TestCreateWithTTL)$";
@@ -50,7 +50,8 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     test_decoder(options.quick)
 }
 
-/// Tests the console's decoder on every Kubernetes object kind in k8s.io/api. The long form uses more random inputs.
+/// Tests the console's decoder on every Kubernetes object kind in k8s.io/api. With `quick`, it tries fewer random
+/// inputs.
 fn test_decoder(quick: bool) -> Result<(), String> {
     let module = module_folder(&root().join("interop/kubernetes"), "k8s.io/api")?;
     run(Command::new("cargo")
@@ -60,7 +61,7 @@ fn test_decoder(quick: bool) -> Result<(), String> {
         .current_dir(root()))
 }
 
-/// Runs the tests against one program.
+/// Runs Kubernetes' storage tests against the server binary at `etcd`, which may be etcd or Mainstay.
 fn run_tests(etcd: &Path, options: &Options) -> Result<(), String> {
     let arguments = &options.go_test_args;
     let copy = copy_module()?;
@@ -82,7 +83,8 @@ fn run_tests(etcd: &Path, options: &Options) -> Result<(), String> {
     .map_err(|error| format!("Kubernetes' storage tests at {}: {error}", etcd.display()))
 }
 
-/// A copy of the module with our test server. It is always in the same place, so that Go rebuilds only what changed.
+/// Copies the Kubernetes Go module and adds our test server to the copy. The copy always has the same path, so that Go
+/// rebuilds only what changed.
 fn copy_module() -> Result<PathBuf, String> {
     let ours = root().join("interop/kubernetes");
     let original = module_folder(&ours, MODULE)?;

@@ -192,7 +192,8 @@ fn copy_tree(
         .map_err(|error| format!("git: {error}"))?;
     for name in String::from_utf8_lossy(&list.stdout).lines() {
         let (from, to) = (root().join(name), tree.join(name));
-        // Links and files that were just removed are skipped.
+        // Skip anything that can't be read as a file, such as a link to a directory, or a deleted file that git still
+        // lists.
         let Ok(mut data) = fs::read(&from) else { continue };
         if let Ok(text) = str::from_utf8(&data) {
             data = change(name, text)?.into_bytes();

@@ -191,9 +191,9 @@ pub fn parent(path: &Path) -> PathBuf {
 
 const COPY_CHUNK_BYTES: usize = 64 * 1024;
 
-/// Copies a directory with its content from one disk to another, without a sync. Tests load golden
-/// directories into memory with it, and write crash images to the real file system. Zeros are not written, so
-/// preallocated space stays sparse.
+/// Copies a directory and its content from one disk to another, without syncing. Tests use this to load golden
+/// directories into memory and to write crash images to the real file system. Zeros are not written, so preallocated
+/// space stays sparse.
 pub fn copy_tree(from: &dyn Disk, from_dir: &Path, to: &dyn Disk, to_dir: &Path) -> io::Result<()> {
     to.create_dir_all(to_dir)?;
     for entry in from.list(from_dir)? {
@@ -207,7 +207,7 @@ pub fn copy_tree(from: &dyn Disk, from_dir: &Path, to: &dyn Disk, to_dir: &Path)
     Ok(())
 }
 
-/// Copies a file without a sync, and replaces an existing one. Zeros are not written, so the copy is sparse.
+/// Copies a file without syncing it, overwriting `target` if it exists. Zeros are not written, so the copy is sparse.
 pub fn copy_file(from: &dyn Disk, source: &Path, to: &dyn Disk, target: &Path) -> io::Result<()> {
     let source = from.open(source, Open::Read)?;
     let target = to.open(target, Open::Truncate)?;

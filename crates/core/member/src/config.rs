@@ -31,7 +31,7 @@ pub enum AutoCompaction {
     /// No automatic compaction, which is what a retention of 0 means.
     #[default]
     Off,
-    /// Keep the history of this period.
+    /// Keep the history for this length of time.
     Periodic(Duration),
     /// Keep this many revisions.
     Revision(i64),
@@ -126,11 +126,12 @@ pub struct Config {
     pub auto_compaction_guard: bool,
     /// `--bootstrap-defrag-threshold-megabytes`; 0 means that the member never defragments at the start.
     pub bootstrap_defrag_threshold_megabytes: u64,
-    /// `--serve-before-ready`: whether a member that cannot catch up after its start serves the data that it has.
+    /// `--serve-before-ready`: whether a member that can't catch up with the cluster after starting serves clients
+    /// anyway, from the data that it has.
     pub serves_before_ready: bool,
     /// `--unsafe-no-fsync`.
     pub unsafe_no_fsync: bool,
-    /// The bytes of data file pages that are kept in memory.
+    /// The size limit, in bytes, of the in-memory cache of data file pages.
     pub page_cache_bytes_max: usize,
     /// `--client-memory-limit`: the total memory, in bytes, that the member may hold on behalf of clients.
     pub client_memory_bytes: usize,

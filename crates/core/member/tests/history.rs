@@ -226,9 +226,9 @@ fn etcd_15247_a_stalled_leader_revokes_no_lease() {
         trio.until("the renewal", |trio| trio.renewal(new, asked).is_some());
         assert_eq!(trio.renewal(new, asked), Some(Ok(Some(10))));
     }
-    // When the old leader continues, the lease has expired by its own clock. Its apply stage decides to revoke the
-    // lease before it learns of the new leader. The proposal reaches the raft stage after the message of the new
-    // leader.
+    // When the old leader resumes, the lease has expired by its own clock. Its apply stage decides to revoke the lease
+    // before it learns of the new leader. Its raft stage then receives a message from the new leader first, and the
+    // proposal to revoke the lease second.
     trio.members[old].raft_is_frozen = true;
     trio.members[old].apply_is_frozen = true;
     trio.paused.remove(&old);

@@ -22,8 +22,8 @@ use crate::output::{CatchUpRead, PeerState, Role};
 const CATCH_UP_INFLIGHT_MAX: usize = 4;
 
 impl Raft {
-    /// Enables catch-up reads. After each [`Raft::poll`] the caller must then call [`Raft::take_catch_up_reads`], and
-    /// answer each read by [`Raft::catch_up_read_done`].
+    /// Enables catch-up reads. From then on, the caller must call [`Raft::take_catch_up_reads`] after each
+    /// [`Raft::poll`], and pass the result of each read to [`Raft::catch_up_read_done`].
     pub fn enable_catch_up_reads(&mut self) {
         self.catch_up_enabled = true;
     }

@@ -18,7 +18,7 @@ pub struct CatchUpRead {
     pub previous: LogIndex,
     /// The last entry to read. The caller may return fewer entries.
     pub last: LogIndex,
-    /// The limit for the size of the entries together. One entry may exceed it.
+    /// The limit on the total size of the entries, in bytes. A single entry may exceed it.
     pub bytes_max: u64,
 }
 
@@ -102,7 +102,7 @@ pub enum PeerState {
     Probe,
     /// Sends entries without waiting for responses.
     Replicate,
-    /// Sends no entries until a snapshot has arrived or failed.
+    /// The leader sends no entries until the snapshot transfer to the follower has succeeded or failed.
     Snapshot,
 }
 

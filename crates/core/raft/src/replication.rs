@@ -29,7 +29,7 @@ impl Raft {
         if self.transferee != MemberId::NONE {
             return Err(Dropped::Transferring);
         }
-        // Do this before the size check, because it may replace a membership change with an empty entry.
+        // This step may replace a membership change with an empty entry, so it must come before the size check.
         let pending_conf_index = self.gate_conf_changes(&mut entries);
         // Enforce the limit on uncommitted bytes. As exceptions, accept a proposal of any size if nothing else is
         // uncommitted, and always accept empty entries.
@@ -45,8 +45,8 @@ impl Raft {
     }
 
     /// Replaces each membership change with an empty entry if an earlier change hasn't been applied yet. Returns the
-    /// new `pending_conf_index`, which the caller only stores if it appends the entries. (Go stores it even if it drops
-    /// them.)
+    /// new `pending_conf_index`, which the caller only stores if it appends the entries. (etcd's Go implementation
+    /// stores the index even if it then drops the entries.)
     fn gate_conf_changes(&self, entries: &mut [Entry]) -> LogIndex {
         let mut pending = self.pending_conf_index;
         for (index, entry) in (self.log.last() + 1).until(LogIndex::MAX).zip(entries) {
@@ -157,9 +157,9 @@ impl Raft {
         let Some(term) = self.log.term(index) else {
             return false;
         };
-        // A new leader delays snapshots until it has applied an entry of its own term, because only such a snapshot can
-        // be followed by entries read from the WAL. It waits for at most half an election timeout, because it may need
-        // this very follower to commit that entry.
+        // A new leader delays sending snapshots until it has applied an entry of its own term. That is because catch-up
+        // reads from the WAL are only allowed after a snapshot from the current term (see below). The leader waits for
+        // at most half an election timeout, because it may need this very follower to commit that entry.
         if self.catch_up_enabled
             && term != self.term
             && self.election_elapsed < self.config.election_ticks / 2
@@ -350,7 +350,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Replaces the raft log by a snapshot of the leader, if the snapshot has entries that are not committed here.
+    /// Replaces the raft log with a snapshot from the leader, provided that the snapshot goes beyond this member's
+    /// commit index.
     fn restore(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         if snapshot.index <= self.log.commit() {
             return Ok(());
@@ -361,7 +362,8 @@ impl Raft {
             }
             .into());
         }
-        // Ignore a snapshot whose membership doesn't include this member, which couldn't take part after installing it.
+        // Ignore a snapshot whose membership doesn't include this member. After installing such a snapshot, the member
+        // could no longer take part in the cluster.
         if !snapshot.conf_state.contains(self.config.id) {
             return Ok(());
         }

@@ -47,14 +47,14 @@ pub(crate) struct Acquire {
     lease: LeaseId,
     /// Whether the lease was granted for this call, so that no other call can share the key.
     owns_lease: bool,
-    /// The value of a campaign, or `None` for a lock.
+    /// The value that the candidate proposes in an election, or `None` for a lock.
     value: Option<Bytes>,
     state: State,
     /// The key's place in the queue as of this call's last write, or `None` if the key has been deleted since.
     place: Option<Place>,
     /// Whether a write has failed with an unknown outcome, such as a timeout.
     is_unsure: bool,
-    /// Whether the caller has left or received an error, so that all that remains is to clean up the key.
+    /// Whether the caller has cancelled the call or received an error. If so, all that remains is to clean up the key.
     has_ended: bool,
     /// Whether the call has been in the queue, which proves that its lease once existed.
     has_joined: bool,
@@ -80,11 +80,11 @@ enum State {
     Writing,
     /// A read of the key and its predecessor.
     Checking,
-    /// A change to the call's own key or to its predecessor.
+    /// A change to the call's own key, or to the key ahead of it in the queue.
     Waiting,
     /// The watch event that shows what happened to the key, which has disappeared.
     Investigating,
-    /// A read that shows whether a write with an unknown outcome has left a key.
+    /// A read that shows whether the key exists after a write whose outcome is unknown.
     Surveying,
     /// The deletion of the key, or the pause before another attempt.
     Leaving,
@@ -186,7 +186,8 @@ impl Acquire {
         Step::request(Method::Txn, &txn(Some(unchanged), success, reads))
     }
 
-    /// Builds the two range requests from whose results a [`Sight`] is made: one for this call's key, and `other`.
+    /// Builds the two range requests whose results make up a [`Sight`]. The first reads this call's key. The second is
+    /// `other`, changed to return only keys.
     fn reads(&self, other: RangeRequest) -> Vec<Op> {
         let other = RangeRequest {
             keys_only: true,
@@ -220,7 +221,8 @@ impl Acquire {
         }
     }
 
-    /// Continues after a conditional write found the key changed, or after the read in [`State::Surveying`].
+    /// Decides on the next step after a conditional write has failed because the key had changed, or after the read in
+    /// [`State::Surveying`] has returned.
     fn write_again(&mut self, sight: Sight, cluster: Cluster) -> Step {
         let seen = sight.own.map(|own| Revision(own.mod_revision));
         let is_oldest = sight.ahead.is_none();
@@ -365,8 +367,8 @@ impl Acquire {
         };
         let mut deletion = delete(&self.key);
         if cluster == Cluster::Mixed {
-            // Some members may be etcd, which grants a lock without rewriting its key. If the key is the oldest, a
-            // client may therefore hold the lock without our noticing, so only delete the key if it isn't the oldest.
+            // Some members may run etcd, which grants a lock without rewriting its key. So if the key is the oldest, a
+            // client may hold the lock without our noticing. We therefore delete the key only if it isn't the oldest.
             let is_oldest = none_older(&self.prefix, place.created);
             deletion = Op::RequestTxn(txn(Some(is_oldest), Vec::new(), vec![deletion]));
         }

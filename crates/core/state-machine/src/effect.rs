@@ -65,7 +65,7 @@ pub enum Effect {
     /// Pass this membership change to `raft.apply_conf_change`. A refused change is passed on too, with node ID 0,
     /// because otherwise raft would never accept another change.
     ConfChange(raftpb::ConfChange),
-    /// The members, their URLs or names, the cluster version or a downgrade have changed.
+    /// Something has changed in the member list, a member's URLs or name, the cluster version or the downgrade state.
     MembershipChanged(Arc<Membership>),
     /// This member was removed from the cluster. It must stop, but only after the other members have had time to
     /// receive the entry.
@@ -104,7 +104,7 @@ pub enum Effect {
     /// The remaining TTL of a lease was recorded.
     LeaseCheckpointed {
         id: LeaseId,
-        /// In seconds. 0 clears the recorded value.
+        /// The remaining TTL in seconds. 0 clears the recorded value.
         remaining: i64,
     },
     /// A compaction was scheduled. Run the compaction job of the store, in bounded batches.

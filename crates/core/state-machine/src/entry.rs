@@ -84,7 +84,8 @@ pub fn cluster_version(data: &Bytes) -> Option<Version> {
     }
 }
 
-/// Whether an entry tries to change keys of the v2 API. Only etcd 3.5 keeps them, in its snapshot files.
+/// Whether an entry tries to change keys of the v2 API. Only etcd 3.5 supports such keys, and it stores them in its
+/// snapshot files.
 pub fn is_v2_write(data: &Bytes) -> bool {
     let converted = v2_request::find(data).map(|request| v2_request::convert(LogIndex::ZERO, request));
     matches!(converted, Some(Err(Error::V2Request { method, .. })) if ["PUT", "POST", "DELETE"].contains(&&*method))
@@ -299,7 +300,8 @@ fn decode_whole(index: LogIndex, data: &Bytes) -> Result<Decoded, Error> {
     choose(index, whole)
 }
 
-/// Picks the request in the order in which etcd looks for it (etcd: apply/uber_applier.go, dispatch).
+/// Extracts the request from a fully decoded entry. If several request fields are set, takes the first in the order in
+/// which etcd checks them (etcd: apply/uber_applier.go, dispatch).
 fn choose(index: LogIndex, whole: InternalRequest) -> Result<Decoded, Error> {
     let id = id_of(&whole).ok_or(Error::NoHeader { index })?;
     let caller = caller_of(whole.header.clone());

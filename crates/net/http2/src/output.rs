@@ -22,7 +22,7 @@ pub(crate) struct Output {
     chunks: VecDeque<Bytes>,
     chunk_bytes: usize,
     buffer: BytesMut,
-    /// The size of all HEADERS and DATA frames so far.
+    /// The total size of all HEADERS and DATA frames that have been added so far.
     pub response_bytes: u64,
     /// The number of RST_STREAM frames so far.
     pub resets: u64,

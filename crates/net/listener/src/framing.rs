@@ -16,7 +16,7 @@ use zlib_rs::{Inflate, InflateFlush};
 /// connections.
 const COMPRESSED_MAX: usize = 1 << 20;
 
-/// The length of the flag and the length field before a message.
+/// The size of the prefix before each gRPC message: a one-byte compression flag and a four-byte length.
 pub const PREFIX_LEN: usize = 5;
 
 /// Reassembles received chunks into gRPC messages. A message that lies within a single chunk is not copied.
@@ -127,8 +127,8 @@ fn no_decompressor(encoding: &str) -> Status {
     )
 }
 
-/// Decompresses a message. `bytes_max` also limits the result. The error texts are grpc-go's (rpc_util.go
-/// decompress).
+/// Decompresses a message, and fails if the result would be longer than `bytes_max`. The error texts are the same as
+/// grpc-go's (rpc_util.go, decompress).
 fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
     const HEADER_LEN: usize = 10;
     /// zlib's `windowBits` setting: 15 selects the largest window, and adding 16 expects a gzip header.

@@ -1,5 +1,5 @@
-//! Probes a peer regularly: whether it responds, how long that takes, and how far its clock differs
-//! (rafthttp/probing_status.go and the package `probing`).
+//! Probes a peer regularly to find out whether it responds, how long a round trip takes, and how far its clock differs
+//! from ours (rafthttp/probing_status.go and the package `probing`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -40,7 +40,7 @@ struct Status {
     error: Option<String>,
     /// The round-trip time, as an exponential moving average in which each new sample has a weight of 1/8.
     round_trip: Duration,
-    /// How far the local clock is ahead.
+    /// How far the local clock is ahead of the peer's clock. `None` if it is behind, or if no probe has succeeded yet.
     drift: Option<Duration>,
 }
 

@@ -26,7 +26,7 @@ pub struct Catalog {
 pub struct Entry {
     /// The ID in the file names.
     pub id: BackupId,
-    /// The state according to the manifest and the sizes of the files.
+    /// Whether the backup is usable, judging by its manifest and the sizes of its files.
     pub state: State,
     pub(crate) files: Vec<String>,
 }
@@ -67,7 +67,7 @@ impl Entry {
         }
     }
 
-    /// A warning to show when this backup is used, or `None` unless the backup is unverified.
+    /// The warning to show when an unverified backup is used. `None` if the backup is verified or isn't complete.
     pub fn warning(&self) -> Option<String> {
         let comparison = &self.manifest()?.comparison;
         (!comparison.verified).then(|| {
@@ -152,7 +152,8 @@ impl Catalog {
         }
     }
 
-    /// The start of the retention period, which counts back from the newest backup.
+    /// The start of the retention period. The period ends at the time of the newest complete backup, rather than at
+    /// `now`.
     pub(crate) fn retention_start(&self, policy: &Policy, now: i64) -> Option<i64> {
         let (newest, _) = self.complete().rfind(|(entry, _)| entry.id.time <= now)?;
         Some(newest.id.time - i64::from(policy.retention_seconds))
@@ -200,7 +201,8 @@ impl Catalog {
                 Vec::new()
             }
             State::Unfinished => vec!["unfinished"],
-            // The backup might be a named one, or just have a newer format, so leave its deletion to an operator.
+            // Leave it to an operator to delete this backup. It might have a name, which exempts it from retention, or
+            // it might only look damaged because it has a newer format.
             State::Damaged(_) => vec!["damaged"],
         });
         self.entries.iter().zip(reasons).collect()

@@ -103,7 +103,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Copies the data to a file in `work_dir`, checks it, and compares it with the voters.
+    /// Copies the data to a file in `work_dir`, checks the copy, and compares its hash with the voters' hashes.
     ///
     /// # Errors
     /// Fails if the copy can't be made or is invalid. A failed comparison isn't an error, because a cluster without a

@@ -1,5 +1,5 @@
-//! The names of backups and of their files. The time of a backup comes from its name, because a copy of a bucket has
-//! new modification times.
+//! The names of backups and of their files. We read a backup's time from its name instead of its modification time,
+//! because modification times change when a storage bucket is copied.
 
 use std::fmt;
 
@@ -81,7 +81,7 @@ pub fn format_time(time: i64) -> String {
     format!("{}T{hour:02}:{minute:02}:{second:02}Z", time.date())
 }
 
-/// A time in a file name: `20261218T060003Z`.
+/// Formats a time for use in a file name: `20261218T060003Z`.
 pub(crate) fn compact_time(time: i64) -> String {
     format_time(time).replace(['-', ':'], "")
 }

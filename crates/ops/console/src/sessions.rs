@@ -102,7 +102,8 @@ impl Tokens {
     }
 }
 
-/// The recent attempts that have failed or are in flight, each with a hash of its user name.
+/// The recent sign-in attempts that have failed or are still in progress. For each one, we keep its time, the client's
+/// network address and a hash of the user name.
 #[derive(Default)]
 pub(crate) struct Attempts {
     recent: VecDeque<(Instant, Option<IpAddr>, u64)>,

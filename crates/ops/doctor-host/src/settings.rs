@@ -95,7 +95,8 @@ fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
     Some(format!("{verifiers} refuse it as the certificate of {role}"))
 }
 
-/// Tries a client's certificate against the CA file of the client port. `None` if that port verifies no certificates.
+/// Checks whether the CA file of the client port accepts a client's certificate. Returns `None` if that port has no CA
+/// file.
 pub fn client_certificate(config: &Config, cert: &str, key: &str) -> Option<CertificateFile> {
     let ca_file = Some(&config.client_tls.trusted_ca_file).filter(|file| !file.is_empty())?;
     let read = Inspected::pair(cert, key);

@@ -11,7 +11,7 @@ use crate::launch::{Launch, Mount, Owner, View};
 use crate::machine::{Machine, file_name};
 use crate::words::{self, Env};
 
-/// The running servers. A process that ends while we look is left out.
+/// Finds the servers that are running on this machine. A process that exits while we are inspecting it is left out.
 pub(crate) fn launches(machine: Machine<'_>) -> Vec<Result<Launch, Error>> {
     let dirs = machine.list("/proc").unwrap_or_default();
     let found = dirs.iter().filter_map(|dir| {
@@ -54,7 +54,7 @@ fn read_process(dir: &Path, pid: u32, args: &[String]) -> io::Result<Launch> {
 }
 
 impl Kind {
-    /// What has started the calling process. It reads a few small files in /proc.
+    /// Works out what supervises the current process, by reading a few small files in `/proc`.
     pub fn of_this_process() -> Kind {
         kind_of(Path::new("/proc/self"), std::process::id())
     }

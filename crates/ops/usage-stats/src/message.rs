@@ -10,12 +10,12 @@ use crate::client::cut;
 
 /// Keys are truncated to this length when we keep them in the statistics.
 pub(crate) const KEY_BYTES_MAX: usize = 256;
-/// Transactions are searched up to this depth.
+/// How many levels of nested transactions we search for an operation.
 const DEPTH_MAX: usize = 3;
 /// We don't count the keys in responses larger than this, because doing so would delay other requests.
 const COUNTED_BYTES_MAX: usize = 64 << 20;
 
-/// The keys of a request or a watcher. Long keys are cut.
+/// The keys that a request or a watcher covers. Long keys are truncated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum KeyRange {
     /// One key.

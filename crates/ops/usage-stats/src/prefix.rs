@@ -3,7 +3,7 @@
 /// The maximum length of a prefix. A path segment that would exceed it is left out.
 pub(crate) const BYTES_MAX: usize = 128;
 
-/// The roots of Kubernetes and OpenShift.
+/// The key prefixes under which Kubernetes and OpenShift store their objects.
 const ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 
 /// The prefix under which a key is counted. This is the key's first two path segments or, for a Kubernetes key,
@@ -37,8 +37,9 @@ pub(crate) fn parent(prefix: &[u8]) -> &[u8] {
     }
 }
 
-/// The start and the end of the resource in a Kubernetes key. Custom resources begin with their API group, which has a
-/// dot. Services are stored in `services/specs` and `services/endpoints`.
+/// Returns the start and end offsets of the resource name in a Kubernetes key. The name is usually one path segment. It
+/// has two for custom resources, which begin with their API group (recognized by its dot), and for services, which are
+/// stored under `services/specs` and `services/endpoints`.
 fn resource(key: &[u8]) -> Option<(usize, usize)> {
     let start = ROOTS.iter().find(|root| key.starts_with(root))?.len();
     let end = extend(key, start, 1).len();

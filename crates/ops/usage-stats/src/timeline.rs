@@ -19,7 +19,8 @@ use crate::stages::{Stage, Stages};
 
 /// This many batches of each stage are remembered.
 const BATCHES_MAX: usize = 512;
-/// The limit on author records between two collections. Beyond it, revisions are recorded with a time but no author.
+/// The maximum number of author records that may wait to be collected. Beyond it, revisions are recorded with a time
+/// but no author.
 const AUTHORS_MAX: usize = 4096;
 
 /// The recent reports from the WAL, commit and apply stages.
@@ -28,7 +29,7 @@ pub struct Timeline(Mutex<Reports>);
 
 #[derive(Default)]
 struct Reports {
-    /// The WAL write in progress: its last index and its start.
+    /// The WAL write in progress: the index of its last entry, and the time at which it started.
     syncing: Option<(LogIndex, Instant)>,
     syncs: VecDeque<Sync>,
     /// The last index of each committed batch, and the time of the commit.
@@ -65,12 +66,12 @@ impl Authored {
 }
 
 impl Timeline {
-    /// The WAL stage begins to write the entries up to `index`.
+    /// Records that the WAL stage has begun to write the entries up to `index`.
     pub fn sync_begins(&self, index: LogIndex, now: Instant) {
         lock(&self.0).syncing = Some((index, now));
     }
 
-    /// The WAL stage has synced its entries.
+    /// Records that the WAL stage has finished syncing the entries that it announced with `sync_begins`.
     pub fn sync_ends(&self, end: Instant) {
         let mut reports = lock(&self.0);
         if let Some((index, start)) = reports.syncing.take() {
@@ -149,7 +150,8 @@ impl Timeline {
         let committed = reports.commits.get(commit)?.1.clamp(start, applied);
         let own = reports.syncs.partition_point(|sync| sync.index < batch.index);
         let wal = match reports.syncs.get(own) {
-            // The entry may also have waited for the previous sync to finish, so count both.
+            // The entry may also have waited for the previous sync to finish, so count that sync as well as the entry's
+            // own.
             Some(sync) if sync.end <= committed => {
                 let both = reports.syncs.range(own.saturating_sub(1)..=own);
                 both.map(|sync| sync.end.saturating_since(sync.start.max(start)))

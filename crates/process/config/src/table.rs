@@ -14,7 +14,7 @@ pub enum FlagSupport {
     Used,
     /// It is accepted but has no effect. If its value differs from the default, a warning is logged.
     NoEffect,
-    /// etcd itself ignores it with a warning.
+    /// The flag is one that etcd itself ignores with a warning.
     Ignored,
 }
 
@@ -49,7 +49,7 @@ pub enum Replacement {
     Gate(&'static str),
     /// There is no replacement, and the flag has no effect.
     None,
-    /// The feature is gone. Only the value that turns it off is accepted unconditionally.
+    /// The feature has been removed. The value that turns it off is always accepted, but other values may be refused.
     Removed {
         /// The value that turns the feature off.
         harmless: &'static str,

@@ -1,5 +1,5 @@
-//! The signing methods of tokens and their keys, in all formats that golang-jwt accepts. Only this file uses the
-//! signature functions of the cryptography library.
+//! The methods for signing tokens, and their keys. Keys can be in any format that golang-jwt accepts. This is the only
+//! file that uses the signature functions of the cryptography library.
 
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hmac;
@@ -16,7 +16,7 @@ use crate::Error;
 
 /// A signing method.
 pub struct Method {
-    /// The name in the option `sign-method` and in the header of a token.
+    /// The method's name, as it appears in the `sign-method` option and in a token's header.
     pub name: &'static str,
     /// A description of the keys that the method takes, for error messages.
     pub key: &'static str,

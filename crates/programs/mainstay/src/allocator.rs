@@ -21,7 +21,7 @@ mod glibc {
     /// Limits the time spent on releasing memory, which locks each malloc arena in turn. The pause before the next
     /// release is normally the duration of the last release multiplied by this factor.
     const PAUSE_PER_RELEASE: u32 = 500;
-    /// The maximum time between two releases.
+    /// The maximum time between two releases of free memory.
     const PAUSE_MAX: Duration = Duration::from_secs(60);
 
     /// Makes threads share arenas. By default nearly every thread gets its own arena, whose free memory other threads

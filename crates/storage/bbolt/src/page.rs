@@ -138,7 +138,7 @@ impl Page {
         Ok(page)
     }
 
-    /// The offset after the last element.
+    /// The number of bytes in use, which is the offset at which the last element's key and value end.
     pub(crate) fn used(&self) -> usize {
         match self.count.checked_sub(1) {
             Some(last) => {
@@ -201,7 +201,7 @@ impl Page {
         read_u32(&self.bytes, HEADER_BYTES + ELEMENT_BYTES * at)
     }
 
-    /// Page number of a branch element.
+    /// The page number of the child that branch element `at` points to.
     #[inline]
     pub(crate) fn child(&self, at: usize) -> u64 {
         read_u64(&self.bytes, HEADER_BYTES + ELEMENT_BYTES * at + 8)
@@ -246,7 +246,7 @@ impl Page {
 /// Where the keys of a bucket are stored.
 #[derive(Clone, Debug)]
 pub(crate) enum BucketRoot {
-    /// In a tree with this root page.
+    /// In a B+tree of their own, whose root has this page number.
     Tree(u64),
     /// Directly in the value of the bucket's entry in its parent, which is how small buckets are stored.
     Inline(Page),

@@ -19,7 +19,7 @@ pub struct BucketUsage {
     pub name: Bytes,
     /// The index of the parent bucket in the returned list, or `None` for the top-level tree.
     pub parent: Option<usize>,
-    /// The number of keys, without nested buckets.
+    /// The number of keys, not counting those that name a nested bucket.
     pub keys: u64,
     /// The number of nested buckets.
     pub buckets: u64,

@@ -30,7 +30,7 @@ pub enum CompactionNext {
     Idle,
     /// A step was done in memory. Call again for the next one.
     Again,
-    /// The compaction waits for the next commit, or for an unfinished scan.
+    /// The compaction can't continue until the next commit has happened, or until a running scan has finished.
     Waits,
     /// Run this scan on a thread that may wait, then pass it to [`crate::Store::compaction_scanned`].
     Scan(Box<CompactionScan>),

@@ -76,13 +76,14 @@ pub struct RangeOptions<'a> {
 }
 
 impl RangeOptions<'_> {
-    /// Whether the requested order is that of the index (etcd: server/etcdserver/txn/range.go).
+    /// Whether the request sets no sort order, or asks for ascending keys, which is the order of the key index (etcd:
+    /// server/etcdserver/txn/range.go).
     pub fn is_default_order(&self) -> bool {
         self.sort_order == SortOrder::None
             || self.sort_target == SortTarget::Key && self.sort_order == SortOrder::Ascend
     }
 
-    /// Whether the request leaves out pairs by their revisions.
+    /// Whether the request filters key-value pairs by their create or mod revision.
     pub fn has_filters(&self) -> bool {
         [
             self.min_mod_revision,

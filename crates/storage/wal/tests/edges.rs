@@ -1,4 +1,4 @@
-//! Rare states of a WAL: long segments, received snapshots, markers, odd records, and errors during a repair.
+//! Tests unusual states of a WAL: long segments, received snapshots, markers, odd records, and errors during a repair.
 
 use disk::mem::{CrashMode, MemDisk};
 use disk::{Disk, Open};
@@ -80,8 +80,8 @@ fn a_replay_cannot_start_before_a_received_snapshot() {
     )
     .unwrap();
     wal.save_snapshot_record(&snapshot_record(2, 2)).unwrap();
-    // There is no starting point for index 1. That entry has term 1, so a data file at that index could have come from
-    // restoring a backup.
+    // A replay can't start from a data file at index 1. That entry has term 1, so such a data file could have come from
+    // restoring a backup, and its history could differ from the WAL's.
     assert_eq!([0, 1, 2, 3].map(start), [Some(0), None, Some(2), Some(2)]);
     wal.save_snapshot_record(&snapshot_record(4, 9)).unwrap();
     wal.save(Some(&state(4, 1, 9)), &[]).unwrap();

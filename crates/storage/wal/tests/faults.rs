@@ -249,7 +249,8 @@ fn a_new_segment_needs_no_file_descriptor() {
     }
 }
 
-/// Makes each file open within an operation fail in turn, and checks that a retry succeeds.
+/// An operation may open several files. Fails each of those attempts in turn, and checks that retrying the operation
+/// succeeds.
 #[test]
 fn operations_that_lack_a_file_descriptor_can_be_repeated() {
     let check = |what: &str, prepare: &dyn Fn() -> MemDisk, run: &dyn Fn(&MemDisk) -> Result<(), Error>| {

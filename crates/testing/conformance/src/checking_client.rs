@@ -48,7 +48,7 @@ impl CheckingClient {
         report["probes"].take()
     }
 
-    /// Checks a last time and ends the program.
+    /// Tells the client to run its checks one last time and exit. Returns its reply.
     pub fn end(mut self) -> String {
         self.command("end")
     }

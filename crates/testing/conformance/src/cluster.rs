@@ -268,7 +268,7 @@ impl<'a> Cluster<'a> {
         (answer.code == "OK").then(|| answer.answers.into_iter().next().unwrap_or_default())
     }
 
-    /// Puts a key through a member, as soon as there is a leader.
+    /// Writes `key` through member `at`, with the key itself as the value. Retries until the write succeeds.
     pub fn put(&self, at: usize, key: &str) {
         self.ctl_until_success(at, &["put", key, key]);
     }

@@ -1,4 +1,5 @@
-//! Certificates that are revoked or refused, and requests that other websites send through a browser.
+//! Tests how members handle revoked or unacceptable certificates, and cross-site requests that another website makes
+//! through a user's browser.
 
 use std::fs;
 use std::io::{Read, Write};

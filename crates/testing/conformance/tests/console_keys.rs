@@ -1,4 +1,5 @@
-//! The console's calls for keys, history, watch, leases and editing, over HTTP on real members.
+//! Tests the console's API calls for keys, history, watches, leases and editing, by sending HTTP requests to real
+//! members.
 
 #![allow(clippy::unwrap_used)]
 
@@ -31,7 +32,7 @@ impl Setup {
         Setup { server, member, tab }
     }
 
-    /// Runs commands of etcdctl that are separated by semicolons.
+    /// Runs each etcdctl command in `commands`, a semicolon-separated list. All of them must succeed.
     fn ctl(&self, commands: &str) {
         let endpoint = self.member.endpoint();
         for command in commands.split(';') {

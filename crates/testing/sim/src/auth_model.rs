@@ -254,7 +254,8 @@ struct Range {
 }
 
 impl Range {
-    /// Resolves the range ends of etcd's requests: an empty end is a single key, and `\0` means all following keys.
+    /// Builds a range from a request's key and range end. As in etcd, an empty `end` selects only `key`, and `\0`
+    /// selects all keys from `key` onwards.
     fn new(kind: Type, key: &[u8], end: &[u8]) -> Range {
         let to = match end {
             [] => [key, &[0]].concat(),
@@ -268,7 +269,7 @@ impl Range {
 }
 
 impl ClusterState {
-    /// Fails if the caller may not read and write the keys of a request.
+    /// Fails if the caller lacks permission for any of the reads or writes in the request.
     pub fn check_keys(&self, request: &pb::InternalRaftRequest, caller: &Caller) -> Result<(), Status> {
         let may_all = || self.users.check_root(caller).is_ok();
         match !self.users.enabled || request.lease_revoke.is_some() && may_all() {

@@ -31,7 +31,7 @@ pub struct Watcher {
     pub seen: u64,
     /// The number of received progress notifications.
     pub progress_notifications: u64,
-    /// How often a compaction removed revisions that the watcher still needed.
+    /// How many times a compaction removed revisions that the watcher still needed.
     pub compacted_away: u64,
     /// The user, and the state of the cluster when the stream began.
     pub origin: RequestOrigin,

@@ -55,7 +55,7 @@ pub(super) struct Defrag {
     in_background: bool,
     /// Paused work and when to resume it. Work pauses between background steps and while waiting for readers.
     paused: Option<(Instant, Box<Shrink>)>,
-    /// Since when the next step has been waiting for readers.
+    /// The time at which the next step began waiting for readers of the data file, if it is waiting.
     blocked_since: Option<Instant>,
     /// A requested defragmentation first waits for compactions up to this revision, so that it frees their space too.
     after_compaction: Option<Revision>,
@@ -108,7 +108,8 @@ impl ApplyStage {
         }
     }
 
-    /// Lets go of the data file between two steps, because a snapshot is about to replace it.
+    /// Abandons a defragmentation that is paused between two steps, so that it releases the data file. Call this when a
+    /// snapshot is about to replace that file.
     pub(super) fn interrupt_defragment(&mut self) {
         if self.defrag.paused.is_some() {
             self.restart_defragment();
@@ -233,7 +234,8 @@ impl ApplyStage {
         self.publish(router);
     }
 
-    /// Starts the next step, or returns the result of the defragmentation.
+    /// Continues after a defragmentation step. Returns the result if the defragmentation has ended, or `None` if it
+    /// goes on.
     fn after_step(&mut self, shrink: Box<Shrink>, router: &dyn Router) -> Option<Result<Bytes, Status>> {
         self.release_old_pages(router);
         if self.stopping {
@@ -287,7 +289,7 @@ fn step(shrink: &mut Shrink) -> Result<(), bbolt::Error> {
     Ok(())
 }
 
-/// Defragments at the start if that frees at least the configured number of megabytes (etcd:
+/// Defragments the data file at startup, if at least the configured number of megabytes in it are unused (etcd:
 /// server/etcdserver/bootstrap.go, maybeDefragBackend).
 pub(crate) fn at_start(config: &Config, db: &bbolt::Db, log: &dyn Log) -> Result<(), Error> {
     let megabytes = config.bootstrap_defrag_threshold_megabytes;

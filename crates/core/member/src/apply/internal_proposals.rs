@@ -19,7 +19,7 @@ use crate::message::RaftRequest;
 /// The purpose of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum InternalProposal {
-    /// Publishes name and client URLs, after each start.
+    /// Publishes this member's name and client URLs to the cluster. The member proposes this every time it starts.
     Attributes,
     /// Sets the cluster version.
     ClusterVersion(Version),
@@ -118,8 +118,8 @@ impl InternalProposals {
         self.pending.retain(|_, (proposal, _)| proposal != unwanted);
     }
 
-    /// The number of proposals under way. It is small, except that each renewal of a lease may need a
-    /// [`InternalProposal::ClearCheckpoint`].
+    /// The number of proposals in flight. This is normally small, but it can grow because each lease renewal may need
+    /// its own [`InternalProposal::ClearCheckpoint`].
     pub(super) fn len(&self) -> usize {
         self.pending.len()
     }

@@ -326,7 +326,7 @@ fn downgrade_target(text: &str) -> Result<Version, Status> {
     version_monitor::parse_downgrade_target(text).ok_or(error::WRONG_DOWNGRADE_VERSION_FORMAT)
 }
 
-/// Formats an alarm as Go prints the message. Before 3.7, the text ends with a space.
+/// Formats an alarm the way Go prints an `AlarmMember` protobuf message. Before etcd 3.7, the text ends with a space.
 fn alarm_text(alarm: &AlarmMember, line: ReleaseLine) -> String {
     let mut text = String::new();
     if alarm.member_id != 0 {

@@ -192,7 +192,7 @@ impl From<Bytes> for Frame {
     }
 }
 
-/// The messages of a stream for its client.
+/// The result of polling a stream: the messages that are ready to be sent to its client.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StreamPoll {
     /// Messages, oldest first.
@@ -227,7 +227,7 @@ pub struct FrontendConfig {
     pub member_id: MemberId,
     /// The index of this front thread.
     pub slot: usize,
-    /// Unix milliseconds at the start of the process.
+    /// The time at which the process started, in milliseconds since the Unix epoch.
     pub start_unix_ms: u64,
     /// `--max-request-bytes`.
     pub request_bytes_max: usize,
@@ -269,7 +269,7 @@ struct PendingRequest {
     started: Instant,
     /// When the request times out, and with which error.
     deadline: Option<(Instant, Status)>,
-    /// Whether the request was proposed, so that the reply comes from consensus.
+    /// Whether the request has been proposed to raft, in which case its reply depends on the outcome of that proposal.
     proposed: bool,
     admission: Option<write_queue::Admission>,
     queued_read: Option<Arc<linearizable::QueuedRead>>,
@@ -287,10 +287,11 @@ enum WaitFor {
     Compacted { given_up: Option<(Instant, Status)> },
     /// The proposal of a NOSPACE alarm. The write that triggered it is refused once the alarm has been raised.
     NoSpaceAlarm,
-    /// A read that is waiting for its index to be applied, or for a job. The last field is the client's deadline.
+    /// The progress of a read: either its read index being applied, or its background job finishing. The last field is
+    /// the client's deadline.
     Read(linearizable::Read, Caller, pieces::Recipient, Option<Instant>),
-    /// A [`FrontendEvent::Lease`]. If the client requests the keys, `keys_for` is the user, who must be allowed to read
-    /// them.
+    /// A [`FrontendEvent::Lease`]. If the client has asked for the lease's keys, `keys_for` holds its user, who must
+    /// have permission to read them.
     Lease {
         lease: LeaseId,
         keys_for: Option<Caller>,
@@ -303,7 +304,8 @@ enum WaitFor {
     RenewedForPeer { lease: LeaseId },
     /// A [`FrontendEvent::Lease`] that answers a TTL query forwarded by another member.
     LeaseForPeer { lease: LeaseId },
-    /// The promotion of a learner. For a client, the request is forwarded if another member leads.
+    /// The promotion of a learner. If the request came from a client and another member is the leader, the request is
+    /// forwarded to that member.
     Promoted(member_calls::Promotion),
     /// A [`FrontendEvent::Pinned`], which provides the data file for a `Hash` call.
     PinnedForHash(Caller),
@@ -311,7 +313,8 @@ enum WaitFor {
     PinnedForStream(Caller),
     /// The computation of a hash.
     Hash,
-    /// The entry that enables or cancels a downgrade. The response reports `before`, the earlier cluster version.
+    /// The raft entry that enables or cancels a downgrade. `before` is the cluster version before that entry, which the
+    /// response reports.
     Downgrade { before: Option<Version> },
     /// The addition of a member.
     Added { member: Box<api::etcdserverpb::Member> },
@@ -319,7 +322,8 @@ enum WaitFor {
     Leader { to: MemberId },
     /// The raft entry that grants the auth token which this request carries.
     Grant(Box<identity::Postponed>),
-    /// The entries that were committed when the call arrived, since they may have changed the caller's permissions.
+    /// The application of all entries that were already committed when the call arrived. We wait for them because they
+    /// may change the caller's permissions.
     CurrentUsers(Box<identity::Postponed>),
     /// A job that works on a password or a token.
     PasswordRequest(Box<auth_calls::PasswordRequest>),
@@ -388,20 +392,20 @@ pub struct Frontend {
     granted: Vec<u64>,
     verified: identity::VerifiedTokens,
     passwords: password_queue::PasswordQueue,
-    /// The auth state (enabled, revision) at the last check of the watchers' permissions.
+    /// Whether authentication was enabled, and the auth revision, when we last checked the watchers' permissions.
     checked_at: (bool, u64),
 }
 
 /// The leader, as far as this frontend knows.
 #[derive(Debug, Default)]
 struct Leader {
-    /// When this frontend noticed the present leader.
+    /// The time at which this frontend first learned of the current leader.
     elected_at: Option<Instant>,
     next_check: Instant,
     absent_checks: u32,
     /// The number of open streams that require a leader.
     required_by: usize,
-    /// Leadership transfers that clients wait for.
+    /// The request IDs of the leadership transfers that clients are waiting for.
     transfers: BTreeSet<u64>,
 }
 
@@ -464,7 +468,7 @@ impl Frontend {
         self.writes.window_cost = cost;
     }
 
-    /// Replaces the limit for the unsent watch responses of a connection, for the simulation.
+    /// Overrides the limit on the size of a connection's unsent watch responses. This is meant for the simulation.
     pub fn set_watch_bytes_max(&mut self, bytes: usize) {
         self.hub.set_connection_bytes_max(bytes);
     }
@@ -699,7 +703,8 @@ impl Frontend {
         }
     }
 
-    /// Converts the error of a read for the client. An error that is not the client's fault stops the member.
+    /// Converts a read's error into the status that the client receives. A storage failure also stops the member,
+    /// unless the client simply asked for a compacted or future revision.
     fn client_result<T>(&mut self, result: Result<T, impl Into<Failure>>) -> Result<T, Status> {
         result.map_err(|error| match error.into() {
             Failure::Store(mvcc::Error::Compacted) => error::COMPACTED,
@@ -930,8 +935,8 @@ impl Frontend {
         self.repeat_read_index();
     }
 
-    /// Ends the streams that require a leader after three election timeouts without one (etcd: v3rpc/interceptor.go,
-    /// monitorLeader).
+    /// If there has been no leader for three election timeouts, ends the streams that require one (etcd:
+    /// v3rpc/interceptor.go, monitorLeader).
     fn check_leader(&mut self) {
         if self.now < self.leader.next_check {
             return;

@@ -20,17 +20,17 @@ pub enum PeerRequest {
     /// A client request that the other member has forwarded because it believes this member is the leader. The response
     /// is a `LeaseKeepAliveResponse`, `LeaseTimeToLiveResponse` or `MemberPromoteResponse`.
     Leader(LeaderRequest),
-    /// The hash of the store up to a revision: `HashKVResponse`.
+    /// Asks for the hash of the store up to a revision. The response is a `HashKVResponse`.
     HashKv {
         /// 0 means the newest revision.
         revision: Revision,
     },
-    /// Whether a downgrade is under way: `true` or `false`.
+    /// Asks whether a downgrade is in progress. The response is `true` or `false`.
     DowngradeEnabled,
 }
 
 impl Frontend {
-    /// Answers another member. The call ends at the deadline of `context`.
+    /// Handles a request from another member. The request times out at the deadline in `context`.
     pub fn peer_call(
         &mut self,
         token: Token,

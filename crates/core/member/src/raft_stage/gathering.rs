@@ -17,8 +17,8 @@ use crate::message::{RaftRequest, ToRaft};
 const UNCOMMITTED_MIN: u64 = 4;
 /// A commit is fast if it takes less than this.
 const FAST_COMMIT: Duration = Duration::from_millis(1);
-/// After a fast commit, the leader may gather proposals for this long. A single fast commit is enough to show that the
-/// disks and the network are fast.
+/// How long after a fast commit the leader still assumes that commits are fast, and so may gather proposals into
+/// batches. A single fast commit is enough to show that the disks and the network are fast.
 const FAST_COMMIT_VALIDITY: Duration = Duration::from_millis(250);
 /// The leader stops gathering proposals if a commit takes longer than this. We notice that when the next input arrives,
 /// which is at the next tick at the latest.
@@ -71,7 +71,8 @@ impl Gathering {
         !self.proposals.is_empty()
     }
 
-    /// Ends the measurement of a commit time if its entry is committed.
+    /// Checks whether the entry that we are timing has been committed. If so, ends the measurement and records whether
+    /// the commit was fast.
     fn measure(&mut self, log: Option<LeaderLog>, now: Instant) {
         let Some(log) = log else {
             self.measured = None;
@@ -101,7 +102,8 @@ fn is_proposal(input: &ToRaft) -> bool {
     }
 }
 
-/// Whether an input may be handled ahead of gathered proposals, because it only serves reads or earlier entries.
+/// Whether an input may be handled ahead of the gathered proposals. That is the case if it only concerns reads, or
+/// entries that are already in the log.
 fn may_overtake(input: &ToRaft) -> bool {
     match input {
         ToRaft::Persisted { .. } | ToRaft::Applied { .. } => true,

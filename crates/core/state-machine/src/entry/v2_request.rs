@@ -91,7 +91,8 @@ mod tests {
     use super::super::decode;
     use super::*;
 
-    /// A request as etcd 3.5.33 encodes it: with all scalars and strings, even if they are empty.
+    /// Encodes a v2 request the way etcd 3.5.33 does, which writes every number and string field even if it is zero or
+    /// empty.
     fn logged(id: u8, method: &str, path: &str, val: &str) -> Bytes {
         let mut data = vec![0x08, id];
         for (key, text) in [(0x12, method), (0x1a, path), (0x22, val)] {

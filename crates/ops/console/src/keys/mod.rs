@@ -1,7 +1,7 @@
 //! The API calls behind the Keys, Watch and Leases pages.
 //!
-//! The handlers read keys only through [`store::Store`], which checks permissions and masks values. They need no
-//! quorum, except for changes and for the remaining time of leases.
+//! The handlers read keys only through [`store::Store`], which checks permissions and masks values. They work without a
+//! quorum, except when they make a change or look up a lease's remaining time.
 
 pub(crate) mod edit;
 pub(crate) mod history;

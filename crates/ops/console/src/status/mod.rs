@@ -44,7 +44,8 @@ pub(crate) struct EventsRequest {
     limit: Option<usize>,
 }
 
-/// Picks the named fields from the cached survey, which all open consoles share, and refreshes it if it is too old.
+/// Returns the named fields of the survey of all members. The survey is cached and shared by all open consoles, and is
+/// repeated first if the cached one is too old.
 fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
     let mut cached = lock(&context.state.survey);
     cached.take_if(|(ended, _)| ended.elapsed() >= CACHE_AGE_MAX);

@@ -15,9 +15,9 @@ use crate::observation::{Health, Member, Observation};
 pub enum Step {
     /// Send this request, and observe again.
     Change(Change),
-    /// Observe again. The text is the reason.
+    /// Wait, and then observe again. The text says why we have to wait.
     Wait(String),
-    /// Stop. The text has the reason and the operator's next step.
+    /// Give up. The text explains why, and tells the operator what to do next.
     Refuse(String),
     /// The goal is reached. This is the ID of the new member.
     Done(MemberId),
@@ -81,7 +81,7 @@ pub struct Joiner<'a> {
 }
 
 impl Joiner<'_> {
-    /// The next step. [`Step::Done`] has the ID with which the server starts.
+    /// Returns the next step in joining the cluster. [`Step::Done`] carries the member ID that the server starts with.
     pub fn next(&self, cluster: &Observation) -> Step {
         let members = || cluster.members.iter();
         if let Some(listed) = members().find(|member| member.has_any_of(self.peer_urls)) {
@@ -121,8 +121,8 @@ impl Joiner<'_> {
     /// The next step when `listed`, an entry in the member list, already has one of this server's peer URLs.
     fn succeed(&self, cluster: &Observation, listed: &Member) -> Step {
         let urls = listed.peer_urls.join(",");
-        // An open port doesn't mean that the listed member is running if the port is ours. This server has already
-        // bound its ports, so it accepts the connections at its own URLs.
+        // An open port normally suggests that the listed member is running. But this server has already bound its
+        // ports, so if the URL leads to us, it was our own listener that accepted the connection.
         let is_own_port = matches!(listed.health, Health::Listening(_))
             && (listed.has_any_of(self.verified_urls) || !listed.has_started());
         if !listed.is_down() && !is_own_port {
@@ -162,8 +162,8 @@ impl Joiner<'_> {
         ))
     }
 
-    /// Refuses to join if another member already has this server's name. The settings may have been copied from that
-    /// member, so an equal name doesn't prove that this server is meant to replace it.
+    /// Refuses to join if another member already has this server's name. A matching name doesn't prove that this server
+    /// is meant to replace that member, because the operator may simply have copied that member's settings.
     fn refuse_name(&self, cluster: &Observation, leaving: Option<&Member>) -> Option<Step> {
         let stays = |member: &&Member| leaving.is_none_or(|leaving| leaving.id != member.id);
         let other = cluster
@@ -311,8 +311,9 @@ impl Replacement {
         )))
     }
 
-    /// The clean-up after a replacement has timed out, which is to remove a learner that never started. A learner that
-    /// has started is left alone, because it may be receiving a large snapshot or be about to promote itself.
+    /// Returns the change that cleans up after a replacement has timed out: removing the new learner if it never
+    /// started. A learner that has started is left alone, because it may be receiving a large snapshot or be about to
+    /// promote itself.
     pub fn undo(&self, cluster: &Observation) -> Option<Change> {
         let new = self.successor(cluster)?;
         (new.is_learner && !new.has_started() && new.is_down()).then_some(Change::Remove(new.id))
@@ -362,7 +363,7 @@ fn wait_for_quorum(cluster: &Observation) -> Option<Step> {
     })
 }
 
-/// The member with a name or ID. It is an error if there are several.
+/// Finds the member whose name or ID is `text`. Fails if several members match.
 fn only_one<'a>(members: impl Iterator<Item = &'a Member>, text: &str) -> Result<Option<&'a Member>, String> {
     let mut found = members.filter(|member| member.is_called(text));
     match (found.next(), found.next()) {

@@ -76,7 +76,7 @@ const PAGE_KEYS: i64 = 1000;
 /// How often the number of changes is printed.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
 
-/// The TLS flags for the destination.
+/// Reads the TLS settings for the destination cluster from the `--dest-*` flags.
 fn of_destination(parsed: &Parsed) -> Security {
     let text = |name: &str| parsed.text(name).to_string();
     Security {
@@ -193,7 +193,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// The range of the prefix. An empty prefix stands for all keys.
+    /// Returns the key and the range end that select all keys with the prefix. An empty prefix selects all keys.
     fn range(&self) -> (Vec<u8>, Vec<u8>) {
         match self.prefix {
             [] => (vec![0], vec![0]),

@@ -236,7 +236,8 @@ impl Session<'_> {
         if !page.is_ok() {
             let error = &response["error"];
             let text = format!("{} {}", plain(&error["message"]), plain(&error["detail"]));
-            // Drop the position in the request's JSON, which means nothing to a user who typed flags.
+            // Strip the line and column from a JSON parsing error. They refer to the request that we built, and mean
+            // nothing to a user who only typed flags.
             let text = text.split(" at line ").next().unwrap_or_default();
             return Err(Failure::new(EXIT_ERROR, text.trim_end()));
         }

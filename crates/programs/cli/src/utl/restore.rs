@@ -195,7 +195,7 @@ fn remove_made(plan: &Plan, had_dir: bool) {
     }
 }
 
-/// The checked values of the flags.
+/// The settings for a restore, derived from the command-line flags after validating them.
 struct Plan {
     data_dir: PathBuf,
     wal_dir: PathBuf,
@@ -354,7 +354,8 @@ pub(crate) fn copy_verified(source: &Path, target: &Path, skip_check: bool) -> R
     to.sync_all().map_err(of_target)
 }
 
-/// Checks that a snapshot is complete and matches its digest. A data file has no digest, and passes.
+/// Checks that a snapshot is complete and matches its digest. A plain copy of a data file has no digest, so it always
+/// passes this check.
 pub(super) fn verify(source: &Path, file: &SnapshotFile) -> Result<(), Failure> {
     let of_source = |error| Failure::of_file(source, &error);
     let mut from = File::open(&file.path).map_err(of_source)?;
@@ -386,7 +387,8 @@ fn without_digest(subject: &str, file: &SnapshotFile) -> Failure {
     }
 }
 
-/// Passes the content of a file to `write`, and compares it with the digest at its end, if there is one.
+/// Passes the content of a file to `write`. If the file ends with a SHA-256 digest, verifies the content against that
+/// digest, unless `skip_check` is set.
 fn copy_content(
     source: &Path,
     from: &mut File,

@@ -7,8 +7,8 @@
 use backup::{Archive, Error, Inventory};
 use doctor::{EarlierData, OtherCluster};
 
-/// The maximum number of other clusters to examine. Each one costs a few requests, and if many clusters share the
-/// target, one of them probably has nothing to do with us anyway.
+/// The maximum number of other clusters to examine. Each one costs a few requests. Besides, if many clusters share the
+/// backup target, the ones that we find are probably unrelated to ours.
 const CLUSTERS_MAX: usize = 16;
 
 /// Finds the cluster in the backup target that is most likely our own under a former ID, and returns the newest state

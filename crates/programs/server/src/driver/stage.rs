@@ -17,7 +17,7 @@ pub struct Stage<S, M> {
     queue: Mutex<Vec<M>>,
     /// The queue has messages that must be handled now.
     ready: AtomicBool,
-    /// Set while a thread is running the stage, and also until the stage is installed.
+    /// Set while a thread is running the stage. It also starts out set, and stays so until `install` is called.
     busy: AtomicBool,
     body: Mutex<Body<S, M>>,
 }

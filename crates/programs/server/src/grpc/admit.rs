@@ -86,7 +86,7 @@ impl Refusal {
     }
 }
 
-/// Reads the headers of a request that arrived at `now`.
+/// Decides from a request's headers whether to admit it as a gRPC call. `now` is the time at which it arrived.
 pub(super) fn admit(
     head: &Head,
     policy: &ConnectionPolicy,

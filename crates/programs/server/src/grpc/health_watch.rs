@@ -12,7 +12,7 @@ use crate::services::health::respond;
 /// How often we check the health status for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A `Watch` call after its first response.
+/// The state of a gRPC health `Watch` call whose first response has already been sent.
 pub(super) struct HealthWatch {
     request: Bytes,
     last: Bytes,

@@ -30,8 +30,8 @@ impl Inbound {
         self.poll_next(cx)
     }
 
-    /// Returns the next bytes of the body, or `None` at the end. Flow control then lets the client send the same number
-    /// of bytes again.
+    /// Returns the next bytes of the body, or `None` at the end. Taking them frees the same amount of flow-control
+    /// window, so that the client can send more.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, String>>> {
         match self {
             Inbound::Fed(messages) => messages.poll_recv(cx).map(|bytes| bytes.map(Ok)),

@@ -1,5 +1,5 @@
-//! Serves `/console/` on client URLs, and reports for other members' consoles on peer URLs. This module only reads the
-//! request and enforces size limits. Routing and access control are in the `console` crate.
+//! Serves `/console/` on client URLs. On peer URLs, it serves the reports that other members' consoles ask for. This
+//! module only reads the request and enforces size limits. Routing and access control are in the `console` crate.
 
 use std::future::poll_fn;
 use std::rc::Rc;

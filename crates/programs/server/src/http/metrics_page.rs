@@ -201,7 +201,7 @@ fn write_leases(text: &mut Text, common: &Common) {
 
 fn write_calls(text: &mut Text, metrics: &Metrics) {
     let fronts = &metrics.fronts;
-    // RangeStream exists only since 3.7. On older releases its counters stay at 0.
+    // `RangeStream` was added in etcd 3.7. When we emulate an older release, its counters stay at 0.
     let routes: Vec<(usize, String)> = (0..ROUTES)
         .filter(|number| *number < ROUTES_SHOWN || sum(fronts, |front| &front.calls[*number].started) > 0)
         .map(|number| (number, labels(route_of(number))))

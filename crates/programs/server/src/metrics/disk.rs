@@ -51,7 +51,7 @@ impl DiskMetrics {
     }
 }
 
-/// Wraps a disk and measures it.
+/// Wraps a disk and measures how long its writes and syncs take.
 pub struct MeasuredDisk {
     disk: Arc<dyn Disk>,
     metrics: Arc<Metrics>,

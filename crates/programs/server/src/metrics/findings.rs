@@ -9,7 +9,8 @@ use tokio::sync::watch;
 
 use super::single_run::SingleRun;
 
-/// The state of `/doctor` and of `mainstay_doctor_findings`.
+/// The state of the doctor's checks, whose results are served at `/doctor` and in the `mainstay_doctor_findings`
+/// metric.
 #[derive(Debug, Default)]
 pub struct Findings {
     /// `None` until the checks have run once.

@@ -1,4 +1,4 @@
-//! Tests that a client's trace context reaches an OpenTelemetry collector in the server's spans.
+//! Tests that the spans which the server sends to an OpenTelemetry collector carry the client's trace context.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};

@@ -55,8 +55,8 @@ pub fn stream(snapshot: &Snapshot) -> Vec<u8> {
     bytes
 }
 
-/// Asserts that `before`, an earlier stream of `snapshot`, and a fresh stream are both valid files with the same
-/// content. Their free pages may differ.
+/// `before` holds the bytes from streaming `snapshot` earlier. Streams `snapshot` again, and asserts that both results
+/// are valid files with the same content. Their free pages may differ.
 pub fn assert_reachable_unchanged(snapshot: &Snapshot, before: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
     let mut dumps = Vec::new();

@@ -1,5 +1,5 @@
-//! Compares our responses to unusual requests and on watch streams with responses recorded from etcd 3.7.1 by its Go
-//! client. IDs and terms are 0 in the recordings.
+//! Compares our responses with those of etcd 3.7.1, which were recorded with its Go client. The recordings cover
+//! unusual requests and watch streams. IDs and terms are 0 in them.
 
 use api::etcdserverpb::PutRequest;
 use types::{LeaseId, MemberId, Term};

@@ -25,8 +25,8 @@ impl Recovery<'_> {
         if !self.seen.local.has_damaged_data_file || self.seen.backup_is_selected {
             return Ok(false);
         }
-        // Look for running members first. If another cluster has replaced this member's cluster, we must not rebuild
-        // the member, because it must never start again.
+        // Look for running members first. If a new cluster has replaced the one that this member belonged to, the
+        // member must never start again, so we must not rebuild it.
         self.probe();
         if matches!(self.seen.check_stopped(), Err(Refusal::OtherCluster(_))) {
             return Ok(false);
@@ -47,8 +47,8 @@ impl Recovery<'_> {
                     lost.start()
                 ),
             );
-            // The rebuilt member would have lost log entries, so we only continue if it is the cluster's only member.
-            // Otherwise it could vote for a leader that lacks those entries.
+            // After the rebuild, this member would be missing log entries, so we only continue if it is the cluster's
+            // only member. In a larger cluster, it could vote for a leader that lacks those entries.
             self.dirs.add_members_in_wal(&mut self.seen.members)?;
             if self
                 .seen

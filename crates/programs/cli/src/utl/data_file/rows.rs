@@ -22,7 +22,7 @@ pub(super) fn buckets(parsed: &Parsed) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A cursor over the keys of a nested bucket.
+/// Returns a cursor over the keys of a bucket. `names` is the path to that bucket, starting with a top-level bucket.
 fn find(db: &Db, names: &[String]) -> Result<Cursor, Failure> {
     let mut cursor = db.snapshot().top(Wait::Block);
     for name in names {
@@ -74,7 +74,7 @@ pub(super) fn get(parsed: &Parsed) -> Result<(), Failure> {
     }
 }
 
-/// Decodes hexadecimal digits. The errors are those of Go.
+/// Decodes hexadecimal digits. The error messages match those of Go's `encoding/hex`.
 fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
     if let Some(wrong) = text.bytes().find(|byte| !byte.is_ascii_hexdigit()) {
         let shown = char::from(wrong);

@@ -1,4 +1,5 @@
-//! The commands `bbolt surgery`: each changes a few pages in a copy of a data file. The file itself stays as it is.
+//! The `bbolt surgery` commands. Each one changes a few pages in a copy of a data file, and never modifies the
+//! original.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -167,7 +168,7 @@ fn on_copy<T>(
     changed
 }
 
-/// The value of a flag for a page number.
+/// Returns the value of the flag `name` as a page number.
 fn page_number(parsed: &Parsed, name: &str) -> Result<u64, Failure> {
     u64::try_from(parsed.int(name)).map_err(|_| failed(format!("--{name} must not be negative")))
 }

@@ -28,7 +28,8 @@ async fn check_read(members: &Members, member: &mut FakeMember) {
     assert_eq!(read.count, 7);
 }
 
-/// Backpressure from a slow client makes the proxy stop reading the member's response.
+/// When a client is slow, the proxy stops reading the member's response to that client. This must not stall other
+/// calls.
 #[test]
 fn a_response_that_is_not_read_stalls_no_other_call() {
     run(async {

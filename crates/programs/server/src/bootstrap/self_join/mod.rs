@@ -47,7 +47,8 @@ pub struct SelfJoin<'a> {
 impl SelfJoin<'_> {
     /// Takes the place of [`super::before_opening`] if `--join` is set.
     ///
-    /// # Errors If the join can't succeed until the operator changes a setting.
+    /// # Errors
+    /// Fails if the join can't succeed until the operator changes a setting.
     pub fn before_opening(&self, config: &mut Config) -> Result<(), StartError> {
         if config.force_new_cluster {
             // `--force-new-cluster` overrides `--join`. If there is no WAL to recover from, the error is reported when
@@ -77,8 +78,8 @@ impl SelfJoin<'_> {
         Ok(())
     }
 
-    /// Adds this member to the cluster's member list, and stores the cluster in `config`. The data directory, the peer
-    /// certificates and the version are checked before the first membership change.
+    /// Adds this member to the cluster's member list, and stores the cluster's ID and members in `config`. The data
+    /// directory, the peer certificates and the version are checked before the first membership change.
     fn join(&self, config: &mut Config) -> Result<(), StartError> {
         member::check_empty(self.disk, config, self.log)?;
         let endpoints = &self.given.join.endpoints;
@@ -109,8 +110,9 @@ impl SelfJoin<'_> {
         }
     }
 
-    /// Chooses the release line of a member that was stopped before it received the cluster version. Falling back to
-    /// the default release line could upgrade the cluster by accident.
+    /// Asks the cluster for its version, and chooses the release line to match. This is for a member that joined but
+    /// was stopped before it learned the cluster version. Falling back to the default release line could upgrade the
+    /// cluster by accident.
     fn resume(&self, config: &mut Config) -> Result<(), StartError> {
         let mut session = Session::new(self.given, self.given.join.endpoints.clone(), self.log)?;
         let (start, once) = (Instant::now(), Once::new(self.log));

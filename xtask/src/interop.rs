@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::peers::{self, CURRENT_LINE, LINES, NEXT_LINE};
 use crate::{cargo_test, clients, console, release_binary, root, run, run_selected};
 
-/// The black-box tests of the quick form: swapping binaries and mixed clusters, with etcd 3.7.
+/// The black-box tests that `--quick` runs. They cover binary swaps and mixed clusters, with etcd 3.7 only.
 const QUICK: &[&str] = &[
     "swap::etcd_3_7",
     "rolling::clients_do_not_notice_replaced_members_of_3_7",
@@ -100,7 +100,7 @@ pub fn archive(minutes: u32) -> Result<(), String> {
 
 /// Runs the long differential test of our Raft core against both versions of etcd's Raft library.
 pub fn oracle(steps: u64, first_seed: u64) -> Result<(), String> {
-    /// Each seed is one cluster with its own settings.
+    /// How many steps to run with each seed. Each seed creates a new cluster with its own settings.
     const STEPS_PER_SEED: u64 = 10_000;
     let mut tests = cargo_test(&["--test=raft", "--", "--ignored", "--nocapture"]);
     tests

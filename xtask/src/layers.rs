@@ -19,10 +19,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The only permitted exception, needed because the peer protocol carries Raft messages.
+/// The only dependency that may break the layering. `rafthttp` needs `raft` because the peer protocol carries Raft
+/// messages.
 const EXCEPTION: (&str, &str) = ("rafthttp", "raft");
 
-/// `member` is large and changes often, so below `programs` only these crates may depend on it.
+/// The only crates outside the `programs` layer that may depend on `member`. We keep this list short because `member`
+/// is large and changes often.
 const MEMBER_USERS: &[&str] = &["console", "usage-stats"];
 
 /// A crate below `crates`.
@@ -71,7 +73,7 @@ fn dependencies(manifest: &str) -> impl Iterator<Item = &str> {
     let tables = manifest.split("\n[").filter_map(|table| table.split_once("]\n"));
     tables
         .filter(|(header, _)| header.contains("dependencies") && !header.contains("dev-dependencies"))
-        // `[dependencies.name]` has the name in its header.
+        // A table of the form `[dependencies.name]` has the dependency's name in its header.
         .flat_map(|(header, body)| body.lines().chain(header.rsplit('.').next()))
         .filter_map(|line| line.split(['.', ' ', '=']).next())
 }

@@ -31,7 +31,7 @@ impl RaftStatus {
         MemberId(self.leader.load(Ordering::Acquire))
     }
 
-    /// The latest term that this member saw started by a leadership transfer, or 0 if there is none.
+    /// The latest term that began with a leadership transfer, as far as this member knows, or 0 if there is none.
     pub fn transfer_term(&self) -> Term {
         Term(self.transfer_term.load(Ordering::Acquire))
     }
@@ -77,7 +77,7 @@ impl RaftStatus {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// The term or the leader has changed.
+    /// Records the current term and leader. Call this when either has changed.
     pub fn set_leader(&self, term: Term, leader: MemberId) {
         self.term.store(term.0, Ordering::Release);
         self.leader.store(leader.0, Ordering::Release);
@@ -99,7 +99,7 @@ impl RaftStatus {
         self.committed.store(index.0, Ordering::Release);
     }
 
-    /// Whether this member is a learner.
+    /// Records whether this member is a learner.
     pub fn set_learner(&self, learner: bool) {
         self.learner.store(learner, Ordering::Release);
     }
@@ -110,17 +110,17 @@ impl RaftStatus {
         self.data_file_full.store(data_file, Ordering::Release);
     }
 
-    /// Whether a WAL write or sync is blocked.
+    /// Records whether a WAL write or sync is blocked.
     pub fn set_wal_stalled(&self, stuck: bool) {
         self.wal_stalled.store(stuck, Ordering::Release);
     }
 
-    /// Whether a commit of the data file is blocked.
+    /// Records whether a commit of the data file is blocked.
     pub fn set_data_file_stalled(&self, stalled: bool) {
         self.data_file_stalled.store(stalled, Ordering::Release);
     }
 
-    /// Nothing is acknowledged from now on.
+    /// Marks the member as stopped. It acknowledges no requests from now on.
     pub fn set_stopped(&self) {
         self.stopped.store(true, Ordering::Release);
     }

@@ -13,7 +13,8 @@ use std::time::Duration;
 use api::clock::Instant;
 use bytes::Bytes;
 
-/// Expired tokens are swept once the count reaches this minimum and has doubled since the last sweep.
+/// Expired tokens are removed whenever the number of tokens has doubled since the last sweep, but only if there are at
+/// least this many.
 const SWEEP_MIN: usize = 1024;
 
 /// The granted tokens. The apply stage writes them, and all front threads read them.
@@ -32,7 +33,7 @@ struct Granted {
 #[derive(Debug)]
 struct Grant {
     user: Bytes,
-    /// Milliseconds since the start of the process.
+    /// When the token expires, in milliseconds since the start of the process.
     expires_ms: AtomicU64,
 }
 
@@ -49,7 +50,7 @@ impl Tokens {
         millis(now + self.ttl)
     }
 
-    /// The user may use this token from now on.
+    /// Makes `token` a valid token for `user`.
     pub fn grant(&self, user: Bytes, token: String, now: Instant) {
         let mut granted = self.granted.write().unwrap_or_else(PoisonError::into_inner);
         if granted.by_text.len() >= granted.sweep_at.max(SWEEP_MIN) {
@@ -72,7 +73,8 @@ impl Tokens {
         }
     }
 
-    /// The user to whom the token was granted, unless it has expired.
+    /// Returns the token's user and extends the token's lifetime. Returns `None` if the token is unknown or has
+    /// expired.
     pub fn use_token(&self, token: &str, now: Instant) -> Option<Bytes> {
         let granted = self.granted.read().unwrap_or_else(PoisonError::into_inner);
         let grant = granted.by_text.get(token)?;

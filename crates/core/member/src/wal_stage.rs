@@ -26,7 +26,7 @@ use crate::peer;
 use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
 
-/// How long to wait before the next attempt on a full disk.
+/// How long to wait before retrying a write that failed because the disk was full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
 /// How long to wait before trying again after failing to create a segment or a spare segment.
@@ -41,35 +41,37 @@ pub struct WalStage {
     wal_dir: PathBuf,
     snap_dir: PathBuf,
     shared: Arc<Shared>,
-    /// `None` after the stop or a failure. From then on, nothing is acknowledged.
+    /// `None` once the stage has stopped or failed. From then on, no write is acknowledged.
     wal: Option<Wal>,
     /// Batches that a full disk has refused, in order.
     refused: VecDeque<SaveBatch>,
-    /// The next attempt; `Some` while the disk is full.
+    /// When to retry the refused batches. `Some` only while the disk is full.
     retry_at: Option<Instant>,
     /// Set at shutdown: the deadline until which a leader keeps waiting for disk space so that it can transfer
     /// leadership.
     stopping: Option<Instant>,
-    /// Whether a job creates a spare segment.
+    /// Whether a background job is currently creating a spare segment, which is a preallocated file for the next
+    /// segment.
     spare_in_progress: bool,
-    /// No spare segment is created before this moment.
+    /// The earliest time at which we may create a spare segment.
     spare_at: Instant,
-    /// No new segment is begun before this moment.
+    /// The earliest time at which we may start a new WAL segment.
     segment_at: Instant,
-    /// When to check that the segments are in place, unless a sync does so first.
+    /// When to next check that the WAL's segment files haven't been moved or deleted. Each sync does this check too.
     check_at: Instant,
     failures: Failures,
-    /// The number of the last write that was appended and is not synced yet.
+    /// The sequence number of the last write that has been appended but not yet synced.
     unsynced: Option<u64>,
-    /// Messages that leave after the sync.
+    /// Peer messages to send after the next sync.
     messages: Vec<raft::Message>,
-    /// A snapshot that is installed after the sync.
+    /// A snapshot from the leader, to be passed on for installation after the next sync.
     snapshot: Option<Box<raft::Snapshot>>,
     /// The index of the newest snapshot that the leader has sent.
     received: LogIndex,
 }
 
-/// Which failures have already been logged. These actions are retried often, so each logs only once until it succeeds.
+/// Records which failures have already been logged. The failing actions are retried often, so we log a failure once and
+/// then stay quiet until that action has succeeded.
 #[derive(Debug, Default)]
 struct Failures {
     segment: bool,
@@ -149,7 +151,8 @@ impl WalStage {
         self.retry_at.into_iter().chain(check_at).min()
     }
 
-    /// Ends the member if a restart would not find the segments that it writes to. Returns `false` in that case.
+    /// Stops the member if its WAL segments have been moved or deleted, since a restart would not find them. Returns
+    /// `false` in that case.
     fn check_in_place(&mut self, now: Instant, router: &dyn Router) -> bool {
         self.check_at = now + PLACE_CHECK_EVERY;
         let Some(Err(error)) = self.wal.as_mut().map(Wal::check_in_place) else {
@@ -189,16 +192,16 @@ impl WalStage {
         }
     }
 
-    /// Whether a stopping member should give up waiting for disk space. Only a leader that has someone to hand over to
-    /// keeps waiting, and only until `until`.
+    /// Whether a member that is shutting down should give up waiting for disk space. Only a leader that could hand over
+    /// to another member keeps waiting, and only up to the time in `until`.
     fn gives_up(&self, until: Instant, now: Instant) -> bool {
         let leads = self.shared.raft_status.leader() == self.shared.member_id;
         let is_alone = self.shared.cluster_info().members.len() < 2;
         !leads || is_alone || now >= until
     }
 
-    /// Closes the WAL without the batches that a full disk refuses. They were never acknowledged, because they were not
-    /// synced.
+    /// Closes the WAL and drops the batches that couldn't be written because the disk is full. They were never
+    /// acknowledged, because they were not synced.
     fn give_up(&mut self, router: &dyn Router) {
         router.log(
             LogLine::warn("stopping without space for the log; the refused writes were never acknowledged")
@@ -208,7 +211,8 @@ impl WalStage {
         self.stop(router);
     }
 
-    /// Appends a batch. Returns it if the disk is full.
+    /// Appends a batch. If the disk is full or we are out of file descriptors, returns the batch as the error so that
+    /// it can be retried.
     fn append(&mut self, mut batch: SaveBatch, router: &dyn Router) -> Result<(), SaveBatch> {
         if let Some(snapshot) = &batch.snapshot {
             match self.save_received(snapshot, batch.hard_state.as_ref()) {
@@ -294,8 +298,8 @@ impl WalStage {
         }
     }
 
-    /// Writes the snapshot file and WAL record for a received snapshot, ahead of any entries that follow it. Its data
-    /// file is already on disk under a separate name, where a restart from this record will find it.
+    /// Writes the snapshot file and WAL record for a snapshot from the leader, before any entries that follow it. The
+    /// snapshot's data file is already on disk under a separate name, so a restart from this record can find it.
     fn save_received(
         &mut self,
         snapshot: &raft::Snapshot,
@@ -324,8 +328,9 @@ impl WalStage {
             conf_state: Some(conf_state),
         })?;
         failpoint!("raftAfterSaveSnap");
-        // Persist the hard state as well. On restart, a snapshot record beyond the commit index is ignored, and the
-        // entries after it would then look like a gap: the member would refuse to start.
+        // Persist the hard state too, because it has the new commit index. A restart ignores a snapshot record that is
+        // beyond the commit index. The entries after the snapshot would then seem to follow a gap, and the member would
+        // refuse to start.
         wal.append(hard_state, &[])?;
         wal.sync()
     }
@@ -344,7 +349,7 @@ impl WalStage {
                 router.log(LogLine::info("created a new WAL segment"));
             }
             Err(error) if error.is_poison() => return self.fail(&error, router),
-            // The old segment continues to grow. A later batch tries again.
+            // Keep appending to the old segment for now. We try to start a new segment again after a later batch.
             Err(error) => {
                 self.segment_at = now + SPARE_RETRY;
                 warn_once(&mut self.failures.segment, router, || {
@@ -389,9 +394,10 @@ impl WalStage {
         if self.wal.is_none() {
             return;
         }
-        // Refuse a snapshot that a restart could not use. If a newer snapshot has been received, the WAL continues from
-        // there, and starting from this record would hit a gap. If the WAL's commit index is lower (because a full disk
-        // refused the update), a restart would ignore this record although the older files were gone.
+        // Refuse a snapshot that a restart could not use, which can happen in two ways. If we have received a newer
+        // snapshot, the WAL continues from that one, so replaying from this snapshot would hit a gap. And if a full
+        // disk has kept the WAL's commit index below this snapshot, a restart would ignore the snapshot, even though we
+        // had deleted the older files.
         let commit = self
             .wal
             .as_ref()
@@ -450,7 +456,8 @@ impl WalStage {
         Ok(())
     }
 
-    /// A received snapshot is installed, so older files are no longer needed.
+    /// Releases the files older than the snapshot at `index`. Called once that snapshot, received from the leader, has
+    /// been installed, because the older files are then no longer needed.
     fn release(&mut self, index: LogIndex, router: &dyn Router) {
         let Some(wal) = &mut self.wal else { return };
         invariant!(
@@ -465,7 +472,8 @@ impl WalStage {
     }
 
     fn stop(&mut self, router: &dyn Router) {
-        // If a full disk has refused the last sync, its acknowledgements must never be sent.
+        // Drop everything that isn't synced. If the last sync failed on a full disk, the acknowledgements that were
+        // waiting for it must never be sent.
         self.forget();
         let Some(wal) = self.wal.take() else { return };
         match wal.close() {
@@ -521,7 +529,8 @@ mod tests {
     use api::auth::NoSecrets;
     use types::{MemberId, Term};
 
-    /// Keeps the messages to the apply stage and to other members, the fatal errors, and the number of reported stops.
+    /// A router that records the messages to the apply stage and to other members, the fatal errors, and the number of
+    /// reported stops.
     #[derive(Default)]
     struct Kept {
         to_apply: RefCell<Vec<ToApply>>,
@@ -600,7 +609,8 @@ mod tests {
     #[test]
     fn a_snapshot_is_installed_only_after_the_wal_can_start_from_it() {
         let mut refused = 0;
-        // The WAL holds back a new commit index until the sync, but not a new term.
+        // Try with and without a new term, because the WAL writes a new term at once but defers a new commit index
+        // until the sync.
         for (term, step) in (1..20).flat_map(|step| [(0, step), (2, step)]) {
             let disk = MemDisk::new();
             let mut persist = persist(&disk);
@@ -634,7 +644,8 @@ mod tests {
                     "step {step}"
                 );
             }
-            // After a failed sync, the content of the disk is unknown.
+            // If the injected error hit a sync, the member must stop, because the content of the disk is then unknown.
+            // Otherwise the snapshot must be installed.
             let ended = router.errors.borrow();
             assert!(ended.iter().all(|fatal| fatal.reason.contains("a sync failed")));
             assert_eq!(
@@ -690,7 +701,7 @@ mod tests {
     /// Power fails while a snapshot and the first entries after it are written.
     #[test]
     fn the_wal_opens_after_a_power_failure_at_any_write_of_a_received_snapshot() {
-        // Larger than one write of a device.
+        // Make the entries larger than one disk sector, so that a power failure can tear them.
         let large = |index| wal::Entry {
             data: vec![7; 700].into(),
             ..entry(index)
@@ -741,7 +752,8 @@ mod tests {
         ));
     }
 
-    /// A WAL of two entries on a full disk. Entries 3 and 4 are refused; 4 must not be written without 3.
+    /// Returns a WAL stage that has written entries 1 and 2 before its disk filled up. Entries 3 and 4 were refused and
+    /// are waiting, and 4 must not be written without 3.
     fn full(disk: &MemDisk, router: &Kept) -> WalStage {
         let mut persist = persist(disk);
         let own = vec![entry(1), entry(2)];
@@ -783,7 +795,8 @@ mod tests {
         }
     }
 
-    /// Whichever writes find the disk full, a follower that stops acknowledges only entries that survive a power failure.
+    /// A follower that is shutting down must acknowledge only entries that survive a power failure, no matter at which
+    /// write the disk fills up.
     #[test]
     fn a_stop_on_a_full_disk_acknowledges_nothing_that_is_not_synced() {
         for room in 0..4 {
@@ -799,7 +812,8 @@ mod tests {
                 MemberId(1),
                 Term(2),
             ));
-            // The new commit index is deferred, so the sync has to write before it syncs.
+            // The WAL defers writing the new commit index until the sync, so the sync includes a write that can find
+            // the disk full.
             let mut inputs = vec![ToWal::Save(append), batch(1, Vec::new(), None), ToWal::Stop];
             persist.handle(&mut inputs, Instant::default(), &router);
             assert!(
@@ -857,7 +871,8 @@ mod tests {
         }
     }
 
-    /// The member created its own snapshot file while a newer snapshot of the leader was being received.
+    /// Covers the case where the member creates its own snapshot file while it is receiving a newer snapshot from the
+    /// leader.
     #[test]
     fn a_snapshot_older_than_a_received_one_is_refused() {
         let disk = MemDisk::new();

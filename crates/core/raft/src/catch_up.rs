@@ -22,8 +22,8 @@ use crate::output::{CatchUpRead, PeerState, Role};
 const CATCH_UP_INFLIGHT_MAX: usize = 4;
 
 impl Raft {
-    /// Enables catch-up reads. After each [`Raft::poll`] the caller must then call [`Raft::take_catch_up_reads`], and
-    /// answer each read by [`Raft::catch_up_read_done`].
+    /// Enables catch-up reads. From then on, the caller must call [`Raft::take_catch_up_reads`] after each
+    /// [`Raft::poll`], and pass the result of each read to [`Raft::catch_up_read_done`].
     pub fn enable_catch_up_reads(&mut self) {
         self.catch_up_enabled = true;
     }
@@ -87,7 +87,7 @@ impl Raft {
         }
         let is_busy = peer.state == PeerState::Replicate && peer.inflights.len() >= CATCH_UP_INFLIGHT_MAX;
         if is_busy && even_empty {
-            // Send an empty append, whose response will reveal it if all the in-flight messages were lost.
+            // Send an append without entries. If all in-flight messages were lost, the follower's response tells us so.
             self.send_entries(position, self.term, Vec::new());
             self.peers[position].paused = true;
             return true;

@@ -13,7 +13,8 @@ pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 2;
 pub struct Config {
     /// The ID of this member; never [`MemberId::NONE`].
     pub id: MemberId,
-    /// The election timeout in ticks. A member campaigns after a random `n` to `2n - 1` ticks without a leader.
+    /// The election timeout in ticks. If this is `n`, a member campaigns after a random number of ticks without a
+    /// leader, between `n` and `2n - 1`.
     pub election_ticks: u32,
     /// The number of ticks between two heartbeats of a leader; less than `election_ticks`.
     pub heartbeat_ticks: u32,
@@ -87,8 +88,8 @@ impl Config {
     }
 }
 
-/// The longest election timeout, which is one day at a tick per millisecond. The limit keeps tick arithmetic from
-/// overflowing.
+/// The longest allowed election timeout, in ticks. With a tick of one millisecond, this is one day. The limit keeps
+/// tick arithmetic from overflowing.
 const ELECTION_TICKS_MAX: u32 = 86_400_000;
 
 /// The state that a member finds on its disk when it starts. All fields are zero for a member that joins a running
@@ -108,23 +109,26 @@ const ELECTION_TICKS_MAX: u32 = 86_400_000;
 /// is n.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
-    /// The term, vote and commit index. A crash may have left two of them too low, so they are corrected:
+    /// The term, vote and commit index. A crash may have left the commit index or the term too low, so both are
+    /// corrected on startup.
     ///
-    /// - The commit index is raised to `applied` and to the snapshot's index, since applied entries must be committed.
-    ///   It can lag because a change to it alone doesn't trigger a sync.
-    /// - The term is raised to the last entry's term, since a crash can keep a write's entries but lose its hard state.
-    ///   The member can't have sent a vote in that term, because votes are only sent after the hard state is synced.
+    /// The commit index is raised to `applied` and to the snapshot's index, since applied entries must be committed. It
+    /// can lag because the WAL isn't synced when only the commit index changes.
+    ///
+    /// The term is raised to the last entry's term, since a crash can keep a write's entries but lose its hard state.
+    /// The member can't have sent a vote in that term, because votes are only sent after the hard state is synced.
     pub hard_state: HardState,
-    /// The membership at the snapshot or at the consistent index; see above.
+    /// The membership at the point from which the member restarts: either the snapshot, or the last entry applied to
+    /// the data file.
     pub conf_state: ConfState,
-    /// The index of the snapshot that the entries continue.
+    /// The index of the snapshot. `entries` starts right after it.
     pub snapshot_index: LogIndex,
     /// The term of the entry at `snapshot_index`.
     pub snapshot_term: Term,
     /// The entries after the snapshot, without a gap. All of them are durable.
     pub entries: Vec<Entry>,
-    /// The last applied entry. Only later entries are delivered as committed. A value below `snapshot_index` is raised
-    /// to it.
+    /// The index of the last applied entry. Only later entries are delivered as committed. If this is below
+    /// `snapshot_index`, we use `snapshot_index` instead.
     pub applied: LogIndex,
 }
 
@@ -154,7 +158,8 @@ impl Restored {
             }
             (index, term) = (entry.index, entry.term);
         }
-        // A raft log may have grown beyond the limit for numbers from peers, so twice that limit is accepted.
+        // Indexes and terms from peers are limited to `NUMBER_MAX`, but the log can keep growing from there. We
+        // therefore accept up to twice that limit from our own disk.
         let term = term.max(self.hard_state.term);
         if index.0.max(term.0) > NUMBER_MAX * 2 {
             return refuse(format!("entry {index} or term {term} is out of range"));

@@ -32,7 +32,7 @@ pub struct Raft {
     /// this index are ignored.
     pub(crate) members_index: LogIndex,
 
-    /// Ticks since the last election timeout, or since the last message of the leader.
+    /// The number of ticks since the last election timeout, or since the last message from the leader.
     pub(crate) election_elapsed: u32,
     pub(crate) heartbeat_elapsed: u32,
     /// The election timeout with its jitter. Drawn again with each change of role or term.
@@ -41,8 +41,8 @@ pub struct Raft {
 
     /// The member that leadership is being transferred to.
     pub(crate) transferee: MemberId,
-    /// The highest index at which there may be a membership change. The next change must wait until this index is
-    /// applied.
+    /// An upper bound on the index of the last membership change in the log. The leader accepts no new membership
+    /// change until this index has been applied.
     pub(crate) pending_conf_index: LogIndex,
     /// The total size of the uncommitted proposals that this leader has accepted in its term.
     pub(crate) uncommitted_bytes: u64,
@@ -50,10 +50,11 @@ pub struct Raft {
     /// A reusable buffer that saves [`Raft::reached`] from allocating.
     pub(crate) scratch: Vec<u64>,
 
-    /// Messages to send. `true` means that the message waits for the disk; see [`Raft::send_durably`].
+    /// Outgoing messages, each with a flag that says whether it must be held back until the WAL is synced (see
+    /// [`Raft::send_durably`]).
     pub(crate) messages: Vec<(Message, bool)>,
     pub(crate) read_states: Vec<ReadState>,
-    /// Whether the caller does catch-up reads.
+    /// Whether the caller supports catch-up reads, which fetch entries from the WAL for a follower that lags behind.
     pub(crate) catch_up_enabled: bool,
     /// The catch-up reads that the caller has not taken yet.
     pub(crate) catch_up_reads: Vec<CatchUpRead>,
@@ -155,8 +156,8 @@ impl Raft {
         self.check();
     }
 
-    /// Handles a message of another member. An error that is not [`Error::is_fatal`] means that the message was
-    /// ignored.
+    /// Handles a message from another member. If it returns an error that is not fatal (see [`Error::is_fatal`]), the
+    /// message was ignored.
     pub fn step(&mut self, message: Message) -> Result<(), Error> {
         let result = self.handle(message);
         self.check();
@@ -164,7 +165,8 @@ impl Raft {
     }
 
     /// Starts an election without waiting for the election timeout. A lone voter becomes leader as soon as its vote is
-    /// durable. Does nothing on a leader or a learner, or while committed membership changes are not applied.
+    /// durable. Does nothing on a leader or a learner, or while any committed membership change is still waiting to be
+    /// applied.
     pub fn campaign(&mut self) {
         self.hup(false);
         self.check();
@@ -216,7 +218,7 @@ impl Raft {
             .then(|| self.log.commit())
     }
 
-    /// Reports that all writes up to this number ([`Output::write`]) are durable.
+    /// Reports that the WAL write numbered `write` ([`Output::write`]) and all earlier writes are durable.
     pub fn persisted(&mut self, write: u64) {
         if let Some(term) = self.log.persisted(write) {
             self.durable_term = term;
@@ -423,7 +425,8 @@ impl Raft {
         voters.next().is_some_and(|peer| peer.id == self.config.id) && voters.next().is_none()
     }
 
-    /// The highest value of `number` that a quorum has reached.
+    /// The highest value that a quorum of voters has reached, where `number` gives each voter's value. For example,
+    /// this finds the highest index that a quorum has stored.
     pub(crate) fn reached(&mut self, number: impl Fn(&Progress) -> u64) -> u64 {
         self.scratch.clear();
         self.scratch
@@ -431,7 +434,7 @@ impl Raft {
         crate::quorum::reached(&mut self.scratch)
     }
 
-    /// Draws a new election timeout between n and 2n - 1 ticks.
+    /// Picks a new random election timeout between n and 2n - 1 ticks, where n is `config.election_ticks`.
     pub(crate) fn draw_election_timeout(&mut self) {
         self.election_timeout = self.config.election_ticks + self.jitter.below(self.config.election_ticks);
     }
@@ -464,7 +467,7 @@ impl Raft {
         self.messages.push((message, true));
     }
 
-    /// A new message of this member, in its term.
+    /// Creates a message from this member, with its current term.
     pub(crate) fn message(&self, kind: MessageKind, to: MemberId) -> Message {
         Message::new(kind, to, self.config.id, self.term)
     }
@@ -517,7 +520,8 @@ impl Raft {
     }
 }
 
-/// Neither term nor commit index ever decreases, and a vote is never changed.
+/// Asserts that a new hard state is a valid successor: the term and commit index must not decrease, and a vote must not
+/// change within a term.
 fn check_successor(before: HardState, after: HardState) {
     let keeps_vote = before.vote == MemberId::NONE || before.vote == after.vote || before.term < after.term;
     invariant!(

@@ -39,7 +39,7 @@ impl EntryKind {
 /// One entry of the raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
-    /// Whether the entry has data of the application or a membership change.
+    /// Whether the entry holds application data or a membership change.
     pub kind: EntryKind,
     /// The term of the leader that appended it; 0 while it is a forwarded proposal.
     pub term: Term,
@@ -50,7 +50,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The size that counts against size limits: the size in protobuf, as Go computes it.
+    /// The entry's size when encoded as protobuf, computed as in etcd's Go library. Size limits are checked against
+    /// this value.
     pub fn encoded_bytes(&self) -> u64 {
         let field = |number: u64| if number == 0 { 0 } else { 1 + varint_bytes(number) };
         let data = self.data.len() as u64;
@@ -73,13 +74,14 @@ fn varint_bytes(number: u64) -> u64 {
 pub struct HardState {
     /// The latest term that the member has seen.
     pub term: Term,
-    /// The member that it voted for in that term, or [`MemberId::NONE`].
+    /// The candidate that this member voted for in `term`, or [`MemberId::NONE`].
     pub vote: MemberId,
     /// The commit index. The stored value may lag, because a change to it alone doesn't trigger a sync.
     pub commit: LogIndex,
 }
 
-/// The membership as of some entry (raftpb.ConfState). Lists that this crate makes are sorted and have no duplicates.
+/// The cluster's membership as of a particular log entry (raftpb.ConfState). When this crate builds one, its lists are
+/// sorted and have no duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfState {
     /// The IDs of the members that vote.
@@ -106,7 +108,7 @@ impl ConfState {
     }
 }
 
-/// The kind of a membership change (raftpb.ConfChangeType, with its numbers).
+/// The kind of a membership change. The variants have the same numeric values as in `raftpb.ConfChangeType`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ConfChangeKind {
     /// Adds a voter, or promotes a learner to a voter.
@@ -114,7 +116,8 @@ pub enum ConfChangeKind {
     AddNode,
     /// Removes the member.
     RemoveNode,
-    /// Changes what the application knows of the member, such as its URLs. The core does nothing.
+    /// Updates a member's details, such as its URLs. Only the application stores those, so this crate ignores the
+    /// change.
     UpdateNode,
     /// Adds a learner, or demotes a voter to a learner.
     AddLearnerNode,
@@ -157,27 +160,29 @@ pub struct Snapshot {
     pub term: Term,
     /// The membership after that entry.
     pub conf_state: ConfState,
-    /// Data of the application, which the core only carries.
+    /// Application data, which this crate passes on without interpreting it.
     pub data: Bytes,
 }
 
-/// The kinds of messages between members. [`MessageKind::wire`] gives the numbers of raftpb.MessageType. Go's local
-/// kinds (hup, beat, storage threads and others) are method calls here.
+/// The kinds of messages between members. [`MessageKind::wire`] gives their numbers in raftpb.MessageType. etcd's Go
+/// library also has message types that never leave a member, such as `MsgHup` and `MsgBeat`, for which we use method
+/// calls instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MessageKind {
     /// A proposal that a follower forwards to the leader. It has no term, and its entries have neither term nor index.
     Propose,
     /// Entries that follow the entry (`index`, `log_term`), and the leader's commit index.
     Append,
-    /// Confirms that the raft logs agree up to `index`, or rejects the entries with a hint where the logs may agree.
+    /// Confirms that the follower's log matches the leader's up to `index`, or rejects the entries. A rejection
+    /// includes a hint about the last index at which the logs may still agree.
     AppendResponse,
     /// Asks for a vote in `term`. The last entry of the candidate is (`index`, `log_term`).
     Vote,
     /// Grants or rejects a vote.
     VoteResponse,
-    /// A snapshot, because the leader no longer has the entries that the follower lacks.
+    /// Carries a snapshot, which the leader sends when it no longer has the entries that the follower lacks.
     Snapshot,
-    /// Shows that the leader is alive. The response must return `context`.
+    /// Tells a follower that the leader is alive. The follower must copy `context` into its response.
     Heartbeat,
     /// Answers [`MessageKind::Heartbeat`].
     HeartbeatResponse,
@@ -254,7 +259,8 @@ impl MessageKind {
         }
     }
 
-    /// The kind with this number on the wire; `None` for local kinds and unknown numbers, which must be dropped.
+    /// The kind with this number on the wire. Returns `None` if the number is unknown or belongs to a type that is
+    /// never sent between members, in which case the message must be dropped.
     pub fn from_wire(number: u64) -> Option<MessageKind> {
         MessageKind::ALL
             .into_iter()
@@ -285,13 +291,14 @@ pub struct Message {
     pub from: MemberId,
     /// The sender's term. In a vote request it is the election's term, and in proposals and read requests it is 0.
     pub term: Term,
-    /// The term of the entry at `index`; in a rejected append the term of the entry at `reject_hint`.
+    /// The term of the entry at `index`. In a response that rejects an append, it is the term of the entry at
+    /// `reject_hint` instead.
     pub log_term: Term,
     /// An index in the raft log. See [`MessageKind`] for its meaning.
     pub index: LogIndex,
     /// The entries to append or to propose, or one entry with the context of a read.
     pub entries: Vec<Entry>,
-    /// The commit index that the receiver may take over.
+    /// The index up to which the receiver may treat its log as committed.
     pub commit: LogIndex,
     /// The snapshot in a [`MessageKind::Snapshot`] message. The core only fills in the lowest acceptable index and its
     /// term. The caller must replace this with a real snapshot at that index or later.
@@ -300,7 +307,8 @@ pub struct Message {
     pub reject: bool,
     /// In a rejected append, the last index at which the two raft logs may still agree.
     pub reject_hint: LogIndex,
-    /// The context of heartbeats and their responses, and of votes that a leadership transfer asks for.
+    /// Opaque bytes that a follower copies from a heartbeat into its response. In a vote request, they mark the
+    /// election as part of a leadership transfer.
     pub context: Bytes,
 }
 

@@ -14,7 +14,7 @@ use crate::output::PeerState;
 pub(crate) struct Progress {
     pub(crate) id: MemberId,
     pub(crate) learner: bool,
-    /// The last entry that is known to be durable on the member, and the same as the leader's.
+    /// The last index up to which the member's log is known to be durable and to match the leader's.
     pub(crate) matched: LogIndex,
     /// The index of the next entry to send. Invariant: `matched < next`.
     pub(crate) next: LogIndex,
@@ -25,16 +25,16 @@ pub(crate) struct Progress {
     pub(crate) pending_snapshot: LogIndex,
     /// The index of the last snapshot that was sent. Entries after it may come from the WAL; see `catch_up`.
     pub(crate) catch_up_from: Option<LogIndex>,
-    /// A catch-up read for the entries after this index is under way.
+    /// While a WAL read for this member is in progress, the index just before the first entry being read.
     pub(crate) reading_after: Option<LogIndex>,
     /// Whether the member has responded since the last check for a quorum.
     pub(crate) recent_active: bool,
-    /// Whether appends wait for a response of the member.
+    /// Whether further append messages are held back until the member responds.
     pub(crate) paused: bool,
     pub(crate) inflights: Inflights,
     /// The member's vote in the current election, if it has answered.
     pub(crate) vote: Option<bool>,
-    /// The newest read request that the member has confirmed in this term.
+    /// The sequence number of the newest read request for which the member has confirmed our leadership in this term.
     pub(crate) read_ack: u64,
 }
 
@@ -80,7 +80,8 @@ impl Progress {
         self.inflights.clear();
     }
 
-    /// Switches to probing: one message at a time. If a snapshot has arrived, probing starts after it.
+    /// Switches to the probe state, in which we send one append message at a time. If the member has just received a
+    /// snapshot, probing starts after the snapshot's index.
     pub(crate) fn become_probe(&mut self) {
         let after_snapshot = self.pending_snapshot;
         self.enter(PeerState::Probe);
@@ -88,7 +89,7 @@ impl Progress {
         self.sent_commit = self.sent_commit.min(self.next - 1);
     }
 
-    /// Switches to replicating without waiting for responses.
+    /// Switches to the replicate state, in which we send append messages without waiting for each response.
     pub(crate) fn become_replicate(&mut self) {
         self.enter(PeerState::Replicate);
         self.next = self.matched + 1;
@@ -120,13 +121,13 @@ impl Progress {
         }
     }
 
-    /// Whether the member could commit more entries if it got this commit index now.
+    /// Whether sending the commit index `commit` now would let the member commit more of the entries that it was sent.
     pub(crate) fn can_bump_commit(&self, commit: LogIndex) -> bool {
         commit > self.sent_commit && self.sent_commit < self.next - 1
     }
 
-    /// Records that a message with this commit index was sent. The index may be lower than the last one, because a
-    /// heartbeat carries only what the member is known to have.
+    /// Records the commit index that was just sent to the member. It may be lower than the previously sent value,
+    /// because a heartbeat's commit index is capped at the last entry that the member is known to have.
     pub(crate) fn sent_commit(&mut self, commit: LogIndex) {
         self.sent_commit = commit;
     }
@@ -163,7 +164,7 @@ impl Progress {
         true
     }
 
-    /// Whether no entries may be sent now.
+    /// Whether sending entries to this member is currently paused.
     pub(crate) fn is_paused(&self) -> bool {
         self.state == PeerState::Snapshot || self.paused
     }
@@ -194,7 +195,7 @@ impl Inflights {
         self.bytes += bytes;
     }
 
-    /// Removes the messages up to this index, which the member has confirmed.
+    /// Removes the in-flight messages that end at or before `index`, because the member has acknowledged them.
     pub(crate) fn free_to(&mut self, index: LogIndex) {
         while let Some(&(last, bytes)) = self.window.front() {
             if last > index {

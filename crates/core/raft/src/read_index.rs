@@ -43,7 +43,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Starts the reads that waited for the first commit of the term.
+    /// Starts confirming the read requests that were held back until this leader had committed an entry in its term.
     pub(crate) fn release_reads(&mut self) {
         let held = self.reads.take_awaiting_commit();
         if held.is_empty() {
@@ -68,8 +68,8 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to all members, whose responses confirm that this member is still the leader. Its own
-    /// confirmation counts at once.
+    /// Sends a heartbeat to all members, whose responses confirm that this member is still the leader. The leader
+    /// counts its own confirmation immediately.
     fn confirm_round(&mut self) {
         let Some(newest) = self.reads.newest() else { return };
         if let Some(position) = self.position(self.config.id) {

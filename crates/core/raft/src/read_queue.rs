@@ -17,14 +17,15 @@ use types::{LogIndex, MemberId};
 pub(crate) struct ReadRequest {
     /// The member that asked: this one, or a follower that forwarded the request.
     pub(crate) from: MemberId,
-    /// The context that the response returns.
+    /// Opaque bytes from the requester, which are sent back in the response.
     pub(crate) context: Bytes,
 }
 
 /// The read requests received during one term as leader.
 #[derive(Debug, Default)]
 pub(crate) struct ReadQueue {
-    /// Requests that came before the first commit of the term. Until then, the leader does not know the commit index.
+    /// Requests that arrived before this leader committed an entry in its term. They have to wait, because until then
+    /// its commit index may be out of date.
     awaiting_commit: Vec<ReadRequest>,
     /// Requests that wait for a quorum, each with its read index.
     awaiting_quorum: VecDeque<(ReadRequest, LogIndex)>,
@@ -61,7 +62,8 @@ impl ReadQueue {
         (!self.awaiting_quorum.is_empty()).then(|| self.confirmed + self.awaiting_quorum.len() as u64)
     }
 
-    /// The context of a heartbeat: the number of the newest request, or nothing.
+    /// The context to attach to a heartbeat: the number of the newest read request that is waiting for a quorum. It is
+    /// empty if no request is waiting.
     pub(crate) fn heartbeat_context(&self) -> Bytes {
         self.newest()
             .map_or_else(Bytes::new, |number| Bytes::copy_from_slice(&number.to_le_bytes()))
@@ -74,7 +76,8 @@ impl ReadQueue {
         (number <= self.confirmed + self.awaiting_quorum.len() as u64).then_some(number)
     }
 
-    /// Takes the next request that is confirmed, if a quorum has confirmed all requests up to `number`.
+    /// Removes and returns the oldest waiting request if its sequence number is at most `number`, the newest request
+    /// that a quorum has confirmed.
     pub(crate) fn pop_confirmed(&mut self, number: u64) -> Option<(ReadRequest, LogIndex)> {
         if self.confirmed >= number {
             return None;

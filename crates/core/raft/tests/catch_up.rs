@@ -1,5 +1,6 @@
-//! Catch-up reads: a follower that was sent a snapshot gets the entries that were written during the transfer from the
-//! leader's WAL. It gets another snapshot only if the WAL no longer has them.
+//! Tests catch-up reads. After a follower has received a snapshot, it still needs the entries that were written during
+//! the transfer, and the leader reads those from its WAL. The follower gets another snapshot only if the WAL no longer
+//! has them.
 
 use bytes::Bytes;
 use raft::{CatchUpRead, ConfState, Config, Entry, Message, MessageKind, Raft, Restored};
@@ -69,7 +70,7 @@ impl Leader {
         self.settle();
     }
 
-    /// Answers the catch-up read with the entries up to this index.
+    /// Completes the leader's pending catch-up read, by giving it the entries from `disk` up to index `upto`.
     fn fetch(&mut self, upto: u64) -> CatchUpRead {
         let wanted = self.raft.take_catch_up_reads();
         assert_eq!(wanted.len(), 1, "{wanted:?}");
@@ -96,7 +97,8 @@ fn behind_a_snapshot() -> Leader {
     let mut leader = Leader::new();
     leader.write_to(10);
     leader.sent();
-    // The in-flight messages are lost, and the entries that the learner needs are compacted.
+    // Make the learner reject the appends until the leader has backed up to entries that are already compacted, which
+    // forces it to send a snapshot.
     leader.hear(leader.raft.last_index().0, true);
     leader.hear(0, true);
     leader.raft.report_unreachable(MemberId(2));
@@ -146,7 +148,7 @@ fn catch_up_reads_end_where_the_entries_in_memory_begin() {
     assert!(leader.raft.needs_catch_up_reads(MemberId(2)));
     leader.fetch(28);
     assert!(!leader.raft.needs_catch_up_reads(MemberId(2)));
-    // Entries that were lost on the way are needed again.
+    // The learner rejects an append because earlier messages were lost, so the leader has to read from the WAL again.
     leader.hear(20, true);
     assert!(leader.raft.needs_catch_up_reads(MemberId(2)));
     let newer = incoming(MessageKind::Heartbeat, leader.raft.term() + 1);
@@ -170,7 +172,7 @@ fn lost_catch_up_entries_are_sent_again() {
     leader.raft.step(heard).unwrap();
     leader.settle();
     assert_eq!(leader.sent(), [(MessageKind::Append, 14, vec![])]);
-    // The empty message is not repeated with each proposal.
+    // The leader has already sent an empty append to detect the loss, and must not send another for every new proposal.
     leader.write_to(31);
     assert_eq!(leader.sent(), []);
     leader.hear(14, true);
@@ -242,7 +244,8 @@ fn a_new_leader_waits_briefly_for_an_entry_of_its_term_before_it_sends_a_snapsho
         .unwrap();
     leader.settle();
     leader.hear(10, true);
-    // The first entry cannot be committed without this follower.
+    // The new leader delays the snapshot until its first entry is applied, but it can't commit that entry without this
+    // follower. After `ticks` ticks it must send the snapshot anyway.
     for _ in 0..ticks {
         assert!(leader.sent().iter().all(|sent| sent.0 != MessageKind::Snapshot));
         leader.raft.tick();

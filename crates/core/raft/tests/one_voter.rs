@@ -40,7 +40,8 @@ fn entry(term: u64, index: u64, data: &'static str) -> Entry {
     }
 }
 
-/// Polls until there is no more work, and syncs and applies at once. Returns the committed entries.
+/// Polls until there is no more work, immediately reporting each write as durable and each committed entry as applied.
+/// Returns the committed entries.
 fn settle(raft: &mut Raft) -> Vec<Entry> {
     let mut committed = Vec::new();
     while let Some(output) = raft.poll() {
@@ -228,10 +229,11 @@ fn a_lone_voter_is_elected_within_two_election_timeouts() {
 #[test]
 fn a_member_restarts_from_the_snapshot_or_from_the_data_file() {
     let log = || vec![entry(1, 1, ""), entry(1, 2, "a"), entry(2, 3, "b")];
-    // From the snapshot: all entries after it come out again.
+    // When restarting from the snapshot, all entries after it are delivered for applying again.
     let mut raft = lone(state(2, 1, 3), log(), 0);
     assert_eq!(settle(&mut raft).len(), 3);
-    // From the data file, whose consistent index may be ahead of the commit index in the WAL.
+    // When restarting from the data file, its applied index may be ahead of the commit index in the WAL, so the commit
+    // index is raised to match.
     let mut raft = lone(state(2, 1, 1), log(), 3);
     assert_eq!(raft.commit_index(), LogIndex(3));
     let output = raft.poll().unwrap();

@@ -59,7 +59,8 @@ use crate::go::text::{entries_text, ids, is_promise, message_text, normalize, st
 use crate::go::{self, Go, ReleaseLine};
 use crate::harness::{Disk, Node, Restart, decode_change, encode_change};
 
-/// The situations that each run must reach. The long form reaches them millions of times.
+/// The situations that every run must encounter, or the test wouldn't cover enough. The long run (`cargo xtask oracle`)
+/// encounters them millions of times.
 const WANTED: [&str; 27] = [
     "add learner",
     "add voter",
@@ -97,13 +98,14 @@ struct Pair {
     rng: Rng,
     go: Go,
     nodes: BTreeMap<MemberId, Node>,
-    /// The last entry that Go has handed out to be applied, by member.
+    /// For each member, the index of the last entry that the Go implementation has handed out to be applied.
     handed: BTreeMap<MemberId, LogIndex>,
     network: Vec<Message>,
     /// Pairs (from, to) whose messages are lost.
     cut: BTreeSet<(MemberId, MemberId)>,
     slow_disks: bool,
-    /// Whether the cluster may shrink to one voter. Then there are no reads.
+    /// Whether the cluster may shrink to one voter. Such runs send no reads, because a lone voter handles them
+    /// differently in Go.
     lone: bool,
     changes: bool,
     /// The IDs of members that were ever removed.
@@ -196,7 +198,7 @@ impl Pair {
         self.nodes.get_mut(&id).unwrap()
     }
 
-    /// Starts both cores from the state on our disk.
+    /// Starts member `id` in both raft implementations, ours and Go's, from the state on the member's simulated disk.
     fn start(&mut self, id: MemberId) {
         let how = if self.rng.bool() {
             Restart::FromSnapshot
@@ -249,7 +251,8 @@ impl Pair {
         let (state, index) = handed.rsplit_once(' ').unwrap();
         self.handed.insert(id, LogIndex(index.parse().unwrap()));
         *handed = state.to_owned();
-        // Leave responses to forwarded reads alone, since only a leader's own answers can differ in timing.
+        // Go's raft 3.6 may answer reads later than we do, so allow for that. Skip this when the command delivers a
+        // read index response (type 16) to a follower, because only the leader's timing can differ.
         let raft = self.nodes[&id].raft.as_ref().unwrap();
         if self.line == ReleaseLine::V3_6 && !command.starts_with(&format!("step {id:?} 16 ")) {
             self.old_reads.answers(raft, &mut own, &mut other);
@@ -522,7 +525,7 @@ impl Pair {
             6..=8 => (ConfChangeKind::RemoveNode, old),
             9 => (ConfChangeKind::AddNode, gone),
             10 => (ConfChangeKind::AddLearnerNode, gone),
-            // etcd never demotes a voter.
+            // This may demote a voter to a learner, which etcd itself never does.
             11 => (ConfChangeKind::AddLearnerNode, old),
             12 => (ConfChangeKind::AddNode, Some(MemberId::NONE)),
             _ => (ConfChangeKind::UpdateNode, old),
@@ -544,7 +547,7 @@ impl Pair {
         MemberId(self.rng.u64(1..=self.last_id()))
     }
 
-    /// A random member, preferably a leader.
+    /// Picks a random member, with a bias towards leaders.
     fn pick_member(&mut self) -> MemberId {
         let leader = |node: &&Node| node.soft_state.role == Role::Leader;
         let leaders: Vec<MemberId> = self.nodes.values().filter(leader).map(Node::id).collect();
@@ -594,7 +597,7 @@ impl Pair {
             }
             991 => self.split(),
             992..=995 => self.cut.clear(),
-            // Stop removed members as etcd does, or a removed leader would keep leading.
+            // Restart a removed member. etcd stops such members, and without that a removed leader would keep leading.
             996..=999 => {
                 let gone =
                     |node: &&Node| !node.app.members.contains(node.id()) && node.app.index > LogIndex::ZERO;

@@ -44,7 +44,7 @@ pub struct Reply {
 /// The event after which a reply may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReplyAfter {
-    /// The entry is applied and published.
+    /// The reply can be sent once the entry has been applied and its effects are visible to readers.
     #[default]
     Apply,
     /// The compaction up to this revision is finished and committed to the data file (a physical compaction).
@@ -57,15 +57,15 @@ pub enum ReplyAfter {
 #[derive(Debug, Clone, PartialEq)]
 #[allow(missing_docs)]
 pub enum Effect {
-    /// The first entry of a term was applied. Its leader now knows all entries that were committed before, and becomes
-    /// responsible for the expiry of leases (`Lessor::promote`).
+    /// The first entry of a term was applied, so the new leader has applied everything that earlier leaders committed.
+    /// It can now take over the job of expiring leases (`Lessor::promote`).
     TermStarted {
         term: Term,
     },
     /// Pass this membership change to `raft.apply_conf_change`. A refused change is passed on too, with node ID 0,
     /// because otherwise raft would never accept another change.
     ConfChange(raftpb::ConfChange),
-    /// The members, their URLs or names, the cluster version or a downgrade have changed.
+    /// Something has changed in the member list, a member's URLs or name, the cluster version or the downgrade state.
     MembershipChanged(Arc<Membership>),
     /// This member was removed from the cluster. It must stop, but only after the other members have had time to
     /// receive the entry.
@@ -104,7 +104,7 @@ pub enum Effect {
     /// The remaining TTL of a lease was recorded.
     LeaseCheckpointed {
         id: LeaseId,
-        /// In seconds. 0 clears the recorded value.
+        /// The remaining TTL in seconds. 0 clears the recorded value.
         remaining: i64,
     },
     /// A compaction was scheduled. Run the compaction job of the store, in bounded batches.

@@ -24,8 +24,8 @@ use prost_types::{FileDescriptorSet, field_descriptor_proto::Type};
 use crate::request::InternalRequest;
 use crate::wire::put_message;
 
-/// The maximum nesting of txns: twice what etcd's decoder accepts since 3.7. Checking and executing such a txn needs
-/// more than the usual stack; see [`APPLY_STACK_BYTES`].
+/// The maximum nesting depth of transactions, which is twice the limit of etcd 3.7's decoder. A transaction this deep
+/// needs a larger stack than usual; see [`APPLY_STACK_BYTES`].
 const TXN_DEPTH_MAX: usize = 10_000;
 
 /// The stack size, in bytes, that a thread needs to apply entries. It is large because nested transactions are checked,
@@ -95,7 +95,7 @@ impl<'a> Level<'a> {
         Level { rest, txn, op }
     }
 
-    /// Reads one field of the current operation, or else of the txn.
+    /// Reads the next field of the operation that is being decoded or, between operations, of the transaction itself.
     fn step(&mut self) -> Result<Step<'a>, String> {
         if let Some(op) = &mut self.op {
             if let Some(field) = op.rest.next() {
@@ -132,8 +132,8 @@ impl<'a> Level<'a> {
 }
 
 impl<'a> Op<'a> {
-    /// Reads one field of an operation. As in a protobuf oneof, a repeat of the same request type is merged, and a
-    /// different type replaces it.
+    /// Reads one field of an operation. As in a protobuf oneof, a second request of the same type is merged into the
+    /// first, while a request of a different type replaces the first.
     fn read(&mut self, field: (u32, Payload<'a>)) -> Result<Step<'a>, String> {
         let (number, Payload::Bytes(bytes)) = field else {
             return Ok(Step::Stay);
@@ -174,7 +174,7 @@ fn delete_of(delete: DeleteRangeRequest, bytes: &[u8]) -> Result<Request, String
     Ok(Request::RequestDeleteRange(delete))
 }
 
-/// Merges the valid fields of encoded bytes into a message.
+/// Decodes the valid fields in `data`, and merges them into `message`. `name` is the message's protobuf type name.
 fn merge<M: Message>(name: &str, mut message: M, data: &[u8]) -> Result<M, String> {
     let mut clean = Vec::with_capacity(data.len());
     keep_known(&format!(".etcdserverpb.{name}"), data, &mut clean)?;
@@ -285,7 +285,8 @@ impl<'a> Walk<'a> {
         Some((number, Payload::Other))
     }
 
-    /// The number and wire type of a field. An invalid number is returned as 0, which no message has.
+    /// Reads a field's key, and returns its field number and wire type. A field number that is too large is returned as
+    /// 0, so that it is treated as an unknown field.
     fn key(&mut self) -> Option<(u32, u64)> {
         let key = self.varint()?;
         let number = u32::try_from(key >> 3).unwrap_or(0);
@@ -376,7 +377,7 @@ mod tests {
 
     #[test]
     fn unknown_fields_may_have_overlong_numbers_as_in_etcd_3_6() {
-        // A key of more than 32 bits, and a varint that is too long.
+        // Build a put with two oddities: a field key that needs more than 32 bits, and an overlong varint.
         let mut put = vec![0x0a, 1, b'k'];
         number((1 << 35) | (2000 << 3), &mut put);
         put.push(7);

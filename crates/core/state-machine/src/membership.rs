@@ -16,7 +16,7 @@ use crate::gojson::Object;
 /// A member of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Never 0.
+    /// The member's ID, which is never 0.
     pub id: MemberId,
     /// The URLs for other members.
     pub peer_urls: Vec<String>,
@@ -42,7 +42,8 @@ impl Member {
     pub(crate) fn to_row(&self) -> schema::Member {
         schema::Member {
             id: self.id,
-            // `None` becomes Go's nil, as in the context of a promotion.
+            // Store an empty list as `None`, which is encoded as `null`. etcd does the same, for example in the JSON
+            // that accompanies a learner promotion.
             peer_urls: (!self.peer_urls.is_empty()).then(|| self.peer_urls.clone()),
             is_learner: self.is_learner,
             name: self.name.clone(),
@@ -50,7 +51,7 @@ impl Member {
         }
     }
 
-    /// The member in a row of the data file.
+    /// Converts a row of the data file into a `Member`.
     pub fn from_row(row: schema::Member) -> Member {
         Member {
             id: row.id,
@@ -77,7 +78,7 @@ impl Member {
     }
 }
 
-/// The membership as of one entry. Readers share it through an `Arc`.
+/// The cluster's membership at one point in the raft log. Readers share it through an `Arc`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     /// The members by ID.
@@ -172,7 +173,8 @@ impl Membership {
                 self.members.remove(id);
                 self.removed.insert(*id);
             }
-            // Only the peer URLs change. The context of an update does not say whether the member is a learner.
+            // Only change the peer URLs. In particular, keep the learner flag, because an update entry doesn't say
+            // whether the member is a learner.
             Change::Update { id, peer_urls } => {
                 if let Some(member) = self.members.get_mut(id) {
                     member.peer_urls.clone_from(peer_urls);
@@ -253,7 +255,7 @@ impl ChangeContext {
         out
     }
 
-    /// Decodes the context of an entry.
+    /// Decodes the JSON context of a membership change entry.
     pub fn from_json(data: &[u8]) -> Result<ChangeContext, String> {
         let mut object = Object::parse(data)?;
         Ok(ChangeContext {

@@ -11,8 +11,8 @@ use types::Revision;
 
 pub use crate::compare::compare;
 
-/// The error that a client gets for an error of the store. `None` if the store itself has failed, or would have had to
-/// wait for the disk.
+/// Converts a store error into the status to return to the client. Returns `None` if the request isn't at fault, for
+/// example because the store itself has failed or would have had to wait for the disk.
 pub fn refusal(error: &mvcc::Error) -> Option<Status> {
     match error {
         mvcc::Error::Compacted => Some(error::COMPACTED),
@@ -21,7 +21,7 @@ pub fn refusal(error: &mvcc::Error) -> Option<Status> {
     }
 }
 
-/// Converts a range request for the store.
+/// Converts a range request into the store's `RangeOptions`.
 pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
     RangeOptions {
         key: &range.key,
@@ -51,8 +51,8 @@ pub fn range_options(range: &RangeRequest) -> RangeOptions<'_> {
     }
 }
 
-/// Checks the revision of a range in a txn. Unlike in a range outside of a txn, a negative revision counts as compacted
-/// (etcd: txn/range.go, checkRange).
+/// Checks the revision of a range operation inside a transaction. A negative revision is reported as compacted here,
+/// although a standalone range request accepts it (etcd: txn/range.go, checkRange).
 pub fn check_range(reader: &Reader<'_>, range: &RangeRequest) -> Result<(), mvcc::Error> {
     match Revision(range.revision) {
         Revision::ZERO => Ok(()),

@@ -416,7 +416,7 @@ fn puts_and_deletes() {
     );
 }
 
-/// etcd issue 11689: every member deletes the keys in one revision, in their order.
+/// Every member must delete a lease's keys in sorted order and in a single revision (etcd issue 11689).
 #[test]
 fn a_lease_takes_its_keys_with_it_in_one_revision() {
     check(
@@ -606,10 +606,12 @@ fn a_request_above_the_quota_is_executed_and_gets_an_error() {
     );
 }
 
-/// etcd issue 18667: the stored data do not depend on whether this member answers the client.
+/// A transaction must store the same data on every member, whether or not that member is the one that answers the
+/// client (etcd issue 18667).
 #[test]
 fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
-    // Members up to 3.6 remove ranges before the checks, so the write succeeds. 3.7 checks them.
+    // Up to cluster version 3.6, range operations are removed before a transaction is checked, so the put succeeds
+    // despite the invalid range. From 3.7 on, the range makes the whole transaction fail.
     let script = "version VERSION
         ?txn put a 1 | range b rev=99
         range a
@@ -626,7 +628,7 @@ fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
         SECOND
         etcdserver: requested lease not found
         THIRD";
-    // A leader sets 3.0.0 as long as it does not know the versions of all members.
+    // Also test 3.0.0, the cluster version that a leader sets until it knows every member's version.
     for (version, results) in [
         (
             "3.6.0",
@@ -647,7 +649,8 @@ fn ranges_in_a_txn_are_checked_only_from_3_7_on() {
     }
 }
 
-/// Every member checks the quota, even if it refuses the client for another reason.
+/// A member may return an error to the client and still store the transaction, because the other members store it too.
+/// If that transaction exceeds the quota, the member must raise the NOSPACE alarm just as the others do.
 #[test]
 fn a_refused_txn_that_is_stored_raises_the_alarm() {
     let options = Options {
@@ -761,7 +764,7 @@ fn the_cluster_version_goes_up_and_down() {
     );
 }
 
-/// etcd issue 14239: the key of the row is the ID in eight bytes, which decodes to the same ID.
+/// A lease is stored under its ID as eight bytes, and a negative ID must be read back unchanged (etcd issue 14239).
 #[test]
 fn etcd_14239_a_lease_may_have_a_negative_id() {
     check(
@@ -782,7 +785,7 @@ fn etcd_14239_a_lease_may_have_a_negative_id() {
     );
 }
 
-/// etcd issue 19557.
+/// Regression test for etcd issue 19557.
 #[test]
 fn etcd_19557_a_promotion_survives_a_restart() {
     check(
@@ -799,7 +802,7 @@ fn etcd_19557_a_promotion_survives_a_restart() {
     );
 }
 
-/// etcd issue 21694: an update of the URLs does not turn a learner into a voter, in memory and in the data file.
+/// Updating a learner's URLs must not turn it into a voter, either in memory or in the data file (etcd issue 21694).
 #[test]
 fn etcd_21694_an_update_leaves_a_learner_a_learner() {
     check(

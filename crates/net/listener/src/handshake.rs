@@ -139,7 +139,8 @@ fn rejection_of(error: &io::Error, addresses: Option<(SocketAddr, SocketAddr)>) 
     }
 }
 
-/// Rejects connections whose first bytes cannot be TLS, with the texts of crypto/tls/conn.go readRecordOrCCS.
+/// Rejects a connection whose first bytes cannot be TLS. The error messages match Go's (crypto/tls/conn.go
+/// readRecordOrCCS).
 async fn check_first_record(plain: &mut Plain) -> Result<(), Rejection> {
     const ALERT: u8 = 21;
     const HANDSHAKE: u8 = 22;
@@ -176,7 +177,8 @@ async fn check_first_record(plain: &mut Plain) -> Result<(), Rejection> {
 /// Rejects clients that only support TLS 1.1 or older, with an alert that says so. rustls would give a confusing error
 /// about missing TLS 1.2 extensions instead.
 async fn check_hello(plain: &mut Plain) -> Result<(), Rejection> {
-    /// The offset just past the version in a `ClientHello`: record header, message type and length, then the version.
+    /// The offset at which the version field of a `ClientHello` ends. The field takes 2 bytes, and follows the record
+    /// header and 4 bytes of message type and length.
     const VERSION_END: usize = RECORD_HEADER_LEN + 4 + 2;
     const CLIENT_HELLO: u8 = 1;
     const TLS10: u16 = 0x0301;
@@ -187,7 +189,7 @@ async fn check_hello(plain: &mut Plain) -> Result<(), Rejection> {
         .await
         .map_err(|error| rejection_of(&error, addresses))?;
     let Some([CLIENT_HELLO, _, _, _, major, minor]) = first.get(RECORD_HEADER_LEN..VERSION_END) else {
-        // Malformed: rustls reports the details.
+        // The `ClientHello` is malformed. Let it through, so that rustls can report what is wrong with it.
         return Ok(());
     };
     let offered = match u16::from_be_bytes([*major, *minor]) {
@@ -286,14 +288,16 @@ async fn names_match(names: &Names, remote: IpAddr) -> Result<(), String> {
         names.dns.iter().partition(|name| name.starts_with("*."));
     let mut failure = None;
     match tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await {
-        // Without a PTR record, the result is the address itself.
+        // If the address has no PTR record, `lookup_addr` returns the address itself, which doesn't count as a name.
         Ok(Ok(name)) if name.parse::<IpAddr>().is_err() => {
             let matches = |name: &String| {
                 let name = name.trim_end_matches('.');
                 wildcards.iter().any(|wildcard| name.ends_with(&wildcard[1..]))
                     || whole.iter().any(|whole| *whole == name)
             };
-            // The address may have more names. Only wildcards need them, since exact names are resolved below.
+            // `lookup_addr` returns only the first of the address's names, so fetch the others if that name doesn't
+            // match. This is only needed for wildcards, because the certificate's exact names get a forward lookup
+            // below.
             if matches(&name) || !wildcards.is_empty() && client::names_of(remote).await.iter().any(matches) {
                 return Ok(());
             }

@@ -10,12 +10,13 @@ use types::MemberId;
 
 /// The member's side of the transport. Callbacks must not block, except for [`RaftHandler::accept_snapshot`].
 pub trait RaftHandler: gocompat::log::Log + Send + Sync {
-    /// Passes messages to raft in arrival order. The implementation removes the messages that fit into raft's queue
-    /// from `messages`, and the transport drops whatever is left.
+    /// Passes messages to raft in arrival order. The implementation takes as many messages out of `messages` as fit
+    /// into raft's queue, and the transport drops the rest.
     fn deliver(&self, messages: &mut Vec<Message>);
     /// Reports that a message to a member was dropped, or that a connection to it broke.
     fn unreachable(&self, id: MemberId);
-    /// Returns a proposal that couldn't be forwarded. None of it was sent, so it is safe to propose it again.
+    /// Hands back a proposal that the transport couldn't forward. No part of it was sent, so it is safe to propose it
+    /// again.
     fn unsent(&self, proposal: Message);
     /// Reports whether a snapshot arrived. Called once for each snapshot.
     fn snapshot_sent(&self, id: MemberId, arrived: bool);
@@ -74,7 +75,7 @@ impl HttpResponse {
         find(&self.headers, name)
     }
 
-    /// An error as Go's `http.Error` sends it.
+    /// Builds an error response in the same format as Go's `http.Error`.
     pub fn error(status: u16, text: &str) -> HttpResponse {
         let header = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         HttpResponse {
@@ -102,8 +103,8 @@ fn find<'a>(headers: &'a [(String, String)], name: &str) -> Option<&'a str> {
         .map(|(_, value)| value.as_str())
 }
 
-/// Sends the response to an [`HttpRequest`], from any thread. If it is dropped without a response, the connection ends,
-/// as it does in Go when a handler panics.
+/// Sends the response to an [`HttpRequest`], from any thread. Dropping a `Responder` without responding closes the
+/// connection, which is also what happens in Go when a handler panics.
 #[derive(Debug)]
 pub struct Responder(pub(crate) oneshot::Sender<HttpResponse>);
 
@@ -123,27 +124,27 @@ pub enum Count {
     Disconnected(MemberId),
     /// Bytes sent to a peer: `peer_sent_bytes_total`.
     Sent(MemberId, u64),
-    /// Bytes received from a peer, or from 0 if the message names no sender: `peer_received_bytes_total`.
+    /// Bytes received from a peer: `peer_received_bytes_total`. The member ID is 0 if the message names no sender.
     Received(MemberId, u64),
     /// `peer_sent_failures_total`.
     SendFailed(MemberId),
-    /// Receiving failed, labelled with the sender's address or member ID: `peer_received_failures_total`.
+    /// Receiving from a peer failed: `peer_received_failures_total`. The string is the sender's address or member ID.
     ReceiveFailed(String),
     /// `peer_round_trip_time_seconds`.
     RoundTrip(MemberId, Duration),
     /// A clock sample from a probe: the local time before it, the peer's time, and the local time after it.
     Clock(MemberId, [SystemTime; 3]),
-    /// The transfer of a snapshot to a peer began or ended: `snapshot_send_inflights_total`.
+    /// Sending a snapshot to a peer began (`true`) or ended (`false`): `snapshot_send_inflights_total`.
     SnapshotSending(MemberId, bool),
     /// `snapshot_send_success` and `snapshot_send_total_duration_seconds`.
     SnapshotSent(MemberId, Duration),
     /// `snapshot_send_failures`.
     SnapshotSendFailed(MemberId),
-    /// The transfer of a snapshot from a peer began or ended: `snapshot_receive_inflights_total`.
+    /// Receiving a snapshot from a peer began (`true`) or ended (`false`): `snapshot_receive_inflights_total`.
     SnapshotReceiving(MemberId, bool),
     /// `snapshot_receive_success` and `snapshot_receive_total_duration_seconds`.
     SnapshotReceived(MemberId, Duration),
-    /// The transfer of a data file ended, with or without success: `etcd_disk_backend_snapshot_duration_seconds`.
+    /// Sending a data file finished or failed after this long: `etcd_disk_backend_snapshot_duration_seconds`.
     SnapshotFileSent(Duration),
     /// A received data file was synced: `etcd_snap_db_fsync_duration_seconds`.
     SnapshotFileSynced(Duration),

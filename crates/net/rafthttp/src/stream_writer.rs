@@ -1,5 +1,6 @@
-//! The sending side of a stream: the endless body of the response to a peer's request (rafthttp/stream.go,
-//! streamWriter). It takes messages from the queue whenever the connection can send more.
+//! The sending side of a raft message stream (rafthttp/stream.go, streamWriter). A peer opens the stream with an HTTP
+//! request, and we send messages in the body of a response that never ends. Messages are taken from the peer's queue
+//! whenever the connection can send more.
 
 use std::io;
 use std::pin::Pin;
@@ -141,8 +142,9 @@ impl Body for StreamWriter {
 impl Drop for StreamWriter {
     fn drop(&mut self) {
         let Some(left) = self.peer.stream_queue(self.kind).detach(self.id) else {
-            // A new stream has replaced this one and sends the messages in the queue. As in etcd, raft is not notified
-            // of messages that this stream had already taken (rafthttp/stream.go, closeUnlocked).
+            // A new stream has replaced this one, and will send the messages that are still queued. Messages that this
+            // stream had already taken from the queue may be lost, but as in etcd, we don't report that to raft
+            // (rafthttp/stream.go, closeUnlocked).
             return;
         };
         self.peer.give_back(left);

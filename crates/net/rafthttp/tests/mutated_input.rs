@@ -58,8 +58,8 @@ fn check_message(data: &[u8]) {
     }
 }
 
-/// Reads the bytes as a stream of messages, at once and in small chunks. Both must give the same messages, and these
-/// must be the same after they were written and read again.
+/// Decodes the bytes as a stream of messages twice: all at once, and in small chunks. Both ways must give the same
+/// messages, and encoding and decoding those messages again must not change them.
 fn check_stream(data: &[u8]) {
     let at_once = read_stream(data, data.len().max(1));
     assert_eq!(at_once, read_stream(data, 3));
@@ -70,12 +70,12 @@ fn check_stream(data: &[u8]) {
     assert_eq!(read_stream(&written, 100), (at_once.0, None));
 }
 
-/// As `check_stream`, for the stream of appends.
+/// Like `check_stream`, but for the `msgappv2` stream, which carries append messages.
 fn check_msgappv2(data: &[u8]) {
     let at_once = read_msgappv2(data, data.len().max(1));
     assert_eq!(at_once, read_msgappv2(data, 3));
-    // The encoder expects what raft guarantees: appends with consecutive indices and without other fields. Other
-    // messages are left out.
+    // The encoder relies on what raft guarantees: an append has entries with consecutive indexes, and no unrelated
+    // fields are set. Skip the decoded messages that break those rules.
     let is_append_of_raft = |message: &&Message| {
         let indices = message.entries.iter().map(|entry| entry.index);
         indices.eq(message

@@ -8,14 +8,15 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::verify::Refusal;
 
-/// The text of an error for the log, with Go's words for the usual errors.
+/// Formats a TLS error for the log. Common errors use Go's wording.
 pub fn go_error_text(error: &Error) -> String {
     let text = match error {
         Error::AlertReceived(alert) => return format!("remote error: tls: {}", alert_text(*alert)),
         Error::InvalidCertificate(CertificateError::Other(OtherError(why))) if why.is::<Refusal>() => {
             return why.to_string();
         }
-        // This error is used only for `allowed_cns` and `allowed_hostnames`. The text is etcd's.
+        // Our verifier returns this error only when a certificate matches neither `allowed_cns` nor
+        // `allowed_hostnames`. We use etcd's text for that case.
         Error::InvalidCertificate(CertificateError::NotValidForName) => {
             return "client certificate authentication failed".to_owned();
         }

@@ -10,7 +10,8 @@ use crate::schedule::DAY;
 
 /// A snapshot that still has no manifest after this long is considered an abandoned upload.
 const UNFINISHED_SECONDS_MAX: i64 = DAY;
-/// If two backups are at most this far apart, the later one may have older data simply because its member was lagging.
+/// A later backup can hold older data simply because it came from a lagging member. We accept that explanation if the
+/// two backups are at most this far apart.
 pub(crate) const OVERLAP_SECONDS_MAX: i64 = 300;
 
 /// The backups of one cluster.
@@ -25,7 +26,7 @@ pub struct Catalog {
 pub struct Entry {
     /// The ID in the file names.
     pub id: BackupId,
-    /// The state according to the manifest and the sizes of the files.
+    /// Whether the backup is usable, judging by its manifest and the sizes of its files.
     pub state: State,
     pub(crate) files: Vec<String>,
 }
@@ -66,7 +67,7 @@ impl Entry {
         }
     }
 
-    /// A warning to show when this backup is used, or `None` unless the backup is unverified.
+    /// The warning to show when an unverified backup is used. `None` if the backup is verified or isn't complete.
     pub fn warning(&self) -> Option<String> {
         let comparison = &self.manifest()?.comparison;
         (!comparison.verified).then(|| {
@@ -99,8 +100,9 @@ impl Catalog {
             .find_map(|(_, manifest)| manifest.policy.as_ref())
     }
 
-    /// The last backup before each reset, which is a point where the revision went backwards. A cluster that restarts
-    /// without its data keeps its ID, so its empty backups end up in the same folder as the good ones.
+    /// Finds the places where the revision went backwards between two backups, and returns the earlier backup of each
+    /// such pair. This happens when a cluster restarts without its data: it keeps its ID, so its empty backups end up
+    /// in the same folder as the good ones.
     pub(crate) fn before_resets(&self) -> impl Iterator<Item = BackupId> {
         let ids = || self.complete().map(|(entry, _)| entry.id);
         ids().zip(ids().skip(1)).filter_map(|(before, after)| {
@@ -150,7 +152,8 @@ impl Catalog {
         }
     }
 
-    /// The start of the retention period, which counts back from the newest backup.
+    /// The start of the retention period. The period ends at the time of the newest complete backup, rather than at
+    /// `now`.
     pub(crate) fn retention_start(&self, policy: &Policy, now: i64) -> Option<i64> {
         let (newest, _) = self.complete().rfind(|(entry, _)| entry.id.time <= now)?;
         Some(newest.id.time - i64::from(policy.retention_seconds))
@@ -198,7 +201,8 @@ impl Catalog {
                 Vec::new()
             }
             State::Unfinished => vec!["unfinished"],
-            // The backup might be a named one, or just have a newer format, so leave its deletion to an operator.
+            // Leave it to an operator to delete this backup. It might have a name, which exempts it from retention, or
+            // it might only look damaged because it has a newer format.
             State::Damaged(_) => vec!["damaged"],
         });
         self.entries.iter().zip(reasons).collect()

@@ -19,11 +19,12 @@ pub struct History {
 pub struct Change {
     /// The key.
     pub key: Vec<u8>,
-    /// The revision of the change. `None` if a compaction has removed it.
+    /// The revision of the change, or `None` if it is unknown because the change has been compacted away.
     pub revision: Option<Revision>,
     /// Whether the key was written or deleted.
     pub kind: ChangeKind,
-    /// A revision at which the target has the written value, or the last known value of a deleted key.
+    /// A revision at which the value can be read from the backups. For a put, this is the written value. For a
+    /// deletion, it is the key's last known value.
     pub readable_at: Option<Revision>,
 }
 

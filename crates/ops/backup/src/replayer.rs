@@ -40,8 +40,8 @@ impl Default for Rules {
     }
 }
 
-/// A data file opened for applying more entries. Memory use is the key index plus a bounded amount of pages and
-/// changes. After an error or a crash, the file must be discarded.
+/// Applies further raft entries to an existing data file. It keeps the whole key index in memory, but only a bounded
+/// number of pages and uncommitted changes. After an error or a crash, the file must be discarded.
 pub struct Replayer {
     machine: Machine,
     file: File,
@@ -57,11 +57,13 @@ impl Replayer {
         };
         let db = bbolt::Db::open(&RealDisk::shared(), data_file, options).map_err(mvcc::Error::Backend)?;
         let options = state_machine::Options {
-            // Any release line will do, because the cluster version in the data decides wherever they differ.
+            // The choice of etcd release line doesn't matter here. Wherever the lines apply entries differently, the
+            // cluster version stored in the data decides.
             line: ReleaseLine::default(),
             cluster_id: 0,
             member_id: MemberId::NONE,
-            // No quota is needed, because it only affects responses and its alarm is a log entry of its own.
+            // A replay needs no quota. Exceeding the quota only changes a request's response, and the resulting alarm
+            // has its own entry in the log.
             quota: state_machine::Quota::from_config(-1),
             min_ttl: rules.min_ttl,
             checkpoint_persist: rules.checkpoint_persist,
@@ -75,12 +77,13 @@ impl Replayer {
     /// Applies the entries that the file does not have yet. Each call starts a thread, so pass many entries at once.
     ///
     /// # Errors
-    /// [`Error::Replay`] if an entry is missing or invalid, and [`Error::Store`] if the file fails.
+    /// [`Error::Replay`] if an entry is missing or invalid, and [`Error::Store`] if reading or writing the data file
+    /// fails.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<(), Error> {
         self.apply_until(entries, Revision::MAX).map(drop)
     }
 
-    /// Applies entries until the store has this revision. Returns their events.
+    /// Applies entries until the store reaches `revision`, and returns the events that they produced.
     pub(crate) fn apply_until(
         &mut self,
         entries: &[Entry],
@@ -157,10 +160,10 @@ impl Replayer {
             .map_err(|error| Error::Store(error.to_string()))
     }
 
-    /// Writes all changes without a sync, and returns the content of the file.
+    /// Writes all changes without syncing the file, and returns a read-only snapshot of it.
     pub(crate) fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
-        // Members lower the storage version in a downgrade without writing a log entry, so we have to do the same here.
-        // An older etcd would refuse a file with a higher version.
+        // During a downgrade, members lower the storage version in their data file without writing a log entry. A
+        // replay has to do the same, because an older etcd would refuse a file with a higher version.
         let stored = schema::stored_version(&self.machine.store().db().snapshot())?;
         if let (Some(from), Some(to)) = (stored, self.machine.membership().version)
             && MIN_CLUSTER_VERSION < to

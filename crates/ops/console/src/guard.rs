@@ -30,7 +30,7 @@ const HEADERS: [(&str, &str); 7] = [
     ("cache-control", "no-store"),
 ];
 
-/// Adds the headers that the response does not have yet.
+/// Adds the security headers in `HEADERS` to a response, except for those that it already has.
 pub(crate) fn protect(mut response: Response<Bytes>) -> Response<Bytes> {
     for (name, value) in HEADERS {
         response
@@ -56,12 +56,13 @@ pub fn refusal(error: &Error) -> Response<Bytes> {
     protect(response)
 }
 
-/// The value of a header. It is empty if it is not ASCII.
+/// The value of a header, if it is present. A value that is not ASCII is returned as an empty string.
 pub(crate) fn header(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     Some(headers.get(name)?.to_str().unwrap_or_default())
 }
 
-/// The value of a cookie. Other servers on the same host may have added cookies that are not ASCII.
+/// Returns the value of the cookie `name`. The header is split as raw bytes, because other servers on the same host may
+/// have added cookies that are not ASCII.
 pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let lines = headers.get_all(COOKIE).into_iter();
     lines
@@ -82,8 +83,8 @@ fn authority(request: &Parts) -> &str {
         .unwrap_or_default()
 }
 
-/// Prevents DNS rebinding by accepting only IP addresses and the host names that this member is known by. The `*` that
-/// `--host-whitelist` has by default does not count.
+/// Prevents DNS rebinding by accepting only IP addresses and the host names that this member is known by. The default
+/// value of `--host-whitelist`, `*`, is ignored here.
 pub(crate) fn check_host(member: &dyn Member, request: &Parts) -> Result<(), Error> {
     let authority = authority(request).parse::<Authority>();
     let host = authority

@@ -22,7 +22,7 @@ pub trait Member: Sync {
     /// The newest local view of the store. Reading it needs no quorum, so it may be stale.
     fn view(&self) -> Arc<mvcc::View>;
 
-    /// The figures by prefix and client.
+    /// The usage statistics by key prefix and by client.
     fn usage(&self) -> &usage_stats::Usage;
 
     /// Milliseconds since 1970.
@@ -43,7 +43,7 @@ pub trait Member: Sync {
     /// What this member knows about saved snapshots and backups.
     fn snapshots(&self) -> Snapshots;
 
-    /// Whether the certificate for clients is valid for a host name.
+    /// Whether the certificate that this member presents to clients is valid for `host`.
     fn has_certificate_for(&self, host: &str) -> bool;
 
     /// Runs a unary gRPC call, with the usual permission checks, as a user that the console has authenticated.
@@ -71,13 +71,13 @@ pub struct Examined {
 /// One sample for the time series: counters since the member started, and current values.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
-    /// The durations of the puts, deletes and writing transactions of its clients.
+    /// The durations of the puts, deletes and write transactions that this member's clients requested.
     pub writes: doctor::Buckets,
-    /// The number of range reads and read-only transactions by its clients.
+    /// The number of range reads and read-only transactions that this member's clients requested.
     pub reads: u64,
     /// The durations of WAL syncs.
     pub wal_syncs: doctor::Buckets,
-    /// The part of the data file that counts for the quota.
+    /// The number of bytes in the data file that count towards the quota.
     pub used_bytes: u64,
     /// The number of watchers.
     pub watchers: u64,
@@ -85,7 +85,7 @@ pub struct Reading {
     pub memory_bytes: u64,
 }
 
-/// See [`Member::snapshots`].
+/// What a member knows about saved snapshots and backups, as returned by [`Member::snapshots`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Snapshots {
     /// The number of snapshots that clients have received completely.
@@ -99,9 +99,9 @@ pub struct Snapshots {
 pub struct Connection {
     /// Whether the connection is encrypted.
     pub tls: bool,
-    /// `None` on a unix socket.
+    /// The client's IP address, or `None` on a Unix socket.
     pub address: Option<IpAddr>,
-    /// The common name of the verified client certificate, with `--client-cert-auth`.
+    /// The common name of the verified client certificate. Only set with `--client-cert-auth`.
     pub common_name: Option<Arc<str>>,
     /// The memory budget of the connection. The server charges it for each response.
     pub memory: budget::Budget,
@@ -121,13 +121,13 @@ impl Connection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PeerState {
-    /// It sent its figures.
+    /// The member sent its report.
     Reported,
-    /// It runs etcd, or its console is off.
+    /// The member runs etcd, or its console is off.
     NotReported,
-    /// It withholds key and user names, because its peer URLs don't require a certificate.
+    /// The member refuses to send key and user names, because its peer URLs don't require a certificate.
     Refused,
-    /// It did not respond.
+    /// The member did not respond.
     Unreachable,
 }
 

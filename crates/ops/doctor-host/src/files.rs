@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use doctor::{FileSystem, Host, Share};
 
-/// The facts about the directories of a member, which need not exist yet.
+/// Collects facts about a member's data and WAL directories. The directories need not exist yet.
 pub fn of_directories(data_dir: &Path, wal_dir: Option<&Path>) -> Host {
     let data_file = data_dir.join("member/snap/db");
     let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn a_file_is_exposed_only_if_its_directories_are_open_too() {
-        // The directory of TMPDIR may be private.
+        // Use /tmp instead of TMPDIR, because other users may not be allowed to enter TMPDIR.
         let dir = tempfile::tempdir_in("/tmp").unwrap();
         let file = dir.path().join("key");
         fs::write(&file, "").unwrap();

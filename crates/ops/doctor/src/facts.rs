@@ -21,15 +21,17 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Whether `members` may be incomplete, because only the running members could be discovered.
     pub may_lack_members: bool,
-    /// The leader's commit index, taken after a linearizable read that began once all statuses had been collected. Raft
-    /// guarantees that none of those statuses has a higher index, unless the leader has lost data. `None` if unknown.
+    /// The leader's commit index, or `None` if it is unknown. We first collect all statuses, then complete a
+    /// linearizable read, and only then read this index. Raft therefore guarantees that no status has a higher index,
+    /// unless the leader has lost data.
     pub leader_commit: Option<LogIndex>,
     /// Whether a majority of the voters doesn't respond and a linearizable read fails. The statuses alone can't show
     /// this, because a surviving member may still name the old leader.
     pub has_lost_quorum: bool,
     /// Reasons why the cluster as a whole could not be fully checked, each as a complete sentence.
     pub obstacles: Vec<String>,
-    /// What fills the store. `None` if it has not been counted, or the caller may not see key names.
+    /// The largest prefixes in the store. `None` if the store has not been scanned, or if the caller may not see key
+    /// names.
     pub space: Option<Space>,
     /// The alarms, with the IDs of the members that have raised them. `None` if they are not known.
     pub alarms: Option<Vec<(MemberId, AlarmType)>>,
@@ -62,9 +64,11 @@ pub struct Member {
     pub status: Option<StatusResponse>,
     /// Why it did not respond.
     pub error: String,
-    /// Why this member could not be fully checked although it is running. The text follows the word "because".
+    /// Why this member could not be fully checked although it is running. The text is a clause that will be printed
+    /// after the word "because".
     pub obstacle: Option<String>,
-    /// Why its advertised client URLs don't work from here, if the member has responded at another address.
+    /// The error from trying the member's advertised client URLs. Set if they don't work from this machine although the
+    /// member has responded at another address.
     pub client_url_error: Option<String>,
     /// Its metrics. `None` if they could not be read.
     pub metrics: Option<Window>,
@@ -76,7 +80,7 @@ pub struct Member {
     pub is_connected: bool,
     /// The offset of its clock. `None` if it is not known.
     pub clock: Option<ClockOffset>,
-    /// Its machine and settings. `None` for a member of etcd.
+    /// The member's machine and settings. `None` for a member that runs etcd.
     pub host: Option<Host>,
     /// For a member that runs etcd, the boolean flags on its command line, by name without leading dashes. Settings
     /// from its environment or configuration file are not known.
@@ -105,7 +109,7 @@ pub struct Certificate {
 }
 
 impl Member {
-    /// The name, or the ID of a member that has none.
+    /// The member's name, or its ID if it has no name.
     pub fn label(&self) -> String {
         match self.name.is_empty() {
             true => format!("{:x}", self.id),
@@ -113,7 +117,7 @@ impl Member {
         }
     }
 
-    /// Whether the member is known to run.
+    /// Whether we know that the member is running.
     pub fn is_up(&self) -> bool {
         self.status.is_some() || self.is_connected
     }
@@ -137,15 +141,16 @@ impl Member {
 }
 
 impl Cluster {
-    /// The members whose machine is known.
+    /// The members for which we have facts about their machine, each paired with those facts.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = (&Member, &Host)> {
         self.members
             .iter()
             .filter_map(|member| Some((member, member.host.as_ref()?)))
     }
 
-    /// Whether the operator has chosen to ignore a finding. A finding about a member follows that member's own
-    /// `--doctor-ignore`, if we know it. Any other finding is ignored as soon as one member lists its check.
+    /// Whether the operator has chosen to ignore a finding. For a finding about a member, that member's own
+    /// `--doctor-ignore` decides, if we know its value. Any other finding is ignored if any member's `--doctor-ignore`
+    /// names its check.
     pub(crate) fn ignores(&self, finding: &Finding) -> bool {
         let has = |list: &[String]| list.iter().any(|check| check == finding.check);
         has(&self.ignored)
@@ -171,7 +176,8 @@ impl Cluster {
             Ok((_, kind)) | Err(Some((_, kind @ (Kind::Systemd { .. } | Kind::StaticPod { .. })))) => {
                 kind.clone()
             }
-            // Another member's pod name, container ID or PID would make the command act on the wrong member.
+            // We only know another member's installation. Don't copy its pod name, container ID or PID, because the
+            // suggested command would then act on the wrong member.
             Err(Some(_)) => Kind::Process { pid: None },
             Err(None) => Kind::Systemd {
                 unit: "etcd".to_owned(),

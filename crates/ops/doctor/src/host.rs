@@ -15,17 +15,18 @@ pub struct Host {
     pub boot_id: String,
     /// The file systems of the data directory and of the WAL.
     pub file_systems: Vec<FileSystem>,
-    /// Private keys and directories with data that every user of the machine can read.
+    /// The paths of any private keys and data directories that every user of the machine can read.
     pub exposed_paths: Vec<String>,
     /// The memory that the kernel can't reclaim, as a share of the cgroup's limit. `None` if there is no limit.
     pub memory_bytes: Option<Share>,
     /// The share of scheduling periods in which the cgroup was throttled. `None` if there is no CPU limit.
     pub throttled_periods: Option<Share>,
-    /// The sustained growth of the used part of the data file. `None` shortly after startup, and with `--console=off`.
+    /// The sustained growth rate of the used part of the data file. `None` shortly after startup, and with
+    /// `--console=off`.
     pub growth_bytes_per_second: Option<f64>,
     /// Whether a WAL write or sync has been hanging for longer than the request timeout.
     pub wal_is_stalled: bool,
-    /// Whether a commit of the data file has been hanging for that long.
+    /// Whether a commit of the data file has been hanging for longer than the request timeout.
     pub data_file_is_stalled: bool,
     /// The certificate files in the settings.
     pub certificates: Vec<CertificateFile>,
@@ -43,11 +44,13 @@ pub struct Host {
     pub advertised_peer_urls: Vec<String>,
     /// `--listen-peer-urls`.
     pub listen_peer_urls: Vec<String>,
-    /// `--backup-target`, which can't hold credentials, and the cluster ID under which the backups are filed there.
+    /// The value of `--backup-target`, and the cluster ID under which the backups are stored in that target. The value
+    /// is safe to share because it can't contain credentials.
     pub backup_target: Option<(String, u64)>,
-    /// The file system of a backup target that is a directory.
+    /// The file system that holds the backup target, if the target is a directory.
     pub backup_file_system: Option<FileSystem>,
-    /// The path of the marker file that shows that the member used to make backups. Only set if it no longer does.
+    /// The path of a marker file which shows that the member used to make backups. It is only set if the member no
+    /// longer makes them.
     pub backup_marker: Option<String>,
     /// What the backup target held when the member started. It is empty until the member has caught up and listed the target.
     pub earlier_data: Vec<EarlierData>,
@@ -79,7 +82,7 @@ pub struct OtherCluster {
     pub has_namesake: bool,
 }
 
-/// A part of an amount.
+/// An amount together with the total that it is a part of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     /// The part.
@@ -89,7 +92,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// `None` if the total is 0.
+    /// The part as a percentage of the total, or `None` if the total is 0.
     pub fn percent(self) -> Option<f64> {
         (self.total > 0).then(|| self.part as f64 * 100.0 / self.total as f64)
     }
@@ -137,7 +140,8 @@ pub struct Preflight {
     pub contradictions: Vec<String>,
     /// The process that is still running this member, such as the etcd that is about to be replaced.
     pub predecessor: Option<String>,
-    /// The release of that process, if it is an etcd that applies some requests differently from Mainstay.
+    /// The etcd release that `predecessor` runs. Only set if that release applies some requests differently from
+    /// Mainstay.
     pub outdated_release: Option<String>,
     /// The URLs on which the member cannot listen.
     pub unusable_urls: Vec<(String, String)>,
@@ -149,7 +153,7 @@ pub struct Preflight {
     pub unreachable_peers: Vec<(String, String)>,
     /// Whether the member joins a running cluster.
     pub joins: bool,
-    /// The 99th percentile of the syncs in a test of the WAL disk, in seconds.
+    /// The 99th percentile of the sync latency, in seconds, measured in a test of the WAL disk.
     pub sync_seconds: Option<f64>,
 }
 
@@ -158,8 +162,8 @@ pub struct Preflight {
 pub struct Files {
     /// Damage that keeps the member from starting, or from serving correct data.
     pub problems: Vec<String>,
-    /// Problems with intact files, which either must not be replaced or which Mainstay refuses to start with. Each text
-    /// includes its own advice.
+    /// Problems with files that aren't damaged: either the files must not be replaced, or Mainstay refuses to start
+    /// with them. Each text includes its own advice.
     pub refusals: Vec<String>,
     /// Observations that need no repair.
     pub notes: Vec<String>,
@@ -169,7 +173,7 @@ pub struct Files {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Space {
-    /// The largest prefixes with their bytes, including old revisions, the largest first.
+    /// The largest prefixes in descending order, each with its size in bytes. Sizes include old revisions.
     pub prefixes: Vec<(String, u64)>,
     /// The bytes that a compaction would free.
     pub old_bytes: u64,

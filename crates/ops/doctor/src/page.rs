@@ -7,38 +7,40 @@ use types::MemberId;
 use crate::facts::{Cluster, Member};
 use crate::host::{Host, Space};
 
-/// The gRPC method with which `mainstay doctor` asks a member for its page and metrics. The single response message is
-/// the page as JSON.
+/// The gRPC method with which `mainstay doctor` asks a member for its diagnostic page and its metrics. The single
+/// response message is the page as JSON.
 ///
-/// Unlike `GET /doctor`, it works on client URLs that serve only gRPC, and it keeps talking to the same member behind a
-/// load balancer. Passwords are sent with HTTP basic authentication, because a normal login needs a quorum.
+/// Unlike `GET /doctor`, this method works on client URLs that serve only gRPC, and keeps talking to the same member
+/// behind a load balancer. Passwords are sent with HTTP basic authentication, because a normal login needs a quorum.
 pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 
 /// How much a client may learn about a member. Everybody is root while authentication is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
-    /// Only the IDs that etcd's response headers reveal too.
+    /// Sees only the IDs, which etcd's response headers reveal anyway.
     Anonymous,
-    /// Also the member list, the alarms and the metrics.
+    /// Everything that `Anonymous` sees, plus the member list, the alarms and the metrics.
     User,
-    /// Also the machine, the settings and the largest prefixes.
+    /// Everything that `User` sees, plus the machine, the settings and the largest prefixes.
     Root,
 }
 
-/// The `facts` field of the page, which holds everything that the command needs from a member besides its metrics.
+/// The `facts` field of a member's `/doctor` page. It holds everything that `mainstay doctor` needs from the member
+/// besides its metrics.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PageFacts {
     /// The member list.
     pub members: Vec<Listed>,
-    /// Member IDs, each with the number of an `AlarmType`.
+    /// The active alarms, each as a member ID and the numeric value of an `AlarmType`.
     pub alarms: Vec<(MemberId, i32)>,
     /// Whether clients must log in.
     pub needs_login: bool,
-    /// The machine of the member that serves the page. Only root gets it.
+    /// Facts about the machine of the member that serves the page. They are only sent to root.
     pub host: Option<Host>,
-    /// What fills the store. Only root gets it, and only from [`EXAMINE_METHOD`].
+    /// A breakdown of what takes up space in the store. It is only sent to root, and only in the response to
+    /// [`EXAMINE_METHOD`].
     pub space: Option<Space>,
 }
 
@@ -55,7 +57,7 @@ pub struct Listed {
 }
 
 impl PageFacts {
-    /// The cluster, without facts about the state of its members.
+    /// Builds a `Cluster` from this page. It lists the members, but has no facts about their state yet.
     pub fn cluster(&self) -> Cluster {
         let members = self.members.iter().cloned().map(|listed| Member {
             id: listed.id,

@@ -15,7 +15,8 @@ use crate::words::{self, Env, quote};
 /// The member on this machine.
 #[derive(Clone, Debug)]
 pub struct Installation {
-    /// Its settings. Paths are translated out of the member's container and working directory.
+    /// The member's settings. Paths that refer to its container or working directory are translated so that this
+    /// process can use them.
     pub config: Config,
     /// What starts and stops it.
     pub kind: Kind,
@@ -27,7 +28,7 @@ pub struct Installation {
     pub owner: Option<Owner>,
     pub(crate) launch: Launch,
     pub(crate) config_file: Option<PathBuf>,
-    /// The flags after `--` that make another command find the same settings.
+    /// The flags to pass after `--` so that a later `mainstay` command finds the same settings.
     pub(crate) selector: Vec<String>,
 }
 
@@ -54,10 +55,10 @@ pub(crate) struct Launch {
     pub pid: Option<u32>,
 }
 
-/// How the member's paths relate to ours.
+/// How to translate a path in the member's settings into a path that this process can open.
 #[derive(Clone, Debug)]
 pub(crate) enum View {
-    /// The operator has typed the paths, so they are ours already.
+    /// The operator typed the paths on our command line, so they need no translation.
     Given,
     Host,
     /// The member sees only these mounts.
@@ -72,7 +73,7 @@ pub(crate) enum View {
 #[derive(Clone, Debug)]
 pub(crate) struct Mount {
     pub inside: PathBuf,
-    /// `None` if the files have no path on the host.
+    /// The mount's path on the host, or `None` if the mounted files have no such path.
     pub outside: Option<PathBuf>,
 }
 
@@ -83,7 +84,7 @@ pub(crate) enum Place {
     EnvFile(PathBuf),
     /// A manifest that has one flag on each line.
     Manifest(PathBuf),
-    /// The k3s or RKE2 configuration file, from which they generate the member's own.
+    /// The configuration file of k3s or RKE2. These programs generate the member's configuration file from it.
     Rancher(PathBuf),
 }
 
@@ -242,7 +243,8 @@ impl Launch {
                 backup.target = format!("file://{path}");
             }
             files.push(&mut backup.work_dir);
-            // Both settings can also hold something other than a path.
+            // The backup target may be a URL and `encrypt_to` may be a list of keys, so only translate them if they are
+            // absolute paths.
             let others = [&mut backup.target, &mut backup.encrypt_to];
             files.extend(others.into_iter().filter(|text| text.starts_with('/')));
         }
@@ -256,8 +258,8 @@ impl Launch {
 }
 
 impl Installation {
-    /// A `mainstay` command such as `recover --plan`, with whatever it needs to find this member again, even after the
-    /// member has been stopped.
+    /// Builds a command line for a `mainstay` subcommand such as `recover --plan`. It includes the arguments that the
+    /// command needs to find this member again, even after the member has been stopped.
     pub fn command(&self, words: &str) -> String {
         match (&self.kind, &self.launch.view) {
             (Kind::Process { .. }, View::Process { .. }) => self.relaunch(&format!("{words} --")),
@@ -267,16 +269,19 @@ impl Installation {
                     false => format!("mainstay {words} -- {}", printable(&self.selector)),
                 }
             }
-            // Nothing on the host describes a stopped container, so the command has to carry the translated settings.
+            // Once a container has stopped, its settings can't be found on the host, so the command has to include them
+            // as flags, with translated paths.
             _ => format!("mainstay {words} -- {}", printable(&self.essential_flags())),
         }
     }
 
-    /// Starts the member. Unlike [`Kind::start`], it has a command for a plain process too.
+    /// Returns the step that starts the member. Unlike [`Kind::start`], this can also provide a command for a member
+    /// that runs as a plain process.
     pub fn start(&self) -> Step {
         match (&self.kind, &self.launch.place) {
             (Kind::Process { .. }, Place::Unknown) => Step::Run(self.relaunch("server")),
-            // A pod that keeps crashing has never been parked, and the kubelet starts it again by itself.
+            // Move the manifest back only if it was moved away. If the pod merely keeps crashing, its manifest is still
+            // in place and the kubelet restarts it by itself.
             (Kind::StaticPod { manifest, .. }, _) => Step::Run(format!(
                 "test -e {} || {}",
                 kind::path(manifest),
@@ -297,7 +302,8 @@ impl Installation {
             .then(|| Step::Run(self.relaunch(&format!("server --{flag}={}", quote(value)))))
     }
 
-    /// Changes a setting, given as a flag without dashes, for the member's next start.
+    /// Returns the step that changes a setting for the member's next start. `flag` is the flag's name without the
+    /// leading dashes.
     pub fn set(&self, flag: &str, value: &str) -> Step {
         let append =
             |line: String, file: &Path| format!("printf '\\n%s\\n' {} >> {}", quote(&line), kind::path(file));
@@ -306,7 +312,8 @@ impl Installation {
             (Place::Rancher(file), _) => {
                 Step::Do(format!("add {flag}={value} to etcd-arg in {}", file.display()))
             }
-            // The server refuses a key that appears twice.
+            // Delete any existing line for this setting first, because the server refuses a configuration file with a
+            // duplicate key.
             (_, Some(file)) if is_plain => Step::Run(format!(
                 "sed -i '/^{flag}:/d' {} && {}",
                 kind::path(file),

@@ -1,8 +1,8 @@
-//! The counters of one row of traffic.
+//! The request and byte counters that make up one row of the traffic statistics.
 
 use serde::{Deserialize, Serialize};
 
-/// Requests and their bytes, or their rates.
+/// Counts of requests and bytes. The same struct is also used for the rates at which these counts grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts<T = u64> {
     /// All requests that are not writes.
@@ -18,7 +18,7 @@ pub struct Counts<T = u64> {
 }
 
 impl<T: Copy> Counts<T> {
-    /// Combines each counter with the same one of `other`.
+    /// Combines each counter with the corresponding counter in `other`.
     #[inline]
     pub fn zip<U, R>(self, other: Counts<U>, combine: impl Fn(T, U) -> R) -> Counts<R> {
         Counts {
@@ -38,7 +38,8 @@ impl Counts {
         *self = self.zip(other, u64::saturating_add);
     }
 
-    /// The row's rank when a full table has to drop rows. One request counts as much as 1 KiB of traffic.
+    /// A measure of how much traffic the row has. When a table is full, the rows with the lowest weight are dropped.
+    /// One request weighs as much as 1 KiB of data.
     pub fn weight(&self) -> u64 {
         let requests = self.reads.saturating_add(self.writes);
         requests.saturating_add(self.bytes_in.saturating_add(self.bytes_out) >> 10)

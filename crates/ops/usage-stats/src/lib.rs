@@ -76,8 +76,8 @@ pub trait Host: Send + Sync {
     fn watchers(&self, key: Option<&[u8]>) -> Vec<Watchers>;
 }
 
-/// A member's usage statistics. Most methods may wait for the front threads, so a front thread must only call
-/// [`Usage::metrics`], or it could deadlock.
+/// A member's usage statistics. Most methods may wait for the front threads, which are the threads that serve clients.
+/// To avoid a deadlock, those threads must not call any method except [`Usage::metrics`].
 pub struct Usage {
     host: Box<dyn Host>,
     timeline: Arc<Timeline>,
@@ -103,9 +103,9 @@ pub struct Metrics {
     pub latency: [Latency; 2],
     /// Slow or large requests since the start.
     pub slow_requests: u64,
-    /// The last complete count of the store.
+    /// The result of the last complete scan of the store.
     pub census: Option<Arc<Census>>,
-    /// The traffic of the last minute, if [`Usage::tick`] was asked for it.
+    /// The traffic of the last minute. `None` unless [`Usage::tick`] was called with `with_traffic` set.
     pub traffic: Option<Traffic>,
 }
 
@@ -116,14 +116,15 @@ pub struct Growth {
     pub prefix: Vec<u8>,
     /// The growth in bytes, including old revisions.
     pub bytes: u64,
-    /// The start of the period in Unix milliseconds: about an hour ago, or the start of the member.
+    /// When the period began, in Unix milliseconds. That is about an hour ago, or when the member started if that is
+    /// later.
     pub since: u64,
     /// The last writer.
     pub by: Option<Client>,
 }
 
 impl Usage {
-    /// Begins to count.
+    /// Starts collecting statistics.
     pub fn new(host: Box<dyn Host>, timeline: Arc<Timeline>) -> Usage {
         Usage {
             space: Mutex::new(space::Counter::new(host.view().revision, host.now())),
@@ -144,7 +145,8 @@ impl Usage {
             census: space.census,
             traffic: with_traffic.then(|| tables.windows.traffic(Window::Minute, tables.collected_at)),
         });
-        // Free the old metrics after releasing the lock, because front threads take it too.
+        // Keep the old metrics in `_old`, so that they are freed after the lock is released. Threads that serve clients
+        // take this lock too, and shouldn't have to wait for that.
         let _old = std::mem::replace(&mut *lock(&self.metrics), metrics);
         if space.progress.is_some() {
             STEP_PAUSE
@@ -180,13 +182,13 @@ impl Usage {
         lock(&self.metrics).clone()
     }
 
-    /// The requests of this member's clients.
+    /// Statistics on the requests that this member's clients sent during `window`.
     pub fn traffic(&self, window: Window) -> Traffic {
         let tables = self.collected();
         tables.windows.traffic(window, tables.collected_at)
     }
 
-    /// The mean time per stage of writes and of reads.
+    /// The mean time that requests spent in each stage. The first element is for writes, and the second for reads.
     pub fn latency(&self, window: Window) -> [Stages; 2] {
         self.traffic(window).latency
     }
@@ -212,7 +214,7 @@ impl Usage {
         lock(&self.space).step(&self.host.view(), self.host.now(), true)
     }
 
-    /// Converts a time of a [`Census`] to Unix milliseconds.
+    /// Converts an `Instant`, such as those in a [`Census`], to Unix milliseconds.
     pub fn unix_ms(&self, at: Instant) -> u64 {
         self.host.unix_ms(at)
     }

@@ -11,7 +11,7 @@ use crate::stages::Stages;
 
 /// The maximum number of groups in the list.
 const GROUPS_MAX: usize = 200;
-/// A request only joins a similar group if that group's latest request is at most this old.
+/// A slow request is only merged into a group of similar requests if the group's latest request is at most this old.
 const PAUSE_MS_MAX: u64 = 5 * 60_000;
 
 /// A group of slow requests with the same client, method, prefix and error. The sizes and times are those of the
@@ -46,7 +46,7 @@ impl SlowRequest {
             && self.prefix() == other.prefix()
     }
 
-    /// The prefix, and whether the request has a single key.
+    /// The prefix of the requested keys, and whether the request is for a single key rather than a range.
     fn prefix(&self) -> Option<(&[u8], bool)> {
         Some(match self.range.as_ref()? {
             KeyRange::Key(key) => (prefix::of(key), true),

@@ -1,8 +1,8 @@
-//! The settings with which a member adds itself to a running cluster, and promotes itself. etcd has none of them.
+//! The settings that let a member add itself to a running cluster and promote itself. etcd has none of these settings.
 
 use super::ConfigError;
 
-/// How a member reaches its cluster as a client.
+/// The settings with which a member connects to its cluster as a client, in order to join it or to promote itself.
 #[derive(Clone, Debug, Default)]
 #[allow(missing_docs)] // Each field without a comment is the flag with the prefix `join-`: see `table`.
 pub struct Join {
@@ -28,8 +28,9 @@ impl Join {
 
     /// The TLS settings for connecting to other members' client URLs, given this member's own listener settings.
     ///
-    /// Without `--join-cert`, we present the peer certificate. The exception is when the client port's CA would reject
-    /// that certificate but accept the client port's own, which we then use instead.
+    /// Without `--join-cert`, we normally present this member's peer certificate. If the CA for client connections
+    /// would reject that certificate but accept the certificate of our client listener, we present the listener's
+    /// certificate instead.
     pub fn tls(&self, client_tls: &tls::Info, peer_tls: &tls::Info) -> tls::Info {
         let is_accepted = |(cert, key): (&str, &str)| {
             let now = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();

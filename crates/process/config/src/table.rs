@@ -14,7 +14,7 @@ pub enum FlagSupport {
     Used,
     /// It is accepted but has no effect. If its value differs from the default, a warning is logged.
     NoEffect,
-    /// etcd itself ignores it with a warning.
+    /// The flag is one that etcd itself ignores with a warning.
     Ignored,
 }
 
@@ -49,7 +49,7 @@ pub enum Replacement {
     Gate(&'static str),
     /// There is no replacement, and the flag has no effect.
     None,
-    /// The feature is gone. Only the value that turns it off is accepted unconditionally.
+    /// The feature has been removed. The value that turns it off is always accepted, but other values may be refused.
     Removed {
         /// The value that turns the feature off.
         harmless: &'static str,
@@ -278,7 +278,7 @@ const MEMBER: [Flag; 30] = section("Member", [
     ("max-snapshots", UINT, "5", USED, "Number of snapshot files to keep, or 0 to keep all. Deprecated since etcd 3.6."),
     ("max-wals", UINT, "5", USED, "Number of WAL files to keep, or 0 to keep all."),
     ("memory-mlock", BOOL, "false", NO_EFFECT, "Has no effect, because Mainstay doesn't map the data file into memory."),
-    ("quota-backend-bytes", INT, "0", USED, "Refuse writes once the data file exceeds this many bytes. 0 means 2 GiB, and a negative value means no limit."),
+    ("quota-backend-bytes", INT, "0", USED, "Refuse writes once this many bytes of the data file are in use. 0 means 2 GiB, and a negative value means no limit."),
     ("backend-bbolt-freelist-type", TEXT, "map", NO_EFFECT, "Has no effect, because Mainstay has only one type of freelist."),
     ("backend-batch-interval", SPAN, "0s", USED, "Commit pending writes to the data file at least this often. 0 means 100ms."),
     ("backend-batch-limit", INT, "0", USED, "Commit pending writes to the data file once there are this many. 0 means 10000."),

@@ -30,7 +30,7 @@ pub enum Kind {
     List,
     /// One of these texts.
     OneOf(&'static [&'static str]),
-    /// Some of these texts, separated by commas.
+    /// A comma-separated list whose items must all be among these strings.
     SomeOf(&'static [&'static str]),
     /// Feature gates, as in `Gate=true,Gate2=false`.
     Gates,
@@ -48,27 +48,27 @@ impl Kind {
 /// A parsed value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Of `Kind::Bool`.
+    /// The value of a `Kind::Bool` flag.
     Bool(bool),
-    /// Of `Kind::Uint` and `Kind::Uint32`.
+    /// The value of a `Kind::Uint` flag.
     Uint(u64),
-    /// Of `Kind::Int`.
+    /// The value of a `Kind::Int` flag.
     Int(i64),
-    /// Of `Kind::Text` and `Kind::OneOf`.
+    /// The value of a `Kind::Text` or `Kind::OneOf` flag.
     Text(String),
-    /// Of `Kind::Span`, in nanoseconds. Like Go's `time.Duration`, it may be negative.
+    /// The value of a `Kind::Span` flag, in nanoseconds. Like Go's `time.Duration`, it may be negative.
     Span(i64),
-    /// Of `Kind::Urls`.
+    /// The value of a `Kind::Urls` flag.
     Urls(Vec<Url>),
-    /// Of `Kind::Origins`, `Kind::Set` and `Kind::List`.
+    /// The value of a flag that takes a list, such as `Kind::Origins`, `Kind::Set` or `Kind::List`.
     List(Vec<String>),
-    /// Of `Kind::Gates`, in their order.
+    /// The value of a `Kind::Gates` flag, with the gates in the order in which they were given.
     Gates(Vec<(&'static str, bool)>),
-    /// Of `Kind::Nothing`.
+    /// The value of a `Kind::Nothing` flag.
     Nothing,
 }
 
-/// Converts nanoseconds. A negative duration becomes zero.
+/// Converts a number of nanoseconds to a `Duration`. A negative number becomes zero.
 pub fn duration(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
@@ -211,7 +211,7 @@ const fn beta(name: &'static str) -> Gate {
     Gate { name, maturity }
 }
 
-/// The feature gates of etcd 3.7, by name. The gates `AllAlpha` and `AllBeta` set all gates of their stage.
+/// The feature gates of etcd 3.7. `AllAlpha` and `AllBeta` are shortcuts that set every alpha or beta gate at once.
 pub const ALL_GATES: [Gate; 11] = [
     alpha("AllAlpha"),
     beta("AllBeta"),
@@ -226,8 +226,8 @@ pub const ALL_GATES: [Gate; 11] = [
     beta("TxnModeWriteWithSharedBuffer"),
 ];
 
-/// The enabled gates. The setting of a single gate takes precedence over `AllAlpha` or `AllBeta`, and these over
-/// the default.
+/// Returns the names of the enabled gates. A gate's own setting takes precedence over `AllAlpha` and `AllBeta`, which
+/// in turn take precedence over the gate's default.
 pub fn gates_on(given: &[(&'static str, bool)]) -> Vec<&'static str> {
     let last = |name: &str| {
         let found = given.iter().rev().find(|(known, _)| *known == name);

@@ -18,13 +18,13 @@ use crate::driver::Event;
 use crate::run::write_notices;
 use crate::server::Server;
 
-/// How long in-flight requests get to finish at shutdown. It is short because the caller may be blocking the very
-/// thread that its clients run on, in which case they can't close their connections.
+/// How long in-flight requests get to finish at shutdown. We keep it short because waiting may be futile: the thread
+/// that is stopping the server may also be the one that runs its clients, which then can't close their connections.
 const DRAIN_MAX: Duration = Duration::from_millis(100);
-/// How long a start waits for a locked data file. If the host program spawns a child process, the child briefly shares
-/// its file locks until it calls `exec`.
+/// How long startup waits for a locked data file. The lock can outlive a stopped member for a moment, because a child
+/// process of the host program shares the host's file locks until it calls `exec`.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
-/// How long jobs such as a backup may keep the files open after the stop.
+/// How long we wait, after the server has stopped, for background jobs such as a backup to close the files.
 const RELEASE_MAX: Duration = Duration::from_secs(60);
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
@@ -65,8 +65,8 @@ impl Embedded {
         let ((events, receiver), (opened, is_open)) = (channel(), channel());
         let progress = Arc::new(Progress::default());
         let (sender, reported) = (events.clone(), progress.clone());
-        // Start on a new thread, because starting blocks on async runtimes, which tokio forbids inside the caller's
-        // runtime.
+        // Start the server on a new thread. Startup makes blocking calls into its own async runtimes, and tokio forbids
+        // those if the calling thread is already inside a runtime.
         let run = move || {
             let started = Server::start(*config, log.clone(), RealDisk::shared(), sender, receiver);
             let result = started.map_err(|error| error.to_string()).and_then(|server| {
@@ -130,7 +130,8 @@ impl Drop for Embedded {
     }
 }
 
-/// Whether the server is ready, or why it has ended. The outcome is `None` while it starts.
+/// Tracks whether the server has started. `outcome` is `None` during startup, `Ok` once the server is ready, and `Err`
+/// with the reason once it has ended.
 #[derive(Debug, Default)]
 struct Progress {
     outcome: Mutex<Option<Result<(), String>>>,
@@ -186,7 +187,7 @@ fn is_unlocked(data_dir: &Path) -> bool {
     )
 }
 
-/// Returns false if the condition does not hold within `timeout`.
+/// Polls `holds` until it returns true. Returns false if `timeout` passes first.
 fn wait_until(timeout: Duration, holds: impl Fn() -> bool) -> bool {
     let start = Instant::now();
     while !holds() {

@@ -39,8 +39,8 @@ pub fn leader_request_body(request: LeaderRequest) -> Bytes {
     }
 }
 
-/// Decodes the leader's response (etcd: lease/leasehttp/http.go, etcdserver/cluster_util.go promoteMemberHTTP).
-/// Responses after which the request may be repeated become [`LeaderResponse::Silent`].
+/// Decodes the leader's response (etcd: lease/leasehttp/http.go, etcdserver/cluster_util.go promoteMemberHTTP). If the
+/// response means that the request can be retried, this returns [`LeaderResponse::Silent`].
 pub fn read_leader_response(request: LeaderRequest, http: &HttpResponse) -> LeaderResponse {
     match (request, http.status) {
         (LeaderRequest::Renew { lease }, 200) => {
@@ -158,7 +158,7 @@ fn write_member(member: &MemberInfo) -> String {
     text
 }
 
-/// Decodes a list of members. Returns `None` if it is invalid, or has an ID twice.
+/// Decodes a list of members. Returns `None` if the list is invalid or contains a duplicate ID.
 pub fn read_members(body: &[u8]) -> Option<Vec<MemberInfo>> {
     let list: Value = serde_json::from_slice(body).ok()?;
     let members: Vec<MemberInfo> = list.as_array()?.iter().map(read_member).collect::<Option<_>>()?;

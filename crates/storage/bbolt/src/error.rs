@@ -58,7 +58,7 @@ pub enum Error {
     Truncated {
         /// The data file.
         file: PathBuf,
-        /// The size that the pages need.
+        /// The file size, in bytes, that is needed to hold the pages.
         needs: u64,
         /// The size of the file.
         has: u64,
@@ -69,8 +69,8 @@ pub enum Error {
         /// The data file.
         file: PathBuf,
     },
-    /// The page is not in memory, and the caller asked not to wait with [`crate::Wait::Refuse`]. Repeat the
-    /// read with [`crate::Wait::Block`] on a thread that may wait.
+    /// The page is not in memory, and the caller passed [`crate::Wait::Refuse`] to avoid waiting for the disk. Repeat
+    /// the read with [`crate::Wait::Block`] on a thread that may wait.
     #[error("the page is not in memory")]
     WouldBlock,
     /// The sync of a commit, or the write of its meta page, failed. It is unknown whether the commit is
@@ -88,7 +88,7 @@ pub enum Error {
         /// The data file.
         file: PathBuf,
     },
-    /// A commit to a file that was opened read-only.
+    /// The caller tried to commit to a file that was opened read-only.
     #[error("{}: opened for reading only", file.display())]
     ReadOnly {
         /// The data file.
@@ -97,7 +97,7 @@ pub enum Error {
     /// The page size is not a power of two from 1,024 to 65,536.
     #[error("page size {0} is not a power of two from 1024 to 65536")]
     PageSize(u32),
-    /// A put into a bucket that does not exist and that the batch does not create.
+    /// The batch writes to a bucket that neither exists in the file nor is created by the batch.
     #[error("{}: there is no bucket {}", file.display(), name.escape_ascii())]
     BucketMissing {
         /// The data file.

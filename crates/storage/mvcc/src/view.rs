@@ -29,17 +29,17 @@ pub struct View {
     pub compact_revision: Revision,
     /// The raft index of the last applied entry.
     pub applied_index: LogIndex,
-    /// The raft term of that entry.
+    /// The raft term of the last applied entry.
     pub applied_term: Term,
     /// The data file after the last commit. Later revisions are in memory.
     pub db: bbolt::Snapshot,
     /// The data of the upper layer ([`crate::Store::set_extra`]).
     pub extra: Extra,
-    /// The hashes of the last ten compactions, oldest first.
+    /// The store hashes computed by the last ten compactions, oldest first.
     pub hashes: Arc<Vec<KeyValueHash>>,
     pub(crate) index: KeyIndex,
     pub(crate) recent: RecentRevisions,
-    /// `db` has all revisions up to this one.
+    /// The newest revision that is in the data file snapshot `db`.
     pub(crate) committed_revision: Revision,
 }
 
@@ -91,7 +91,8 @@ impl View {
         events::rows(self, start, wait, found)
     }
 
-    /// The encoded pair that an event replaced (`prev_kv`). `None` if there was none, or if it is compacted.
+    /// Returns the encoded key-value pair that an event replaced (`prev_kv`), or `None` if there was none or it has
+    /// been compacted.
     pub fn previous(&self, event: &Event, wait: Wait) -> Result<Option<bytes::Bytes>, Error> {
         events::previous(self, event, wait)
     }
@@ -133,7 +134,7 @@ impl ViewSource {
         }
     }
 
-    /// Replaces the current view. The store does this at each publication.
+    /// Replaces the current view. The store calls this whenever it publishes a new view.
     pub fn swap(&self, view: Arc<View>) {
         self.current.store(view);
     }

@@ -134,7 +134,8 @@ fn a_member_reports_its_problems_until_they_are_repaired() {
     keys.pair("peer", &ca, "");
     page_with(member.client_port(), "unsafe-no-fsync");
 
-    // Opening a named pipe hangs, like a read from a disk that does not respond.
+    // Replace the key file with a named pipe. Opening the pipe blocks, which imitates a disk that has stopped
+    // responding.
     fs::remove_file(&key).expect("removed");
     assert!(conformance::run(Path::new("mkfifo"), &[&key]).0);
     let timed_out = || get(port, "/doctor").filter(|page| page.contains("have not finished"));
@@ -314,7 +315,7 @@ fn a_machine_is_examined_before_the_start_and_after_the_stop() {
     );
     assert_eq!(fs::read_dir(&member.dir).expect("a directory").count(), 0);
     assert_eq!(preflight(&["--no-such-flag"]), "1: ");
-    // A host name with an empty label fails to resolve without any DNS query.
+    // `a..b` is not a valid host name, so resolving it fails without sending any DNS query.
     let others = format!("--initial-cluster=b={},c=http://a..b:1", peer_with_wrong_clock());
     assert_eq!(
         preflight(&[

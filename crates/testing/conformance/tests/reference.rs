@@ -57,7 +57,7 @@ fn listed_messages_occur_in_the_sources() {
 #[test]
 fn every_client_error_is_listed() {
     let listed = entries("errors.md");
-    // Reading the source also finds the errors that are not in `api::error::TABLE`.
+    // Collect the errors from the source file, because `api::error::TABLE` doesn't list them all.
     let source = read(&root().join("crates/base/api/src/error.rs"));
     let constants = source.split(": Status =").skip(1);
     let mut missing: Vec<&str> = constants.filter_map(|rest| rest.split('"').nth(1)).collect();
@@ -103,7 +103,7 @@ fn listed_metrics_occur_in_the_sources() {
         endings.any(has) || v2_counter.is_some_and(has)
     };
     let mut unknown = entries("metrics.md");
-    // The page also has tables of label values, which contain no underscore.
+    // Ignore entries without an underscore. They are label values, which the page lists in tables too.
     unknown.retain(|name| name.contains('_') && !has(name) && !is_assembled(name));
     assert!(unknown.is_empty(), "metrics.md is outdated: {unknown:#?}");
 }

@@ -8,16 +8,17 @@ use conformance::checking_client::CheckingClient;
 use conformance::cluster::{Cluster, SnapshotSettings};
 use conformance::{Harness, Program, Stop};
 
-/// Some members need a snapshot after their restart, and the raft log is compacted now and then.
+/// Snapshot settings that compact the raft log often enough for some restarted members to need a snapshot.
 const SNAPSHOTS: SnapshotSettings = SnapshotSettings {
     count: 1000,
     catchup_entries: 100,
 };
 
-/// How many operations must be acknowledged through each member under each leader.
+/// How many operations must succeed through each member before the test moves leadership on.
 const LED: u32 = 25;
 
-/// Replaces the programs of the members in the order of `steps`. `how` selects the signal for each step.
+/// Runs a rolling migration, in which each of the `steps` restarts one member with another program. `how` selects the
+/// signal that stops the member in each step.
 fn roll(
     harness: &Harness,
     programs: [Program; 3],
@@ -42,7 +43,8 @@ fn roll(
         cluster.programs[*at] = *program;
         cluster.spawn(*at, &[]);
         cluster.wait(*at);
-        // At every second step, the next member to be replaced is the leader.
+        // Give every member a turn as leader. On alternate steps, end with the member that is replaced next, so that we
+        // replace both leaders and followers.
         lead_all(&cluster, &mut client, at + 1 + step % 2);
         let counted = client.check();
         eprintln!("{name} {:?} {:.1?}: {counted}", cluster.programs, began.elapsed());
@@ -54,7 +56,7 @@ fn roll(
     }
 }
 
-/// Makes each member the leader once, and the given one last.
+/// Makes each member the leader in turn, ending with member `last`.
 fn lead_all(cluster: &Cluster<'_>, client: &mut CheckingClient, last: usize) {
     for at in 1..=3 {
         cluster.make_leader((last + at) % 3);
@@ -68,7 +70,7 @@ fn there_and_back(members: usize, etcd: Program, ours: Program) -> Vec<(usize, P
     there.chain((0..members).map(|at| (at, etcd))).collect()
 }
 
-/// Runs all steps, once with each signal.
+/// Runs all steps twice: first stopping members with SIGTERM, and then with SIGKILL.
 fn roll_with_each_signal(harness: &Harness, programs: [Program; 3], steps: &[(usize, Program)]) {
     let line = programs[0].line();
     roll(harness, programs, &format!("rolling-term-{line}"), steps, |_| {
@@ -79,8 +81,8 @@ fn roll_with_each_signal(harness: &Harness, programs: [Program; 3], steps: &[(us
     });
 }
 
-/// The long form replaces all members of a release line, once with each signal. The short form replaces all members of
-/// 3.6, and one member of the other lines.
+/// Runs the rolling migration for one release line. A long run replaces all three members, once using SIGTERM and once
+/// using SIGKILL. A normal run replaces all three only for 3.6, and a single member for the other releases.
 fn check(line: &'static str) {
     let harness = Harness::find();
     let etcd = Program::Etcd(line);
@@ -117,7 +119,8 @@ fn clients_do_not_notice_replaced_members_of_3_7() {
     check("3.7");
 }
 
-/// The last member always runs Mainstay. Without a member of 3.7, the cluster would have version 3.8.
+/// The last member runs Mainstay throughout. If all members ran etcd 3.8, the cluster version would rise to 3.8, which
+/// Mainstay doesn't support.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop --all`"]
 fn clients_do_not_notice_replaced_members_of_etcds_next_release() {

@@ -30,7 +30,8 @@ fn run(harness: &Harness, which: Program, name: &str, line: &str, setup: impl Fn
     output_of(&mut command, line)
 }
 
-/// The exit code, the output and the error of a command with these arguments and this input.
+/// Runs `command` with the arguments in `line`, passing any text after ` <<< ` as its input. Returns its exit code,
+/// output and error message as one string.
 fn output_of(command: &mut Command, line: &str) -> String {
     let (words, input) = line.split_once(" <<< ").unwrap_or((line, ""));
     let words = words
@@ -58,7 +59,7 @@ fn output_of(command: &mut Command, line: &str) -> String {
     )
 }
 
-/// Compares the outputs of both programs with the page of differences.
+/// Checks that etcd's and Mainstay's outputs differ only where docs/reference/differences.md says they do.
 fn check_outputs(kind: &str, lines: &[&str], theirs: &[String], ours: &[String]) {
     let found: BTreeMap<String, (String, String)> = lines
         .iter()
@@ -275,7 +276,7 @@ const CTL: &[&str] = &[
     "user delete nosuch",
 ];
 
-/// Both clients connect to etcd, which supports every command.
+/// We run both our etcdctl and etcd's against real etcd servers, because those support every command.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdctl_prints_the_same_as_etcds() {
@@ -526,14 +527,14 @@ const BBOLT: &[&str] = &[
     "surgery meta validate updated",
 ];
 
-/// `etcdutl bbolt` prints the same as the tool of bbolt, also for a damaged file.
+/// `etcdutl bbolt` must print the same output as bbolt's own command-line tool, even for a damaged file.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdutl_bbolt_prints_the_same_as_bbolt() {
     let harness = Harness::find();
     let member = Member::new("bbolt");
     let server = member.start(&harness, ETCD, &[]);
-    // Large values give the file branches and pages with overflow.
+    // Write large values, so that the data file gets branch pages and overflow pages.
     let value = "x".repeat(5000);
     for n in 0..30 {
         member.ctl(&harness, &["put", &format!("key{n}"), &value]);

@@ -23,7 +23,7 @@ const CALL_TICKS_MAX: usize = 30;
 
 /// A running member. Dropping it is like SIGKILL.
 pub struct Node {
-    /// The stages.
+    /// The member under test, with all its processing stages.
     pub member: Member,
     pub(crate) frontend: Frontend,
     pub(crate) now: Instant,
@@ -104,7 +104,7 @@ impl Node {
         );
     }
 
-    /// Returns false if the member is idle.
+    /// Does one piece of pending work. Returns false if there was none.
     fn step(&mut self) -> bool {
         let (member, frontend, queue, now) = (&mut self.member, &mut self.frontend, &self.queue, self.now);
         if let Some(output) = frontend.poll() {

@@ -33,8 +33,8 @@ pub enum Fault {
     PacketLoss,
     /// Nodes cannot reach each other.
     Partition,
-    /// Messages to a node are delayed by up to this duration. When the fault ends, the node is partitioned for the same
-    /// duration and receives only the delayed messages.
+    /// Messages to this node are delayed by up to this duration. When the fault ends, the node is partitioned for the
+    /// same duration again, so that only the old, delayed messages reach it.
     Backlog(usize, Duration),
     Full(usize),
     Slow(usize),
@@ -142,12 +142,13 @@ impl Faults {
     pub fn draw(rng: &mut fastrand::Rng, members: usize) -> Faults {
         let settling = rng.u8(0..12) == 0;
         let has_slow_member = !settling && rng.u8(0..4) == 0;
-        // A short raft log makes the leader send snapshots to the slow member. Fewer other faults let the rest of the
-        // cluster make progress.
+        // In runs with a slow member, keep the raft log short so that the leader has to send it snapshots. Also inject
+        // fewer other faults, so that the rest of the cluster makes progress.
         let (most, one_in, pauses) = if has_slow_member { (12, 4, 3) } else { (400, 2, 1) };
         let comes = |_: &Kind| !settling && rng.u8(0..one_in) == 0;
         let mut kinds: Vec<Kind> = KINDS.into_iter().filter(comes).collect();
-        // `--force-new-cluster` ends the cluster that the other faults have worked on, so it is rare.
+        // Enable the `--force-new-cluster` fault only rarely, because it replaces the cluster that the other faults are
+        // meant to test.
         if members > 1 && rng.u8(0..8) > 0 {
             kinds.retain(|kind| *kind != Kind::ForceNewCluster);
         }
@@ -201,12 +202,13 @@ impl Faults {
         self.mean.mul_f64(0.2 + 1.6 * rng.f64())
     }
 
-    /// Draws how the machine crashes. `None` means that only the process is killed.
+    /// Picks a random way for the machine to crash. The result is always `Some`.
     pub fn crash_mode(&self, rng: &mut fastrand::Rng) -> Option<CrashMode> {
         rng.choice(CrashMode::ALL)
     }
 
-    /// Whether the member of a node may exit because of a failed sync. Each failed sync excuses one exit.
+    /// Whether this node's disk has failed a sync, which allows its member to exit. This clears the node's recorded
+    /// failures, so they excuse only one exit.
     pub fn take_failed_sync(&mut self, node_index: usize) -> bool {
         let before = self.failed_syncs.len();
         self.failed_syncs.retain(|other| *other != node_index);
@@ -273,7 +275,7 @@ pub(crate) fn next(sim: &mut Simulation) {
             sim.faults.take_failed_sync(node_index);
             sim.faults.failed_syncs.push(node_index);
             let disk = &sim.nodes[node_index].disk;
-            // EIO.
+            // Error number 5 is EIO.
             disk.fail_sync(disk.syncs() + 1, 5);
         }
         Kind::ClockJump => {
@@ -353,7 +355,7 @@ fn pause_process(sim: &mut Simulation, node_index: usize) {
     sim.nodes[node_index].paused_until = sim.now + span;
 }
 
-/// Blocks one stage or the thread pool of a member while the others continue.
+/// Blocks one of a member's stages, or its thread pool, while the rest of the member keeps running.
 fn stall(sim: &mut Simulation, node_index: usize) {
     let stages = [Stage::Apply, Stage::Apply, Stage::Job, Stage::Backend, Stage::Wal];
     let Some(stage) = sim.rng.choice(stages) else {
@@ -505,8 +507,8 @@ fn writes_fail(sim: &mut Simulation, node_index: usize) {
     );
 }
 
-/// Lets the member exit or refuse to start during the fault, and for two more seconds, in which it may notice the
-/// error.
+/// Tells the checkers that the member may exit or refuse to start during the next `span`. We add two seconds, because
+/// the member may only notice the error after the fault has ended.
 fn allow_failure(sim: &mut Simulation, node_index: usize, span: Duration) {
     let node = &mut sim.nodes[node_index];
     node.may_fail_until = node.may_fail_until.max(sim.now + span + Duration::from_secs(2));
@@ -572,9 +574,10 @@ pub(crate) fn add_learner(sim: &mut Simulation) {
     let Some((_, members)) = members(sim) else {
         return;
     };
-    // An earlier request may have added the member even though its response was lost. Only start that member if it has
-    // never run, because a member must not come back with an empty disk (etcd: "has already been bootstrapped"). Ask
-    // the model about removals, since the running members may not know of them yet.
+    // An earlier request may have added the member even though we never got the response, so look for it first. We may
+    // only start that member if it has never run, because a member must not come back with an empty disk (etcd: "has
+    // already been bootstrapped"). We also check in the model that it hasn't been removed, since the running members
+    // may not know that yet.
     let removed = &sim.state_checker.model.cluster.membership.removed;
     let added = |member: &&member::MemberInfo| {
         let is_new = member.client_urls.is_empty() && !removed.contains(&member.id);

@@ -1,4 +1,4 @@
-//! Invariants that are checked after each turn of a member: its applied state, its membership and its votes.
+//! Checks a member's applied state, membership and votes each time the simulation has let that member run.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Simulation {
         self.after(delay, Event::Start(node_index));
     }
 
-    /// Compares the state that a member has applied since the last check with the model.
+    /// Checks a member's state against the model, covering what the member has applied since the last check.
     pub(crate) fn check_state(&mut self, node_index: usize, view: &mvcc::View) -> Result<(), String> {
         let node = &self.nodes[node_index];
         let Some(running) = &node.running else {
@@ -62,15 +62,15 @@ impl Simulation {
         Ok(())
     }
 
-    /// Checks that raft's voters and learners match the model's membership at one of the entries that raft may have
-    /// taken them from.
+    /// Checks that raft's voters and learners match the model. Raft reports a range of log indexes that its
+    /// configuration may come from, and the model's membership at any index in that range is accepted.
     pub(crate) fn check_members(&self, node_index: usize) -> Result<(), String> {
         let Some(running) = &self.nodes[node_index].running else {
             return Ok(());
         };
         let (raft_members, entries) = running.member.raft.members();
-        // The initial members know each other before the raft log has any entries, whereas a joining member starts with
-        // no voters.
+        // Allow for two special cases at startup. The initial members already know each other before the log entries
+        // that add them are applied, and a joining member starts with no voters at all.
         let first = LogIndex(self.nodes.len() as u64 - 1);
         let (from, to) = (*entries.start(), first.max(*entries.end()));
         if raft_members.voters.is_empty() || self.state_checker.entries() < self.nodes.len() {

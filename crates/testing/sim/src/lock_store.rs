@@ -123,7 +123,8 @@ impl Store {
         applied.reply.expect("a client waits").result
     }
 
-    /// Records and returns the key that the last request changed. Each lease has one key, so there is at most one.
+    /// Records and returns the key that the last request changed, if any. A request can't change several keys, because
+    /// each lease has only one.
     fn note_change(&mut self) -> Option<KeyValue> {
         let revision = self.machine.store().revision().0;
         if std::mem::replace(&mut self.revision, revision) == revision {
@@ -156,7 +157,8 @@ impl Store {
         Some(change)
     }
 
-    /// The events for a watcher of one key, or of the whole queue if it has a range.
+    /// Returns the events for `watcher`. A watcher of a single key gets that key's events, and a watcher of a range
+    /// gets the events of the lock's whole queue.
     pub fn events(&self, watcher: &pb::WatchCreateRequest) -> Vec<Event> {
         let first = self
             .history

@@ -43,7 +43,7 @@ pub struct Version {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// In seconds.
+    /// The lease's TTL in seconds.
     pub ttl: i64,
     pub keys: BTreeSet<Vec<u8>>,
 }
@@ -66,7 +66,7 @@ pub struct Effect {
     pub revoked: Option<LeaseId>,
     /// The ID of the granted lease, and its TTL.
     pub granted: Option<(LeaseId, i64)>,
-    /// The kind of an alarm, and whether it is active now.
+    /// If the entry raised or cleared an alarm, the alarm's kind and whether it is now active.
     pub alarm: Option<(i32, bool)>,
     /// Whether users, roles or permissions changed.
     pub users: bool,
@@ -77,7 +77,7 @@ pub struct Effect {
 #[derive(Clone, Debug)]
 pub struct Model {
     keys: BTreeMap<Vec<u8>, Vec<Version>>,
-    /// The changed keys of each revision, in order.
+    /// For each revision, the keys that it changed, in the order of the changes.
     events: BTreeMap<Revision, Vec<Vec<u8>>>,
     pub cluster: ClusterState,
     /// The state after each entry, by index. Index 0 is the initial state.
@@ -103,7 +103,7 @@ impl Default for Model {
     }
 }
 
-/// The changes of one request.
+/// Collects the key changes that one request makes to the model.
 struct Change<'a> {
     model: &'a mut Model,
     revision: Revision,
@@ -140,7 +140,8 @@ impl Model {
         self.history.get(usize::try_from(index.0).ok()?)
     }
 
-    /// The state after each entry of a range. Entries that change neither users nor leases are left out.
+    /// Iterates over the cluster state after each log entry in `entries`, skipping entries that changed neither users
+    /// nor leases.
     pub fn cluster_states(&self, entries: RangeInclusive<LogIndex>) -> impl Iterator<Item = &ClusterState> {
         let mut last: Option<&ClusterState> = None;
         (entries.start().through(*entries.end()))
@@ -353,7 +354,8 @@ impl Model {
         versions.any(|version| version.value.as_deref() == Some(value))
     }
 
-    /// The version of a key that was written at exactly this revision. If a txn wrote the key twice, the last one.
+    /// The version of `key` that was written at exactly `revision`. If a transaction wrote the key twice, returns the
+    /// second version.
     pub fn version_at(&self, key: &[u8], revision: Revision) -> Option<&Version> {
         let versions = self.keys.get(key)?;
         versions.iter().rev().find(|version| version.revision == revision)
@@ -367,7 +369,7 @@ impl Model {
         version.value.is_some().then_some(version)
     }
 
-    /// The changes of a range in the revisions `from..=to`: revision and key.
+    /// Returns the revision and key of every change made to the key range during the revisions `from..=to`.
     pub fn events(&self, key: &[u8], end: &[u8], from: Revision, to: Revision) -> Vec<(Revision, &[u8])> {
         if from > to {
             return Vec::new();

@@ -19,7 +19,7 @@ use crate::message::RaftRequest;
 /// The purpose of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum InternalProposal {
-    /// Publishes name and client URLs, after each start.
+    /// Publishes this member's name and client URLs to the cluster. The member proposes this every time it starts.
     Attributes,
     /// Sets the cluster version.
     ClusterVersion(Version),
@@ -35,11 +35,12 @@ pub(super) enum InternalProposal {
     RevokeLease(LeaseId),
     /// Records the remaining times of leases.
     Checkpoint,
-    /// Clears the recorded remaining time of a lease, so that the request can renew it.
+    /// Clears a lease's checkpoint (its recorded remaining time), which must happen before the `pending` renewal can
+    /// proceed.
     ClearCheckpoint { pending: PendingRequest, lease: LeaseId },
     /// An automatic compaction to a revision.
     Compaction(Revision),
-    /// A compaction by the compaction guard.
+    /// A compaction that the compaction guard proposes because the store is close to its quota.
     GuardCompaction,
 }
 
@@ -89,7 +90,7 @@ pub(super) struct Finished {
 pub(super) struct InternalProposals {
     ids: RequestIds,
     timeout: Duration,
-    /// By request ID, each with its deadline.
+    /// The proposals in flight and their deadlines, by request ID.
     pending: BTreeMap<u64, (InternalProposal, Instant)>,
 }
 
@@ -102,7 +103,8 @@ impl InternalProposals {
         }
     }
 
-    /// Returns a new request ID from the member's own range, which is separate from those of the front threads.
+    /// Returns a new request ID for the member's own use. It never collides with the IDs of client requests, which the
+    /// front threads generate.
     pub(super) fn next_id(&mut self) -> u64 {
         self.ids.next_id()
     }
@@ -116,8 +118,8 @@ impl InternalProposals {
         self.pending.retain(|_, (proposal, _)| proposal != unwanted);
     }
 
-    /// The number of proposals under way. It is small, except that each renewal of a lease may need a
-    /// [`InternalProposal::ClearCheckpoint`].
+    /// The number of proposals in flight. This is normally small, but it can grow because each lease renewal may need
+    /// its own [`InternalProposal::ClearCheckpoint`].
     pub(super) fn len(&self) -> usize {
         self.pending.len()
     }

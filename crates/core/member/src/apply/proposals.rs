@@ -30,7 +30,7 @@ impl ApplyStage {
         router.to_raft(ToRaft::Requests(vec![request]));
     }
 
-    /// As the leader, sets or changes the cluster version if that is due.
+    /// If this member is the leader, proposes a cluster version when one needs to be set or changed.
     pub(super) fn check_cluster_version(&mut self, router: &dyn Router) {
         let is_version =
             |proposal: &InternalProposal| matches!(proposal, InternalProposal::ClusterVersion(_));
@@ -60,7 +60,8 @@ impl ApplyStage {
         self.propose(InternalProposal::ClusterVersion(version), request, router);
     }
 
-    /// As the leader, ends a downgrade if every member runs its target version.
+    /// If this member is the leader, proposes to end the downgrade once every member runs the downgrade's target
+    /// version.
     pub(super) fn check_downgrade(&mut self, router: &dyn Router) {
         let membership = self.replica.machine.membership();
         if !self.is_leader()
@@ -82,7 +83,7 @@ impl ApplyStage {
         self.propose(InternalProposal::CancelDowngrade, request, router);
     }
 
-    /// Raises an alarm, unless the same proposal is under way already.
+    /// Proposes to raise an alarm, unless the same proposal is already in flight.
     pub(super) fn raise_alarm(
         &mut self,
         proposal: InternalProposal,
@@ -114,7 +115,8 @@ impl ApplyStage {
         self.propose(proposal, request, router);
     }
 
-    /// A proposal was applied, dropped or given up. Does nothing if the ID belongs to a client request.
+    /// Acts on the outcome of an internal proposal that was applied, dropped or abandoned. Does nothing if `id` belongs
+    /// to a client request.
     pub(super) fn proposal_done(&mut self, id: u64, result: Result<Bytes, Status>, router: &dyn Router) {
         let Some(Finished { proposal, op, took }) = self.proposals.finish(id, self.now) else {
             return;
@@ -182,7 +184,7 @@ impl ApplyStage {
     }
 }
 
-/// etcd logs cluster versions without the patch.
+/// Formats a version as `X.Y`, because etcd logs cluster versions without the patch number.
 fn major_minor(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }

@@ -1,9 +1,9 @@
 //! Handles calls to the Auth service, which manages users and roles and issues tokens.
 //!
 //! Users and roles are part of the replicated state, so most calls simply become proposals. The frontend hashes or
-//! checks any password first, which keeps it out of the raft log. Password hashing is deliberately slow, so it runs in
-//! jobs on a pool thread, one job at a time for each front thread. [`password_queue`](super::password_queue) decides
-//! their order.
+//! checks any password first, so that plaintext passwords never reach the raft log. Password hashing is deliberately
+//! slow, so it runs in jobs on a pool thread, one job at a time for each front thread.
+//! [`password_queue`](super::password_queue) decides the order of these jobs.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ mod field {
     pub(super) const ROLE_REVOKE_PERMISSION: u32 = 1204;
 }
 
-/// Work on a password or a token, done by a job.
+/// An operation on a password or a token, which runs as a background job.
 pub(super) enum Secret {
     /// Hashes a password.
     Hash { password: String },
@@ -64,8 +64,8 @@ pub(super) enum Secret {
 enum SecretResult {
     /// The new password hash.
     Hashed(Result<String, Status>),
-    /// `None` if the password is wrong. Otherwise the prefix for a simple token, which is empty if the member issues
-    /// signed tokens.
+    /// The result of a password check, which is `None` if the password is wrong. Otherwise it is the prefix for a
+    /// simple token, or an empty string if the member issues signed tokens.
     Checked(Option<String>),
     /// The signed token.
     Signed(Result<String, Status>),
@@ -79,8 +79,8 @@ impl Secret {
                 let is_right = match hash {
                     Some(hash) => secrets.is_password(&password, &hash),
                     None => {
-                        // Hash an empty password, because an overlong one would be rejected immediately and give the
-                        // timing away.
+                        // Hash an empty password instead of the client's. An overlong password would be rejected
+                        // immediately, and the quick response would reveal that the user doesn't exist.
                         let _ = secrets.hash_password("");
                         false
                     }
@@ -101,7 +101,8 @@ pub(super) enum PasswordRequest {
     Change(pb::AuthUserChangePasswordRequest, Caller),
     /// Authenticate: checks the password.
     Check(LoginAttempt),
-    /// Authenticate: signs the token. Holds the response, which is complete except for the token.
+    /// An `Authenticate` call that is waiting for its token to be signed. Holds the response, which is complete except
+    /// for the token.
     Sign(pb::AuthenticateResponse),
 }
 
@@ -194,8 +195,8 @@ impl Frontend {
         self.next_password();
     }
 
-    /// Queues the password check for a pending `Authenticate` call. The call has waited like a linearizable read, so
-    /// the view contains every user that existed when it arrived.
+    /// Queues the password check for a pending `Authenticate` call. The call has already waited like a linearizable
+    /// read, so this member knows every user that existed when the call arrived.
     pub(super) fn check_password(
         &mut self,
         id: u64,
@@ -208,8 +209,8 @@ impl Frontend {
         if found == Err(error::AUTH_NOT_ENABLED) {
             return Err(error::AUTH_NOT_ENABLED);
         }
-        // Root always exists while authentication is on, so this specific error doesn't leak a user name. etcdctl
-        // relies on it to warn about a lockout.
+        // Only root gets this specific error, which etcdctl relies on to warn about a lockout. It doesn't reveal
+        // whether a user exists, because root always exists while authentication is on.
         if request.name == "root" && auth.lacks_password(b"root") {
             return Err(error::NO_PASSWORD_USER);
         }

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use super::auth_calls::Secret;
 use crate::password_sources::{PasswordSources, Rank, Source};
 
-/// How many passwords may wait in a front thread.
+/// The maximum number of requests that may wait for a password job in one front thread.
 const WAITING_MAX: usize = 1024;
 
-/// The passwords that wait for a job in one front thread.
+/// The requests in one front thread that are waiting for a job to hash or check their password.
 #[derive(Default)]
 pub(super) struct PasswordQueue {
-    /// Request IDs and their work, by rank and then by arrival.
+    /// The ID of each waiting request and its password work, ordered by rank and then by order of arrival.
     waiting: BTreeMap<(Rank, u64), (u64, Secret)>,
     arrived: u64,
     /// The ID of the request whose job is running.
@@ -20,8 +20,8 @@ pub(super) struct PasswordQueue {
 }
 
 impl PasswordQueue {
-    /// Queues a request. If that overfills the queue, the lowest-priority request is dropped and its ID is returned, so
-    /// that the caller can refuse it.
+    /// Queues a request. If the queue is then too long, this drops the request with the lowest priority and returns its
+    /// ID, so that the caller can refuse that request.
     pub(super) fn push(
         &mut self,
         sources: &PasswordSources,

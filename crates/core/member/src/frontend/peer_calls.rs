@@ -20,17 +20,17 @@ pub enum PeerRequest {
     /// A client request that the other member has forwarded because it believes this member is the leader. The response
     /// is a `LeaseKeepAliveResponse`, `LeaseTimeToLiveResponse` or `MemberPromoteResponse`.
     Leader(LeaderRequest),
-    /// The hash of the store up to a revision: `HashKVResponse`.
+    /// Asks for the hash of the store up to a revision. The response is a `HashKVResponse`.
     HashKv {
         /// 0 means the newest revision.
         revision: Revision,
     },
-    /// Whether a downgrade is under way: `true` or `false`.
+    /// Asks whether a downgrade is in progress. The response is `true` or `false`.
     DowngradeEnabled,
 }
 
 impl Frontend {
-    /// Answers another member. The call ends at the deadline of `context`.
+    /// Handles a request from another member. The request times out at the deadline in `context`.
     pub fn peer_call(
         &mut self,
         token: Token,
@@ -76,7 +76,8 @@ impl Frontend {
     fn authorize_promotion(&mut self, context: &Context) -> Result<(), Status> {
         match self.identify(context, false)? {
             Identity::Known(caller) => self.authorize(Method::MemberPromote, &Bytes::new(), &caller),
-            // There is no need to wait for the token's entry here, because the follower retries.
+            // This member hasn't applied the entry that grants the token yet. We refuse instead of waiting, because the
+            // follower that forwarded the promotion will retry.
             Identity::GrantedAt(_) => Err(error::INVALID_AUTH_TOKEN),
         }
     }

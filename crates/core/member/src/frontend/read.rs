@@ -17,22 +17,24 @@ use super::encode::{self, Header, RangeTail};
 /// The longest message that gRPC can send (etcd: v3rpc/grpc.go, maxSendBytes).
 pub(super) const ANSWER_BYTES_MAX: usize = i32::MAX as usize;
 
-/// How many more pairs than the store has keys the overlapping ranges of one transaction may return. The limit exists
-/// because even an unread pair takes some memory until it is sent.
+/// Limits how many more key-value pairs a transaction may have left to stream than there are keys in the store.
+/// Overlapping ranges can return the same key many times, and each pair takes some memory even before it is read, so we
+/// refuse a transaction that exceeds this limit.
 const REPEATED_PAIRS_MAX: u64 = 1 << 20;
 
-/// The most bytes of the data file that one request may read on a front thread. Limiting the response size isn't
-/// enough, because a comparison or a sort can read far more than it returns.
+/// The maximum number of bytes that one request may read from the data file on a front thread. Limiting the response
+/// size isn't enough, because a comparison or a sort can read far more than it returns.
 const INLINE_FILE_BYTES_MAX: usize = 512 << 10;
 
-/// Why a read has no response.
+/// The reason why a read failed.
 #[derive(Debug)]
 pub(super) enum Failure {
     /// The error of the store.
     Store(mvcc::Error),
     /// The response would be longer than a message may be.
     TooLarge(usize),
-    /// There isn't enough memory for the response, possibly because the client hasn't received earlier responses yet.
+    /// There isn't enough memory for the response. The memory may be held by earlier responses that the client hasn't
+    /// received yet.
     Overloaded,
 }
 
@@ -48,7 +50,8 @@ impl From<budget::Refused> for Failure {
     }
 }
 
-/// Refuses a response that is too long before memory is allocated for it.
+/// Fails if the key-value pairs in `results` would take more than `len_max` bytes when encoded. This lets us refuse a
+/// response before allocating memory for it.
 fn check_len(results: &[RangeResult], len_max: usize) -> Result<(), Failure> {
     let pairs = results.iter().flat_map(|result| &result.kvs);
     let len: usize = pairs.map(|kv| message_len(2, kv.len())).sum();
@@ -67,7 +70,8 @@ pub(super) enum Response {
 /// The results of a read that reached its byte limit. The remaining pairs are read while the response is streamed.
 pub(super) struct Incomplete {
     pub(super) header: Header,
-    /// The result of the comparisons of a transaction. `None` for a range request, which has one result.
+    /// Whether the transaction's comparisons all succeeded. `None` for a plain range request, in which case `results`
+    /// has exactly one element.
     pub(super) succeeded: Option<bool>,
     pub(super) results: Vec<RangeResult>,
     /// For each result, whether its request leaves out the values.
@@ -199,11 +203,13 @@ pub(super) fn ranges(ops: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
     })
 }
 
-/// The number of pairs in the first chunk of a range stream. The size of the next ones adapts (etcd: v3_server.go).
+/// The number of key-value pairs in the first chunk of a range stream. Later chunks grow or shrink towards a target
+/// size in bytes (etcd: v3_server.go).
 const FIRST_CHUNK: i64 = 10;
 
-/// The cursor of a range stream. Each chunk is read from the newest view, at the revision of the first chunk. This way
-/// a slow client pins no pages, although the revision may be compacted before the stream ends.
+/// The cursor of a range stream. Each chunk is read at the same revision, but from the newest view of the store.
+/// Because the stream doesn't hold on to a view, a slow client can't keep old pages from being reused. The drawback is
+/// that the revision may be compacted before the stream ends.
 #[derive(Debug)]
 pub(super) struct Chunk {
     request: RangeRequest,
@@ -245,8 +251,8 @@ impl Chunk {
         self.finished
     }
 
-    /// Reads the next message. Only the last one has the header, `more` and the count. After an error, the position is
-    /// the same as before.
+    /// Reads the next message of the stream. Only the stream's last message has the header, `more` and `count` fields.
+    /// An error leaves the cursor unchanged.
     pub(super) fn read(&mut self, view: &View, wait: Wait) -> Result<Bytes, mvcc::Error> {
         if wait == Wait::Refuse && self.last_message_bytes > INLINE_FILE_BYTES_MAX {
             return Err(mvcc::Error::OverBudget);
@@ -302,8 +308,8 @@ impl Chunk {
         Ok(message)
     }
 
-    /// Doubles the chunk if the message was shorter than half the target size, and halves it if the message was longer
-    /// than twice that.
+    /// Adapts the number of pairs per chunk to `size`, the length of the last message. The number doubles if the
+    /// message was under half the target size, and halves if it was over twice the target size.
     fn adapt(&mut self, size: usize) {
         if size < self.chunk_bytes / 2 {
             self.request.limit = self.request.limit.saturating_mul(2);
@@ -334,7 +340,8 @@ fn key_after(kv: &[u8]) -> Result<Bytes, mvcc::Error> {
 mod tests {
     use super::*;
 
-    /// A response with many references to the same value is refused by its length, before it is encoded.
+    /// The size check must work on the computed length, before the response is encoded. The pairs here all share one
+    /// buffer, so they add up to 2 GiB without using that much memory.
     #[test]
     fn a_response_longer_than_a_grpc_message_is_refused() {
         let value = Bytes::from(vec![0; 1 << 20]);

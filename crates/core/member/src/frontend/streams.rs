@@ -50,13 +50,15 @@ pub(super) struct Stream {
     pub(super) context: Context,
     /// The final status, once it is known. The queued messages are sent first.
     end: Option<Result<(), Status>>,
-    /// Distinguishes this stream from earlier ones with the same token, because a job may end late.
+    /// Distinguishes this stream from earlier ones with the same token, because a job that was started for an earlier
+    /// stream may finish after that stream has closed.
     serial: u64,
-    /// The pending request of the stream, if it waits for an index or a pinned file.
+    /// The ID of the stream's pending request, while the stream is waiting for a log index or for the data file to be
+    /// pinned.
     wait: Option<u64>,
-    /// The user of the last message.
+    /// The user who sent the most recent message on this stream.
     caller: Caller,
-    /// Whether a message waits for the entry that grants its token.
+    /// Whether a client message is postponed until this member applies the entry that grants its auth token.
     is_held: bool,
     kind: Kind,
     _memory: Reservation,
@@ -81,29 +83,31 @@ impl std::fmt::Debug for Kind {
     }
 }
 
-/// The renewals in the order of their requests, which is also the order of the responses.
+/// The state of a `LeaseKeepAlive` stream. Renewals are kept in request order, because the responses must be sent in
+/// that order.
 #[derive(Default)]
 struct KeepAlive {
     renewals: VecDeque<Renewal>,
-    /// Whether the client sends no more requests.
+    /// Whether the client has finished sending requests.
     finished: bool,
 }
 
 struct Renewal {
     id: u64,
     lease: LeaseId,
-    /// Captured before the renewal, so that a successful response can't carry the revision of a later revocation (etcd:
-    /// v3rpc/lease.go).
+    /// The response header. We capture it before the renewal, so that a successful response can't carry the revision at
+    /// which the lease was later revoked (etcd: v3rpc/lease.go).
     header: Header,
     ttl: Option<i64>,
     memory: Reservation,
 }
 
-/// A source that is read in chunks, up to a limited number of bytes ahead of the client.
+/// The data behind a `RangeStream` or `Snapshot` stream. It is read in chunks, up to a limited number of bytes ahead of
+/// the client.
 struct Source<R> {
     /// Whether the request has arrived.
     started: bool,
-    /// `None` while a job reads, and before the source is available.
+    /// `None` while a job has taken the reader to read a chunk, and before the reader has been created.
     reader: Option<Box<R>>,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
@@ -154,7 +158,8 @@ impl<R> Source<R> {
         frames
     }
 
-    /// Takes the reader if it should read more now. While memory is short, it waits until everything has been sent.
+    /// Takes the reader out if another chunk should be read now. While memory is short, that is only the case once all
+    /// earlier chunks have been sent.
     fn take_to_read(&mut self, memory: &Budget) -> Option<Box<R>> {
         let is_drained = self.queue.is_empty() && !self.is_sending;
         let may_read = is_drained || (self.queued_bytes < READ_AHEAD_BYTES && memory.has_room());
@@ -183,7 +188,7 @@ impl Stream {
 }
 
 impl Frontend {
-    /// Opens a stream. After an error, the call has ended and the token is free.
+    /// Opens a stream. If this returns an error, the call has ended and `token` can be reused.
     pub fn stream_open(
         &mut self,
         token: Token,
@@ -213,7 +218,7 @@ impl Frontend {
             }
             Method::LeaseKeepAlive => Kind::KeepAlive(KeepAlive::default()),
             Method::RangeStream if self.config.line < ReleaseLine::V3_7 => {
-                // The text of grpc-go for a method that the release does not have.
+                // Older etcd releases don't have this method, so return grpc-go's error for an unknown method.
                 return Err(Status::new(
                     Code::Unimplemented,
                     "unknown method RangeStream for service etcdserverpb.KV",
@@ -244,9 +249,9 @@ impl Frontend {
         Ok(())
     }
 
-    /// Whether the stream accepts the next message of its client. If not, hold the message back and check again after
-    /// each `stream_poll`: the client sends requests faster than it reads the responses, or faster than they can be
-    /// answered.
+    /// Whether the stream can accept its client's next message. This is false when the client sends requests faster
+    /// than they are answered, or faster than it reads the responses. In that case, hold the message back and check
+    /// again after each `stream_poll`.
     pub fn stream_is_ready(&self, token: Token) -> bool {
         match self.streams.get(&token) {
             Some(Stream { is_held: true, .. }) => false,
@@ -273,7 +278,8 @@ impl Frontend {
         self.take_message(token, message, false);
     }
 
-    /// `waited` is true if the message has already waited for the entry that grants its token.
+    /// Handles a client message on the stream `token`. `waited` is true if the message has already been postponed once,
+    /// to wait for the entry that grants its auth token.
     pub(super) fn take_message(&mut self, token: Token, message: Bytes, waited: bool) {
         let Some(stream) = self.streams.get_mut(&token) else {
             return;
@@ -289,7 +295,8 @@ impl Frontend {
                 if let Some(stream) = self.streams.get_mut(&token) {
                     stream.is_held = true;
                 }
-                // Charge for the message, because it stays in memory until the wait ends, even if its stream closes.
+                // Charge the memory budget for the postponed message, because it stays in memory until the wait ends,
+                // even if its stream closes.
                 let memory = context.memory.reserve(Purpose::Requests, message.len());
                 return self.postpone_message(token, memory.attach(message), index);
             }
@@ -348,8 +355,8 @@ impl Frontend {
         }
     }
 
-    /// The next frames for the client, about `bytes_max` bytes, but at least one frame if there is any. Call this after
-    /// [`Output::Wake`], and again after the frames are sent if `more` is set.
+    /// Returns the next frames for the client, up to about `bytes_max` bytes but at least one frame if any is queued.
+    /// Call this after [`Output::Wake`]. If the result has `more` set, call it again once the frames are sent.
     pub fn stream_poll(&mut self, token: Token, bytes_max: usize, now: Instant) -> StreamPoll {
         self.begin(now);
         let header = self.header();
@@ -387,7 +394,7 @@ impl Frontend {
         poll
     }
 
-    /// The client has gone. Frees the stream and its token.
+    /// Frees the stream and its token, because the stream has ended or its client has gone.
     pub fn stream_close(&mut self, token: Token) {
         let Some(stream) = self.streams.remove(&token) else {
             return;
@@ -405,7 +412,7 @@ impl Frontend {
                     self.forget(renewal.id);
                 }
             }
-            // A running job will not find a stream with this serial number, and its result is dropped.
+            // Nothing to clean up. A job that is still running drops its result when it finds that the stream is gone.
             Kind::RangeStream(_) | Kind::Snapshot(_) => {}
         }
     }
@@ -416,7 +423,7 @@ impl Frontend {
             .filter(|stream| stream.serial == serial)
     }
 
-    /// Ends a stream after the queued messages.
+    /// Ends a stream once its queued messages have been sent.
     pub(super) fn end_stream(&mut self, token: Token, end: Result<(), Status>) {
         if let Some(stream) = self.streams.get_mut(&token) {
             stream.end.get_or_insert(end);
@@ -428,7 +435,8 @@ impl Frontend {
         }
     }
 
-    /// A pending request of a stream has failed or timed out.
+    /// Ends a stream with `error`, if there is one, after a request that the stream was waiting for has failed or timed
+    /// out.
     pub(super) fn stream_failed(&mut self, token: Token, error: Option<Status>) {
         if let Some(status) = error {
             self.end_stream(token, Err(status));
@@ -441,7 +449,9 @@ impl Frontend {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 self.want_views();
-                // Recheck the existing watchers first, because those that are behind may now read up to this view too.
+                // Recheck the permissions of the existing watchers first. Creating a watcher can advance the hub to the
+                // newest view of the store. Existing watchers that are catching up would then receive events up to that
+                // view too, so they must still be permitted in it.
                 let view = self.recheck_watchers();
                 let permitted = caller.and_then(|caller| {
                     auth_of(&view)?.check_read(&caller, &watched_key(&create.key), &create.range_end)?;
@@ -473,8 +483,8 @@ impl Frontend {
     /// Cancels the watchers whose users are no longer allowed to read the watched keys. (etcd lets them continue until
     /// their streams end.)
     ///
-    /// The check uses the newest view, which is also returned, because the view being published may predate a watcher
-    /// and the permission that allowed it.
+    /// The check uses the newest view, and returns that view. The view that is currently being published would be
+    /// unsuitable, because it may be older than a watcher and lack the permission that allowed the watcher.
     pub(super) fn recheck_watchers(&mut self) -> Arc<View> {
         let view = self.views.load();
         let Ok(auth) = auth_of(&view) else {
@@ -552,7 +562,7 @@ impl Frontend {
         match result {
             Ok(ttl) => {
                 if let Some(renewal) = keep_alive.renewals.iter_mut().find(|renewal| renewal.id == id) {
-                    // A lease that does not exist has no time left.
+                    // Report a TTL of 0 if the lease does not exist.
                     renewal.ttl = Some(ttl.unwrap_or(0));
                 }
                 if keep_alive.renewals.front().is_some_and(|first| first.id == id) {
@@ -616,7 +626,8 @@ impl Frontend {
         self.read_ahead(token);
     }
 
-    /// Reads ahead of the client as far as allowed: here if the pages are in memory, otherwise in a job.
+    /// Reads ahead of the client as far as allowed. The read runs on this thread if the pages are in memory, and in a
+    /// background job otherwise.
     fn read_ahead(&mut self, token: Token) {
         let Some(stream) = self.streams.get_mut(&token) else {
             return;
@@ -626,7 +637,7 @@ impl Frontend {
         }
         let serial = stream.serial;
         match &mut stream.kind {
-            // The stream may be polled before its read index is known.
+            // The stream may be polled while it is still waiting for its read index, and must not read yet.
             Kind::RangeStream(_) if stream.wait.is_some() => {}
             Kind::RangeStream(source) => {
                 let Some(mut chunk) = source.take_to_read(&stream.context.memory) else {

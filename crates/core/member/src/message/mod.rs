@@ -28,12 +28,12 @@ pub use peer::{LeaderRequest, LeaderResponse, SnapshotTransfer, ToPeer};
 
 /// A message for the raft stage.
 pub enum ToRaft {
-    /// Requests of front threads, and of the apply stage for the member itself. Proposals go to the raft log in this
-    /// order.
+    /// Requests from the front threads, or from the apply stage on the member's own behalf. Proposals enter the raft
+    /// log in the order of this list.
     Requests(Vec<RaftRequest>),
     /// One heartbeat interval has passed.
     Tick,
-    /// All writes up to this number are durable.
+    /// The WAL write numbered `write` and all earlier writes are durable.
     Persisted {
         /// The number that raft gave the write.
         write: u64,
@@ -47,7 +47,7 @@ pub enum ToRaft {
     ConfApplied {
         /// The index of the entry.
         index: LogIndex,
-        /// The change. It names no member if it was refused.
+        /// The membership change. If it was refused, its node ID is `MemberId::NONE`.
         change: raft::ConfChange,
     },
     /// An applied entry has lowered the cluster version.
@@ -59,11 +59,11 @@ pub enum ToRaft {
     Overloaded(bool),
     /// A message from another member. For a snapshot, `peer::accept_snapshot` must already have accepted its data file.
     Peer(Box<raft::Message>),
-    /// A snapshot was refused because its data file cannot be a later state of this member's store.
+    /// A snapshot was refused because its data file belongs to a different history than this member's store.
     ForeignSnapshot {
         /// The sender.
         from: MemberId,
-        /// The term in which it leads.
+        /// The term in which the sender is the leader.
         term: Term,
     },
     /// A message to a member was dropped, or the connection to it broke.
@@ -71,7 +71,8 @@ pub enum ToRaft {
         /// The member.
         id: MemberId,
     },
-    /// A forwarded proposal that the transport hands back because the leader was unreachable. None of it was sent.
+    /// A proposal that we tried to forward to the leader, and that the transport hands back because the leader was
+    /// unreachable. No part of the message was sent.
     Unsent(Box<raft::Message>),
     /// The transfer of a snapshot has ended.
     SnapshotSent {
@@ -82,7 +83,7 @@ pub enum ToRaft {
     },
     /// Entries from the WAL for a follower that lags behind.
     CatchUpEntries(Box<CatchUpEntries>),
-    /// A snapshot of the leader is installed.
+    /// A snapshot from the leader has been installed.
     Installed {
         /// The index of the snapshot.
         index: LogIndex,
@@ -117,19 +118,19 @@ impl CatchUpEntries {
 pub enum ToWal {
     /// Entries and hard state to append.
     Save(SaveBatch),
-    /// Write a snapshot file and its snapshot record, then remove what is older.
+    /// Write a snapshot file and its record in the WAL, then remove the older files that this makes obsolete.
     Snapshot(SnapshotFile),
-    /// A snapshot of the leader is installed: remove what is older.
+    /// A snapshot from the leader has been installed, so remove the older files that it makes obsolete.
     Installed {
         /// The index of the snapshot.
         index: LogIndex,
     },
-    /// A segment was preallocated, or could not be.
+    /// The result of a job that preallocated a spare WAL segment.
     Spare(Result<wal::Spare, wal::Error>),
-    /// The member is shutting down, so give up on writes that a full disk refuses. A leader keeps retrying until
-    /// `until`, to have time to transfer leadership.
+    /// The member is shutting down, so stop retrying writes that fail on a full disk. A leader keeps retrying up to the
+    /// time in `until`, so that it can transfer leadership first.
     Stopping {
-        /// When the time for the leadership transfer ends.
+        /// The deadline for the leadership transfer.
         until: Instant,
     },
     /// The last message: write what is pending, then call [`crate::Router::stopped`].
@@ -143,9 +144,9 @@ pub struct SaveBatch {
     pub(crate) write: Option<u64>,
     pub(crate) hard_state: Option<wal::HardState>,
     pub(crate) entries: Vec<wal::Entry>,
-    /// A snapshot of the leader. Its file and its snapshot record are written before the entries.
+    /// A snapshot received from the leader. Its file and its snapshot record are written before the entries.
     pub(crate) snapshot: Option<Box<raft::Snapshot>>,
-    /// Messages to other members that may leave only when this batch and all before it are durable.
+    /// Messages to other members. They may only be sent once this batch and all earlier batches are durable.
     pub(crate) messages: Vec<raft::Message>,
 }
 
@@ -176,15 +177,15 @@ pub struct SnapshotFile {
 pub enum ToApply {
     /// Committed entries, in the order of the raft log.
     Committed(CommittedBatch),
-    /// Another member leads, or the term changed.
+    /// The leader or the term has changed.
     Leadership(Leadership),
     /// Requests of front threads.
     Requests(Vec<ApplyRequest>),
-    /// The data file holds a batch, or the disk refused it.
+    /// The backend stage has committed a batch to the data file, or has failed to.
     FileCommitted(mvcc::CommitDone),
     /// A job of the apply stage has ended.
     JobDone(JobDone),
-    /// A proposal of the member itself was dropped before it reached the raft log.
+    /// A proposal that the member made on its own behalf was dropped before it reached the raft log.
     Dropped {
         /// The request ID.
         id: u64,
@@ -196,11 +197,12 @@ pub enum ToApply {
         /// False if the file could not be written, for example on a full disk, or if a restart could not have used it.
         saved: bool,
     },
-    /// A follower needs a snapshot instead of entries: fill this message and send it.
+    /// A follower needs a snapshot instead of entries. The apply stage adds the snapshot's content to this message and
+    /// sends it.
     SendSnapshot(Box<raft::Message>),
-    /// Install a snapshot of the leader. Its snapshot record is durable.
+    /// Install a snapshot from the leader. The WAL stage has already synced its record of the snapshot.
     Install(Box<raft::Snapshot>),
-    /// The versions of the other members that have answered.
+    /// The versions reported by those other members that responded.
     PeerVersions(BTreeMap<MemberId, Version>),
     /// The leader has answered a request ([`ToPeer::LeaderRequest`]).
     LeaderResponse {
@@ -211,14 +213,14 @@ pub enum ToApply {
     },
     /// Another member has answered a request for its hash ([`ToPeer::HashRequest`]).
     PeerHash(PeerHashResponse),
-    /// The answer to a read index request of the apply stage: this member leads.
+    /// The answer to a read index request from the apply stage. It confirms that this member is still the leader.
     ReadConfirmed {
         /// The ID of the request.
         id: u64,
         /// The commit index when the request was made.
         index: LogIndex,
     },
-    /// The WAL of this member is durable up to the index that `Shared::ask_durable` named.
+    /// This member's WAL is now durable up to the index that the apply stage passed to `Shared::ask_durable`.
     Durable,
     /// Begin a graceful shutdown. No more `Committed` messages follow.
     Stop,
@@ -254,14 +256,14 @@ pub(crate) enum JobResult {
     /// A step of a defragmentation has ended.
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
-    /// The store of a received snapshot was read.
+    /// The store was loaded from a snapshot that this member received.
     Installed(Result<Box<Machine>, crate::error::Error>),
 }
 
 /// A step in the computation of this member's hash.
 pub(crate) struct Hashed {
     pub(crate) hash: Box<HashKv>,
-    /// `None` if there are more rows.
+    /// The finished hash, or `None` if there are more rows to hash.
     pub(crate) result: Result<Option<KeyValueHash>, mvcc::Error>,
     /// Identifies the comparison, so that late results from an abandoned comparison can be ignored.
     pub(crate) round: u64,
@@ -276,8 +278,9 @@ pub enum ToBackend {
 /// A message for a front thread.
 #[derive(Clone)]
 pub enum ToFront {
-    /// Applied entries became visible. Sent before the replies to them, and only to front threads that want it
-    /// (`Shared::want_views`). The front thread calls `Frontend::published`.
+    /// Newly applied entries have become visible to readers. This message is sent before the replies to those entries,
+    /// and only to front threads that have asked for it with `Shared::want_views`. The front thread passes it to
+    /// `Frontend::published`.
     Published {
         /// The store after the batch.
         view: Arc<View>,

@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 const MODULE: &str = "go.etcd.io/raft/v3";
 
-/// The version of the module that a release line of etcd requires (server/go.mod).
+/// An etcd release line, which determines the version of the Go raft module to test against (etcd: server/go.mod).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReleaseLine {
     /// etcd 3.6: raft v3.6.0.
@@ -42,8 +42,9 @@ fn go(folder: &Path, arguments: &[&str]) -> Result<String, String> {
     }
 }
 
-/// Copies the oracle's sources into a build directory, and downloads the Go module if necessary. Returns the build
-/// directory and the module's directory. `purpose` keeps concurrent tests apart.
+/// Copies the sources of the oracle (the Go program that we compare against) into a build directory, and downloads the
+/// Go raft module if necessary. Returns the build directory and the module's directory. `purpose` is part of the build
+/// directory's name, so that concurrent tests don't share one.
 fn prepare(line: ReleaseLine, purpose: &str) -> (PathBuf, PathBuf) {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/go-oracle");
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("go-{purpose}-{}", line.name()));
@@ -59,12 +60,13 @@ fn prepare(line: ReleaseLine, purpose: &str) -> (PathBuf, PathBuf) {
     (target, PathBuf::from(folder.trim()))
 }
 
-/// The folder of the module, which has its test data.
+/// The directory of the Go raft module, which includes the module's test data.
 pub fn module(line: ReleaseLine, purpose: &str) -> PathBuf {
     prepare(line, purpose).1
 }
 
-/// Builds the oracle on a copy of the module with one file added.
+/// Builds the Go program that our implementation is compared with. It uses a copy of the Go raft module, to which we
+/// add a file of test hooks.
 pub fn build(line: ReleaseLine) -> PathBuf {
     let (target, module) = prepare(line, "oracle");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/go-oracle");
@@ -107,7 +109,8 @@ pub struct Go {
 impl Go {
     pub fn start(program: &Path) -> Go {
         let mut child = Command::new(program)
-            // Tuned for a short-lived program that takes turns with the test, so it needs one thread and little GC.
+            // The Go program is short-lived and never runs at the same time as the test that drives it, so it needs
+            // only one thread and little garbage collection.
             .env("GOMAXPROCS", "1")
             .env("GOGC", "800")
             .stdin(Stdio::piped())

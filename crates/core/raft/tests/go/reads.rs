@@ -1,4 +1,5 @@
-//! Adapts raft 3.6's reads for comparison with ours. It uses different heartbeat contexts, and may answer a read later.
+//! Adapts the reads of Go's raft 3.6 so that they can be compared with ours. Raft 3.6 uses different heartbeat
+//! contexts, and may answer a read later than we do.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -9,10 +10,12 @@ use types::{MemberId, Term};
 
 use super::text::hex;
 
-/// The state for comparing reads. The header of oracle.rs explains the differences.
+/// The state needed to compare our linearizable reads with those of Go's raft 3.6. The module documentation in
+/// oracle.rs explains how they differ.
 #[derive(Default)]
 pub struct OldReads {
-    /// Go's heartbeat contexts by (leader, term, our context), and the reverse.
+    /// Maps (leader, term, our heartbeat context) to the context that Go uses for the same heartbeat. `numbers` is the
+    /// reverse mapping.
     contexts: BTreeMap<(MemberId, Term, String), String>,
     numbers: BTreeMap<(MemberId, Term, String), String>,
     /// For each leader, its term and the answers that our core has given but Go hasn't yet. The first queue holds the
@@ -21,8 +24,9 @@ pub struct OldReads {
 }
 
 impl OldReads {
-    /// Removes from the comparison any answers that our core gives before Go does. Go's matching answers are removed
-    /// when they arrive, provided that they come in the same order.
+    /// Our implementation may answer a read earlier than Go does. This removes such early answers from our output
+    /// (`own`), and later removes the matching answers from Go's output (`other`), provided that they come in the same
+    /// order.
     pub fn answers(&mut self, raft: &raft::Raft, own: &mut Vec<String>, other: &mut Vec<String>) {
         let answer = |line: &String| line.starts_with("r ") || line.starts_with("m 16 ");
         let (id, term) = (raft.id(), raft.term());
@@ -35,7 +39,7 @@ impl OldReads {
         for line in own.extract_if(.., |line| answer(line)) {
             ahead[queue(&line)].push_back(line);
         }
-        // An answer that is out of order stays, and makes the comparison fail.
+        // An answer that is out of order stays in Go's output, which makes the comparison fail.
         other.retain(|line| {
             let expected = answer(line) && ahead[queue(line)].front() == Some(line);
             if expected {
@@ -45,8 +49,8 @@ impl OldReads {
         });
     }
 
-    /// Rewrites Go's heartbeat contexts to ours where both refer to the same request, ignoring requests that our core
-    /// has already answered.
+    /// Replaces the context in each of Go's heartbeats (`other`) with the context in our matching heartbeat (`own`), if
+    /// both contexts refer to the same read request. Requests that our raft core has already answered are ignored.
     pub fn heartbeats(&mut self, own: &[String], other: &mut [String]) {
         for line in own.iter().filter(|line| line.starts_with("m 8 ")) {
             let fields: Vec<&str> = line.split(' ').collect();
@@ -83,7 +87,7 @@ impl OldReads {
         }
     }
 
-    /// The response to a heartbeat with the context that Go expects.
+    /// Returns a copy of the heartbeat response `message`, with our context replaced by the context that Go expects.
     pub fn echo(&self, message: &Message) -> Message {
         let place = (message.to, message.term, hex(&message.context));
         let context = self.contexts.get(&place).map_or(Bytes::new(), |context| {

@@ -16,13 +16,14 @@ pub struct History {
     pub entries: BTreeMap<(LogIndex, Term), (Term, Entry)>,
     /// Each committed entry, with the lowest term in which a member knew that it was committed.
     pub committed: BTreeMap<LogIndex, (Entry, Term)>,
-    /// The digest of the application after each index.
+    /// For each index, a digest of the application's state after it has applied that entry.
     pub digests: BTreeMap<LogIndex, u64>,
-    /// The highest index that a leader has committed.
+    /// The highest index that any leader has committed.
     pub acknowledged: LogIndex,
-    /// Waiting reads by (member, context), each with the highest acknowledged index at its start.
+    /// Pending reads, keyed by (member, context). The value is the highest index that any leader had committed when the
+    /// read started, which the read must not miss.
     pub reads: BTreeMap<(MemberId, u64), LogIndex>,
-    /// Counts of the situations that the test must reach.
+    /// How often each interesting situation has occurred, so that the test can check its own coverage.
     pub seen: BTreeMap<&'static str, u64>,
 }
 

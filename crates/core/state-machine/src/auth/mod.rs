@@ -47,7 +47,8 @@ impl From<Status> for Refusal {
     }
 }
 
-/// Users and roles as of one entry. Readers share them through their view.
+/// The users and roles after a particular log entry was applied. Readers get them as part of a published view of the
+/// store.
 #[derive(Clone, Debug, Default)]
 pub struct Auth {
     enabled: bool,
@@ -61,7 +62,8 @@ pub struct Auth {
 #[derive(Debug)]
 struct CachedUser {
     user: User,
-    /// One cache for each [`ranges::TieBreak`] rule.
+    /// The cached ranges, once for each [`ranges::TieBreak`] variant, because etcd releases build their range trees
+    /// differently.
     permitted: [OnceLock<permissions::PermittedRanges>; 2],
 }
 
@@ -75,7 +77,7 @@ impl From<User> for Arc<CachedUser> {
 }
 
 impl Auth {
-    /// Reads users and roles. Writes the first auth revision if there is none.
+    /// Loads the users and roles from the data file. If the file has no auth revision yet, writes the initial one.
     pub(crate) fn restore(backend: &mut Backend) -> Result<Auth, Error> {
         let mut auth = Auth {
             enabled: schema::auth_enabled(backend)?,
@@ -131,7 +133,7 @@ impl Auth {
         Ok(&known.user.roles)
     }
 
-    /// The permissions of a role. The role root permits everything, whatever is stored for it.
+    /// The permissions of a role. The `root` role always has full access, regardless of the permissions stored for it.
     pub fn permissions_of(&self, role: &[u8]) -> Result<Vec<Permission>, Status> {
         let found = self.roles.get(role).ok_or(error::ROLE_NOT_FOUND)?;
         Ok(match role == ROOT {
@@ -221,7 +223,7 @@ impl Auth {
         if self.users.contains_key(&request.name) {
             return Err(error::USER_ALREADY_EXIST.into());
         }
-        // etcd stores empty options if there are none.
+        // If the request has no options, store an empty options message anyway, as etcd does.
         let options = request.options.unwrap_or_default();
         let password = match options.no_password {
             true => Vec::new(),
@@ -264,7 +266,7 @@ impl Auth {
     /// Grants a role to a user. Returns false if the user already had it.
     fn grant_role(&mut self, request: &UserGrantRole, backend: &mut Backend) -> Result<bool, Status> {
         let mut user = self.user(&request.user)?;
-        // The role root permits everything, even if it does not exist.
+        // The `root` role can be granted even if it was never created, because it is built in and permits everything.
         if request.role != ROOT && !self.roles.contains_key(&request.role) {
             return Err(error::ROLE_NOT_FOUND);
         }
@@ -317,8 +319,9 @@ impl Auth {
         Ok(())
     }
 
-    /// Changes the first permission with this key if it has the same range, and adds a permission otherwise. etcd does
-    /// the same, so the order of permissions with equal keys matters.
+    /// Grants a permission to a role. Like etcd, this only looks at the role's first permission with the same start
+    /// key: it is updated if its range end matches too, and otherwise a new permission is added. The order of
+    /// permissions with equal keys therefore matters.
     fn grant_permission(
         &mut self,
         request: RoleGrantPermission,

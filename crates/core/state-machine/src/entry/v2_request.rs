@@ -11,8 +11,8 @@ use crate::error::Error;
 use crate::gojson::Object;
 use crate::wire::{Fields, Payload};
 
-/// The method names of v2 requests. A bare v2 request has its method in field 2, whereas an InternalRaftRequest has a
-/// nested v2 request there.
+/// The method names of v2 requests, which we use to tell two encodings apart. If the entry is itself a v2 request,
+/// field 2 holds one of these names. If it is an `InternalRaftRequest`, field 2 holds a nested v2 request.
 const METHODS: [&[u8]; 6] = [b"PUT", b"POST", b"DELETE", b"GET", b"QGET", b"SYNC"];
 
 /// The encoded v2 request in an entry, if it has one.
@@ -91,7 +91,8 @@ mod tests {
     use super::super::decode;
     use super::*;
 
-    /// A request as etcd 3.5.33 encodes it: with all scalars and strings, even if they are empty.
+    /// Encodes a v2 request the way etcd 3.5.33 does, which writes every number and string field even if it is zero or
+    /// empty.
     fn logged(id: u8, method: &str, path: &str, val: &str) -> Bytes {
         let mut data = vec![0x08, id];
         for (key, text) in [(0x12, method), (0x1a, path), (0x22, val)] {

@@ -39,8 +39,8 @@ pub struct Mark {
     pub term: Term,
     /// The revision after the entry.
     pub revision: Revision,
-    /// Whether the entries since the previous mark may be much older than `time`, for example because the member was
-    /// down.
+    /// Whether the entries since the previous mark may have been written long before `time`. This happens, for example,
+    /// when a member catches up after being down.
     pub is_late: bool,
 }
 
@@ -49,7 +49,7 @@ pub struct Mark {
 pub struct Header {
     /// The state before the first entry.
     pub from: Point,
-    /// At most [`FILE_MARKS_MAX`] marks, ascending. The last one belongs to the last entry.
+    /// At most [`FILE_MARKS_MAX`] time marks, in ascending order. The last mark refers to the file's last entry.
     pub marks: Vec<Mark>,
     /// The settings of the member that has written the file.
     pub rules: Rules,

@@ -10,7 +10,7 @@ use crate::wire::{Key, escape};
 
 /// A value's text is truncated to this length, unless the user asks for all of it.
 pub(super) const SHOWN_BYTES_MAX: usize = 64 << 10;
-/// Even then, it is truncated to this length.
+/// The length to which a value's text is truncated even if the user asks for all of it.
 const WHOLE_BYTES_MAX: usize = 4 << 20;
 const CUT_NOTE: &str =
     "The console shows only the first 4 MiB of a value. Use 'etcdctl get' to see all of it.";
@@ -43,14 +43,14 @@ pub(super) fn value(value: &Value, bytes: Option<usize>, is_whole: bool) -> Json
     })
 }
 
-/// The value of a put.
+/// The JSON form of the value that a put stored, or `None` if the change is a deletion.
 pub(super) fn value_of(store: &Store<'_>, change: &Change) -> Option<Json> {
     change
         .is_put()
         .then(|| value(&store.value(change), change.bytes(), false))
 }
 
-/// The time, the author and the cause of a revision. Only root sees addresses.
+/// The time, the author and the cause of a revision. Only the root user is shown the author's IP address.
 pub(super) fn origin(context: &Context<'_>, revision: Revision) -> Json {
     let origin = context.member.usage().origin(revision);
     let by = origin.by.map(|client| {
@@ -64,7 +64,8 @@ pub(super) fn origin(context: &Context<'_>, revision: Revision) -> Json {
     json!({"time": origin.time, "by": by, "cause": origin.cause})
 }
 
-/// The offset after the first separator in `key[from..]`. An empty separator is never found.
+/// Returns the offset in `key` just past the first separator in `key[from..]`. Returns `None` if there is no separator
+/// there, or if `separator` is empty.
 pub(super) fn folder_end(key: &[u8], from: usize, separator: &[u8]) -> Option<usize> {
     let at = key
         .get(from..)?

@@ -38,7 +38,8 @@ pub(super) const STARTED_EMPTY: Check = Check {
                 Some(other) if other.has_namesake => {
                     text += &format!(" Those backups have the cluster ID {:x}, so a peer URL or the cluster token has changed too.", other.id);
                 }
-                // Several clusters may share a target, so this is only a suspicion.
+                // The data belongs to another cluster ID. That could be this cluster's former ID, but several clusters
+                // may also share a target, so we only warn.
                 Some(other) if severity == Severity::Error => {
                     severity = Severity::Warning;
                     text = format!(
@@ -105,7 +106,8 @@ pub(super) const VOLATILE: Check = Check {
         each(cluster.hosts(), |(member, host)| {
             let target = host.backup_file_system.as_ref()?;
             let place = super::machine::volatile(target)?;
-            // If the data is just as volatile, someone is only trying Mainstay out, and `disk-kind` already reports it.
+            // If the data directory is on the same kind of volatile storage as the backups, someone is only trying
+            // Mainstay out. The `disk-kind` check already reports that.
             let is_trial = host
                 .file_systems
                 .iter()
@@ -263,7 +265,8 @@ pub(super) const LOG_LATE: Check = Check {
     run: |cluster| {
         once(cluster, || {
             let limit = 3.0 * highest(cluster, "mainstay_backup_log_interval_seconds")? + 300.0;
-            // The archive is up to date as long as one member reaches the target, so the smallest lag counts.
+            // The archive is up to date as long as any one member can reach the backup target, so we use the smallest
+            // lag.
             let lags = cluster
                 .measured()
                 .filter_map(|(_, metrics)| metrics.now("mainstay_backup_log_lag_seconds"));
@@ -311,7 +314,7 @@ pub(super) fn is_scheduled(cluster: &Cluster) -> bool {
     highest(cluster, INTERVAL).is_some()
 }
 
-/// Runs a check that has one result for the cluster. `None` if no metrics are known.
+/// Runs a check once for the whole cluster, instead of once per member. Returns `None` if we have no member's metrics.
 fn once(cluster: &Cluster, check: impl Fn() -> Option<Finding>) -> Option<Vec<Finding>> {
     each(cluster.measured().take(1), |_| check())
 }
@@ -325,12 +328,13 @@ fn highest(cluster: &Cluster, metric: &str) -> Option<f64> {
         .reduce(f64::max)
 }
 
-/// Builds a backup command that names the members' target, because the operator's shell doesn't have that setting.
+/// Builds a `backup` command for the operator to run. It includes the backup target that the members use, because the
+/// operator's shell doesn't have that setting.
 fn command(cluster: &Cluster, words: &str) -> String {
     let mut command = format!("mainstay ctl backup {words}");
     if let Some((target, id)) = cluster.hosts().find_map(|(_, host)| host.backup_target.as_ref()) {
         command += &format!(" --backup-target={}", super::quoted(target));
-        // A new backup gets its cluster ID from the member.
+        // `backup now` learns the cluster ID from the member that it copies, so only the other commands need the flag.
         if words != "now" {
             command += &format!(" --cluster-id={id:x}");
         }

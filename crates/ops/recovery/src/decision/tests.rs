@@ -1,5 +1,6 @@
-//! Simulated disasters. The model knows the true state of each machine, and gives the decision only the facts that the
-//! command could observe. Raft is not simulated: the old cluster takes writes if a quorum of its last voters runs.
+//! Tests the recovery decision against simulated disasters. The model knows the true state of each machine, but gives
+//! the decision logic only the facts that the command could observe. Raft is not simulated: we assume that the old
+//! cluster accepts writes whenever a quorum of its last set of voters is running.
 
 use api::raftpb::{ConfChange, ConfChangeType as Change};
 use fastrand::Rng;
@@ -14,26 +15,27 @@ const DISASTERS: u64 = 10_000;
 const EVENTS: usize = 30;
 const OLD: u64 = 100;
 
-/// The number of a machine is its member ID.
+/// A simulated machine. Its position in the list of machines is also its member ID.
 #[derive(Clone, Default)]
 struct Machine {
-    /// `None` after the loss of the disk.
+    /// The ID of the cluster whose data is on this machine, or `None` if its disk was lost.
     cluster: Option<u64>,
     entries: Vec<Entry>,
     commit: u64,
     runs: bool,
-    /// Whether the command cannot reach the machine, although members can.
+    /// Whether the recovery command cannot reach this machine, although other members can.
     is_hidden: bool,
     has_bad_certificate: bool,
-    /// Whether the operator has promised that its data stays unused.
+    /// Whether the operator has promised that this machine's data will never be used again.
     is_gone: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operator {
-    /// Gives only true answers, though often incomplete ones, and keeps the promises.
+    /// An operator who gives only true answers, though often incomplete ones, and never restarts a machine after
+    /// declaring it gone.
     Truthful,
-    /// Copies the names from the question, and starts any machine at any time.
+    /// An operator who confirms whichever names the command asks about, and starts any machine at any time.
     Careless,
 }
 
@@ -44,7 +46,7 @@ struct World {
     committed: Vec<Entry>,
     members: BTreeSet<usize>,
     voters: BTreeSet<usize>,
-    /// The number of entries in the target, if there is one.
+    /// The number of entries in the backup target, or `None` if the cluster has no backups.
     archived: Option<usize>,
     recovered: Vec<u64>,
 }
@@ -93,7 +95,7 @@ impl World {
         let machine = |_| {
             let shared = rng.usize(first..committed.len() + 4).min(committed.len());
             let mut entries = committed[..shared].to_vec();
-            // A leader without a quorum has appended these.
+            // Add uncommitted entries, as a leader that has lost its quorum would.
             for _ in 0..rng.usize(..3) {
                 append(
                     &mut entries,
@@ -181,7 +183,8 @@ impl World {
         seen
     }
 
-    /// The machines that a truthful operator names. `None` if that operator does not confirm the member list.
+    /// The machines that a truthful operator declares gone, or `None` if that operator would not confirm the member
+    /// list.
     fn true_answer(&mut self, here: usize, plan: &Plan, seen: &Situation) -> Option<Vec<usize>> {
         let shown: BTreeSet<usize> = seen.members.iter().map(|member| member.id.0 as usize).collect();
         let is_unused =
@@ -251,7 +254,8 @@ impl World {
         Some(())
     }
 
-    /// Starts, stops and recovers machines in any order. Returns whether two clusters could ever take writes.
+    /// Starts, stops and recovers machines in random order. Returns whether, at any point, two clusters could both
+    /// accept writes.
     fn forks(&mut self) -> bool {
         let mut has_forked = false;
         for _ in 0..EVENTS {
@@ -283,7 +287,8 @@ fn true_answers_never_lead_to_two_clusters() {
 #[test]
 fn wrong_answers_overrule_no_observation() {
     let forks = (0..DISASTERS).filter(|seed| World::new(*seed, Operator::Careless).forks());
-    // The real assertions are in `recover`. This one only shows that the model is able to fork.
+    // The safety assertions are in `recover`. This assertion only checks that the model can produce a split brain at
+    // all.
     assert!(forks.count() > 0);
 }
 

@@ -1,4 +1,4 @@
-//! The keys with the highest value of some measure.
+//! A ranking of the top keys by one measure, such as their size or their number of revisions.
 
 use mvcc::Rev;
 
@@ -14,7 +14,7 @@ const KEPT: usize = 2 * SHOWN;
 pub struct RankedKey {
     /// The key, or its beginning.
     pub key: Vec<u8>,
-    /// Whether `key` is only the beginning.
+    /// Whether `key` was truncated, and so holds only the beginning of the real key.
     pub is_cut: bool,
     /// Bytes or revisions.
     pub value: u64,
@@ -25,7 +25,7 @@ pub struct RankedKey {
 pub(super) struct Ranking {
     /// Highest first.
     keys: Vec<RankedKey>,
-    /// No key outside of the list has a higher value.
+    /// An upper bound on the values of all keys that are not in `keys`.
     floor: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Parks idle worker threads. One piece of work wakes one thread, or none if all are awake.
+//! Parks idle worker threads. Each new piece of work wakes one parked thread, if there is any.
 
 use std::sync::{Condvar, Mutex, PoisonError};
 
@@ -30,7 +30,7 @@ impl WorkerParker {
         }
     }
 
-    /// Wakes all threads and lets none park again.
+    /// Wakes all threads and prevents them from parking again.
     pub fn close(&self) {
         lock(&self.state).closed = true;
         self.wakeup.notify_all();

@@ -39,11 +39,12 @@ const DIAL_MORE: Duration = Duration::from_secs(1);
 pub struct Peers {
     driver: Weak<Driver>,
     options: PeerOptions,
-    /// The front thread that answers other members. The sender is weak, so that the thread can end.
+    /// The command channel of the front thread that answers HTTP requests from peers. It is a weak sender, so that it
+    /// doesn't keep the thread alive.
     front: WeakUnboundedSender<FrontCommand>,
-    /// The connected members, and since when each is connected.
+    /// The members that we are connected to, each with the time at which it became connected.
     active: Mutex<BTreeMap<MemberId, Instant>>,
-    /// The removal of this member has been logged.
+    /// Whether we have already logged that this member was removed from the cluster.
     is_leaving: AtomicBool,
 }
 
@@ -115,7 +116,7 @@ pub fn start(
     Ok(())
 }
 
-/// Accepts connections of other members on the transport's thread.
+/// Creates a task that accepts connections from other members. It runs on the transport's thread.
 fn accept_peers(listener: Listener, log: Log) -> TransportTask {
     Box::new(move |server| {
         Box::pin(async move {
@@ -208,9 +209,9 @@ impl RaftHandler for Peers {
             .warn("data-dir used by this member must be removed")
             .emit();
         self.tell(ToRaft::Stop);
-        // An orderly stop waits for the disks, but a hung disk may be why the member was removed. Its files are no
-        // longer needed, so we report it as stopped after a while regardless. If the thread can't be spawned, we only
-        // lose that time limit.
+        // A graceful shutdown waits for the disks, but a hung disk may be the very reason why this member was removed.
+        // Its files are no longer needed, so after a timeout we report it as stopped anyway. If this thread can't be
+        // spawned, the shutdown simply has no such timeout.
         let (driver, patience) = (self.driver.clone(), 2 * self.options.config.request_timeout());
         let _ = std::thread::Builder::new().name("removed".into()).spawn(move || {
             std::thread::sleep(patience);

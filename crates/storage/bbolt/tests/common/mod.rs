@@ -13,7 +13,7 @@ pub fn open(path: &Path, options: Options) -> Db {
 }
 
 pub fn key(n: u64) -> Vec<u8> {
-    // Keys have different lengths, so that no two elements of a page have the same size.
+    // Vary the key length with `n`, so that the elements in a page differ in size.
     let mut key = format!("{n:08}").into_bytes();
     key.extend(std::iter::repeat_n(b'k', (n * 7 % 23) as usize));
     key
@@ -55,8 +55,8 @@ pub fn stream(snapshot: &Snapshot) -> Vec<u8> {
     bytes
 }
 
-/// Asserts that `before`, an earlier stream of `snapshot`, and a fresh stream are both valid files with the same
-/// content. Their free pages may differ.
+/// `before` holds the bytes from streaming `snapshot` earlier. Streams `snapshot` again, and asserts that both results
+/// are valid files with the same content. Their free pages may differ.
 pub fn assert_reachable_unchanged(snapshot: &Snapshot, before: &[u8]) {
     let dir = tempfile::tempdir().unwrap();
     let mut dumps = Vec::new();

@@ -45,7 +45,7 @@ pub struct KeyInfo {
 /// Summary statistics for the keys of a subtree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Totals {
-    /// Keys that exist.
+    /// The number of keys that currently exist, which excludes deleted keys.
     live: u64,
     /// The number of keys that a compaction could affect, because they are deleted or have older revisions.
     compactable: u64,
@@ -76,7 +76,8 @@ enum End<'a> {
 }
 
 impl<'a> KeyRange<'a> {
-    /// The range of a request. [`crate::RangeOptions::range_end`] defines `range_end`.
+    /// Builds the range from a request's key and `range_end`. See [`crate::RangeOptions::range_end`] for the special
+    /// values of `range_end`.
     pub(crate) fn new(start: &'a [u8], range_end: &'a [u8]) -> KeyRange<'a> {
         let end = match range_end {
             [] => End::Single,
@@ -211,8 +212,8 @@ impl KeyIndex {
         keys_max - left
     }
 
-    /// Calls `kept` with each revision at or below `at` that survives a compaction at `at`, and with whether it is a
-    /// tombstone.
+    /// Calls `kept` for each revision at or below `at` that would survive a compaction at `at`. The second argument of
+    /// `kept` says whether the revision is a tombstone.
     ///
     /// Processes up to `keys_max` keys starting at `from`. Returns the key to resume from, or `None` when finished.
     pub(crate) fn visit_kept(

@@ -33,13 +33,14 @@ pub use storage_version::{
 
 /// All revisions of all keys.
 pub const KEY: &str = "key";
-/// The consistent index, its term, the raft configuration, the storage version and compactions.
+/// The bucket for the index and term of the last applied raft entry, the raft configuration, the storage version and
+/// the progress of compactions.
 pub const META: &str = "meta";
 /// Leases.
 pub const LEASE: &str = "lease";
 /// Active alarms.
 pub const ALARM: &str = "alarm";
-/// The cluster version and the downgrade.
+/// The bucket for the cluster version and the state of any downgrade.
 pub const CLUSTER: &str = "cluster";
 /// Members.
 pub const MEMBERS: &str = "members";

@@ -1,4 +1,4 @@
-//! Targets for settings, tokens and stored values.
+//! Fuzz targets for settings, tokens and stored values.
 
 use std::sync::{Arc, LazyLock};
 
@@ -12,7 +12,8 @@ use types::Revision;
 
 use crate::input::Input;
 
-/// The input is a configuration file, or one flag or variable in each line.
+/// Fuzzes the settings parser. If the input starts with `--`, each of its lines is a flag or an environment variable.
+/// Otherwise the input is a configuration file.
 pub fn config(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let (mut args, mut env) = (Vec::new(), Vec::new());
@@ -35,7 +36,8 @@ pub fn config(data: &[u8]) {
     let _ = config::load(&sources, &mut Vec::new());
 }
 
-/// The input is a URL, a version, a duration or a retention policy.
+/// Fuzzes the parsers for URLs, versions, durations and retention policies, as well as Go-style string quoting. The
+/// first byte of the input selects which one to run.
 pub fn scalars(data: &[u8]) {
     let mut input = Input(data);
     let (kind, text) = (input.byte(), String::from_utf8_lossy(input.0));
@@ -59,7 +61,8 @@ impl Log for NoLog {
     fn log(&self, _: LogLine) {}
 }
 
-/// The input is either a forged token, which must be refused, or a header and claims that the target signs correctly.
+/// Fuzzes token verification. The input is either a forged token, which must be refused, or a header and claims that we
+/// sign with the right key so that they reach the parser.
 pub fn token(data: &[u8]) {
     const KEY_FILE: &str = concat!(
         env!("CARGO_MANIFEST_DIR"),
@@ -96,7 +99,8 @@ pub fn token(data: &[u8]) {
     }
 }
 
-/// The input is a value that the console shows, and compares with a version that differs in one bit.
+/// Fuzzes the console's value viewer. The input is displayed as a stored value, and is also diffed against a copy with
+/// one bit flipped.
 pub fn values(data: &[u8]) {
     let mut input = Input(data);
     let key = input

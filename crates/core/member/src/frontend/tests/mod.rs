@@ -47,7 +47,8 @@ pub(super) struct Rig {
     pub(super) hold_jobs: bool,
     pub(super) jobs: Vec<FrontendJob>,
     pub(super) jobs_run: usize,
-    /// The root budget. Replace it before the first connection.
+    /// The member's memory budget, from which each connection gets its own. To use another limit, replace it before the
+    /// first connection is made.
     pub(super) memory: Budget,
     connections: std::collections::BTreeMap<u64, Budget>,
 }
@@ -89,7 +90,7 @@ use api::version::Version;
 use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 impl Rig {
-    /// A member that is the only voter, and leads.
+    /// Creates a rig for a member that is the leader and the only voter.
     pub(super) fn new() -> Rig {
         Rig::with(config(ReleaseLine::V3_7))
     }
@@ -177,7 +178,7 @@ impl Rig {
         });
     }
 
-    /// Commits all pending changes, so that readers need the pages of the file.
+    /// Commits all pending changes, so that later reads have to fetch them from the data file.
     pub(super) fn commit(&mut self) {
         if let Some(job) = self.store.take_commit(true) {
             self.store.committed(job.run()).unwrap();
@@ -287,7 +288,7 @@ impl Rig {
         }
     }
 
-    /// As `reply`, but takes new outputs first.
+    /// Like `reply`, but first collects any new outputs from the frontend.
     pub(super) fn reply_now(&mut self, token: u64) -> Option<Result<Bytes, Status>> {
         self.drain();
         self.reply(token)
@@ -332,7 +333,8 @@ impl Rig {
         self.open_on(0, token, method);
     }
 
-    /// The context of a call on a connection that has logged in. The number 0 stands for the member itself.
+    /// Returns the context for a call on the logged-in connection number `connection`. Connection 0 stands for the
+    /// member's internal calls.
     pub(super) fn on(&mut self, connection: u64) -> Context {
         if connection == 0 {
             return Context::default();
@@ -369,7 +371,7 @@ impl Rig {
         self.send(token, &request);
     }
 
-    /// All messages of a stream, and its end.
+    /// Returns all messages that a stream has to send, and its final status if it has ended.
     pub(super) fn receive<M: Message + Default>(
         &mut self,
         token: u64,

@@ -14,13 +14,14 @@ use types::Revision;
 use super::index::{Span, WatcherId};
 use super::{Hub, WatchHead, WatcherState};
 
-/// The bytes and rows that one scan may read on a front thread, because other requests wait for it.
+/// The bytes and rows that one scan may read on a front thread. The limits are low because other requests have to wait
+/// while the scan runs.
 const SCAN_LIMITS: HistoryLimits = HistoryLimits {
     bytes_max: 256 * 1024,
     rows_max: 2_000,
 };
 
-/// The same limits on a pool thread.
+/// The bytes and rows that one scan may read when it runs as a job on a pool thread.
 const JOB_LIMITS: HistoryLimits = HistoryLimits {
     bytes_max: 1024 * 1024,
     rows_max: 10_000,
@@ -32,17 +33,19 @@ const STEP_MATCHES: usize = 1_000;
 /// The target number of matches per watcher. Every step visits all watchers that are behind, so it has to deliver
 /// enough events to justify that cost.
 const WATCHER_MATCHES: usize = 4;
-/// A step stops early after this many matches, or four times its target if that is more. The cap is needed because step
-/// lengths are only estimates, and a job's scan isn't sized by matches at all.
+/// A hard limit on the matches (pairs of an event and a watcher) in one catch-up step. The step stops early after this
+/// many, or after four times its target number of matches if that is more. We need the limit because we can only
+/// estimate how many revisions to scan to reach the target, and a scan that runs in a job ignores the target.
 const STEP_MATCHES_MAX: usize = 100_000;
 
 /// The most streams that one step resumes after they have waited for room on their connection.
 const STEP_STREAMS_MAX: usize = 16;
 
-/// If a job serves more watchers than this, it reads the events of all keys.
+/// A job normally reads only the events for its watchers' keys. With more watchers than this, it reads the events of
+/// all keys instead.
 const JOB_SPANS_MAX: usize = 64;
 
-/// The position of the sweep.
+/// The progress of the sweep, which is the pass over the history that all lagging watchers share.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
     /// A logical clock that ticks when a scan starts or a watcher falls behind. A scan only serves the watchers that
@@ -50,7 +53,8 @@ pub(super) struct CatchUp {
     clock: u64,
     /// The revision at which the sweep continues.
     cursor: Revision,
-    /// After this revision the sweep starts again, if watchers wait for older events.
+    /// The revision at which the current sweep through the history ends. If watchers are waiting for older events by
+    /// then, a new sweep starts.
     sweep_end: Revision,
     /// If a job is running, the `clock` value at which its scan started.
     job: Option<u64>,
@@ -65,7 +69,7 @@ struct LastStep {
     revisions: usize,
     /// The number of (event, watcher) matches found.
     matches: usize,
-    /// The revision of the hub at that time.
+    /// The hub's revision when the step ran.
     hub_revision: Revision,
 }
 
@@ -101,14 +105,15 @@ pub(in crate::frontend) struct HistoryJob {
 }
 
 impl HistoryJob {
-    /// Reads, and waits for the disk if necessary.
+    /// Reads the job's events from the store, blocking on the disk if necessary.
     pub(in crate::frontend) fn run(&self) -> Result<History, mvcc::Error> {
         let (view, spans) = (&self.view, &self.spans);
         let contains = |spans: &Vec<Span>, key: &[u8]| spans.iter().any(|span| span.contains(key));
         let mut wanted = |key: &[u8]| spans.as_ref().is_none_or(|spans| contains(spans, key));
         let history = view.history(self.from, self.to, JOB_LIMITS, &mut wanted, Wait::Block)?;
         if self.prev_kv {
-            // Load the previous values now. Each event caches its own, so the front thread won't need the disk.
+            // Load the previous values while we are on a pool thread. Each event caches its previous value, so the
+            // front thread won't need the disk to send it.
             for event in history.events.iter().filter(|event| !event.is_create()) {
                 event.encoded_with_previous(|| view.previous(event, Wait::Block))?;
             }
@@ -132,7 +137,8 @@ impl Hub {
         self.catch_up.job.is_none() && (!self.waiting.is_empty() || self.backlogs.has_next())
     }
 
-    /// Takes one step. `view` is the newest view.
+    /// Does one bounded step of the work of bringing lagging watchers up to date. `view` is the newest view of the
+    /// store.
     pub(in crate::frontend) fn catch_up(&mut self, view: &Arc<View>) -> Step {
         if self.catch_up.job.is_some() {
             return Step::Idle;
@@ -179,8 +185,8 @@ impl Hub {
         fitting.max(self.revisions_min())
     }
 
-    /// The minimum step length: twice the revisions published since the last step. Watchers would never catch up if
-    /// steps didn't outpace the writes.
+    /// The minimum number of revisions that a step scans, which is twice the number published since the last step.
+    /// Watchers would never catch up if steps didn't outpace the writes.
     fn revisions_min(&self) -> usize {
         let published = self
             .catch_up
@@ -226,7 +232,8 @@ impl Hub {
         }
     }
 
-    /// The next revision to scan: the oldest that is needed at or after the cursor, or the oldest of all.
+    /// Returns the revision at which the next scan starts. This is the oldest revision that a watcher needs at or after
+    /// the cursor. When the sweep starts over, it is the oldest revision that any watcher needs.
     fn next_scan(&mut self) -> Option<Revision> {
         let oldest = self.waiting.first()?.0;
         let CatchUp {
@@ -280,8 +287,8 @@ impl Hub {
             matches += found;
             for id in left {
                 self.fall_behind(id, revision);
-                // If the watcher wasn't parked, it failed because a page isn't in memory. This scan continues without
-                // it.
+                // A watcher misses events either because its stream is full, which parks it, or because a page isn't in
+                // memory, which leaves it `Behind`. Either way, this scan continues without the watcher.
                 stuck |= self.watchers[&id].state == WatcherState::Behind;
             }
         }
@@ -296,7 +303,8 @@ impl Hub {
             hub_revision: self.revision,
         });
         match (stuck, self.waiting.first()) {
-            // A previous value is on a page that is not in memory.
+            // A watcher needs a previous value from a page that is not in memory, so scan again in a job that may wait
+            // for the disk.
             (true, Some((next, _))) => {
                 let (from, began) = (*next, self.catch_up.arrival());
                 self.start_job(view, from, began)

@@ -1,5 +1,5 @@
 //! Finds the watchers of a key. Watchers of single keys are kept in a hash map, and watchers of ranges in an interval
-//! tree. Revisions are tracked by the hub.
+//! tree. The index knows nothing about revisions, which the watch hub tracks.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
@@ -32,7 +32,7 @@ impl Span {
 /// Watchers by their keys.
 #[derive(Debug)]
 pub(super) struct Index {
-    /// Never iterated, because its order is random.
+    /// The watchers of single keys. Never iterate over this map, because its order is random.
     keys: HashMap<Bytes, BTreeSet<WatcherId>>,
     ranges: IntervalTree,
 }
@@ -86,13 +86,14 @@ impl Index {
 type NodeId = u32;
 const NIL: NodeId = NodeId::MAX;
 
-/// A treap over (start, end). Each node knows the furthest end in its subtree.
+/// An interval tree, implemented as a treap ordered by (start, end). Each node stores the greatest range end in its
+/// subtree.
 #[derive(Debug)]
 struct IntervalTree {
     root: NodeId,
     nodes: Vec<Node>,
     free: Vec<NodeId>,
-    /// The source of the priorities.
+    /// The state from which the nodes' pseudo-random priorities are generated.
     sequence: u64,
 }
 
@@ -100,7 +101,7 @@ struct IntervalTree {
 struct Node {
     start: Bytes,
     end: Option<Bytes>,
-    /// The furthest end in this subtree.
+    /// The greatest range end in this subtree.
     furthest: Option<Bytes>,
     ids: BTreeSet<WatcherId>,
     priority: u64,
@@ -108,7 +109,7 @@ struct Node {
     right: NodeId,
 }
 
-/// Orders ends; `None` comes last.
+/// Compares two range ends. `None` means that there is no upper bound, so it sorts last.
 fn compare_ends(a: Option<&Bytes>, b: Option<&Bytes>) -> Ordering {
     match (a, b) {
         (Some(a), Some(b)) => a.cmp(b),
@@ -205,7 +206,8 @@ impl IntervalTree {
         at
     }
 
-    /// Splits the subtree `at` into the intervals that sort up to the given one, and those that sort after it.
+    /// Splits the subtree `at` in two: the intervals that sort before or equal to `(start, end)`, and those that sort
+    /// after it.
     fn split(&mut self, at: NodeId, start: &Bytes, end: Option<&Bytes>) -> (NodeId, NodeId) {
         if at == NIL {
             return (NIL, NIL);
@@ -342,7 +344,8 @@ mod tests {
         }
     }
 
-    /// A deep tree would make the recursion of an insert as deep as the number of ranges.
+    /// An insert recurses once for each level of the tree, so a degenerate tree would need one stack frame for every
+    /// range.
     #[test]
     fn the_tree_stays_shallow_with_ordered_ranges_and_with_those_chosen_for_another_seed() {
         let filled = |seed, order: &[u64]| {

@@ -51,7 +51,7 @@ pub use self::list::WatcherInfo;
 /// The watch ID in responses that belong to no watcher (etcd: clientv3.InvalidWatchID).
 const NO_WATCH_ID: i64 = -1;
 
-/// The memory of a watcher and its index entries, without its keys.
+/// The estimated memory use of a watcher and its index entries, not counting its keys.
 const WATCHER_BYTES: usize = 512;
 
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -71,21 +71,21 @@ struct Watcher {
     span: Span,
     /// The start revision in the request; 0 means "from now on".
     start: Revision,
-    /// The first revision whose events the watcher has not received. While it is synced, it has also received
-    /// everything up to the revision of the hub.
+    /// The first revision whose events the watcher has not received. For a synced watcher this can be out of date,
+    /// because such a watcher has also received everything up to the hub's revision.
     next: Revision,
     /// The revision in the watcher's last progress notification. The client relies on having all events up to it.
     notified: Revision,
     state: WatcherState,
-    /// When the watcher fell behind, by the logical clock of [`catch_up::CatchUp`]. Scans that started earlier don't
-    /// serve it.
+    /// When the watcher fell behind, by the logical clock of [`catch_up::CatchUp`]. A catch-up scan that started before
+    /// then delivers no events to this watcher.
     behind_since: u64,
     no_put: bool,
     no_delete: bool,
     prev_kv: bool,
     fragment: bool,
-    /// `None` if the watcher didn't ask for progress notifications. Otherwise, whether to send one at the next
-    /// interval, which is unnecessary if it has received events since the last interval.
+    /// Whether to send a progress notification at the next interval, or `None` if the watcher didn't ask for them.
+    /// Sending events sets this to false, because they already show progress.
     progress: Option<bool>,
     _memory: Reservation,
 }
@@ -120,29 +120,31 @@ pub(super) struct Hub {
     watchers_made: u64,
     synced: Index,
     synced_count: usize,
-    /// The watchers that are behind and not parked.
+    /// The watchers that are catching up from the store, by key. Parked watchers, which wait for room on their stream,
+    /// are not included.
     behind: Index,
-    /// The same watchers, by the first revision that they need.
+    /// The watchers in `behind`, ordered by the first revision that they need.
     waiting: BTreeSet<(Revision, WatcherId)>,
     /// Synced watchers have received all events up to this revision.
     revision: Revision,
-    /// The last revision published in a batch, or that of the snapshot that replaced the store. `revision` can be ahead
-    /// of this, because new watchers also advance it to the newest view.
+    /// The revision of the last published batch of events, or of the snapshot that replaced the store. The `revision`
+    /// field can be ahead of `last_published`, because creating a watcher can advance `revision` to that of the newest
+    /// view.
     last_published: Revision,
     catch_up: catch_up::CatchUp,
     progress: BTreeSet<(Instant, Token)>,
     wakes: Vec<Token>,
     jitter: u64,
-    /// The events in the queues of all streams.
+    /// The number of events that are queued on all streams together.
     events_pending: u64,
-    /// The events that were taken from the queues to be sent.
+    /// The number of events that have been taken from the queues to be sent.
     events_sent: u64,
 }
 
 /// The settings of a hub.
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
-    /// Responses are split at this size, for clients that request it.
+    /// The size in bytes at which responses are split into fragments, for watchers that ask for fragmentation.
     pub(super) fragment_bytes: usize,
     /// The interval between progress notifications, without jitter.
     pub(super) progress_interval: Duration,
@@ -219,7 +221,7 @@ impl Hub {
         }
     }
 
-    /// Ends all watchers of a stream. Its queue remains.
+    /// Ends all watchers of a stream, but keeps the messages that are already queued for it.
     pub(super) fn cancel_all(&mut self, token: Token) {
         if let Some(stream) = self.streams.get_mut(&token) {
             for id in std::mem::take(&mut stream.ids).into_values() {
@@ -235,7 +237,8 @@ impl Hub {
             .is_some_and(|stream| stream.is_empty() || !stream.is_blocked(&self.backlogs))
     }
 
-    /// Creates a watcher. `view` is the newest view, loaded after `Shared::want_views`.
+    /// Creates a watcher. `view` must be the newest view, and must have been loaded after calling `Shared::want_views`,
+    /// so that no events are missed.
     pub(super) fn create(&mut self, token: Token, request: WatchCreateRequest, view: &View) {
         let Some(stream) = self.streams.get(&token) else {
             return;
@@ -322,7 +325,8 @@ impl Hub {
         memory: Reservation,
     ) {
         if self.synced_count == 0 {
-            // No watcher is synced, so the hub can skip any batches up to this view that it hasn't received.
+            // No watcher is receiving live events, so the hub can jump ahead to this view and skip the batches that it
+            // hasn't received yet.
             self.revision = self.revision.max(view.revision);
         }
         let current = view.revision.max(self.revision);
@@ -335,8 +339,8 @@ impl Hub {
             watch_id,
             span,
             start,
-            // "From now on" must start after every revision that a read could have returned, even if this hub hasn't
-            // received that batch yet.
+            // A watch without a start revision must start after every revision that a read could have returned, even if
+            // this hub hasn't received that revision's events yet.
             next: if start == Revision::ZERO {
                 current + 1
             } else {
@@ -398,8 +402,8 @@ impl Hub {
         }
     }
 
-    /// Whether the watcher has received everything up to the revision of the hub, and that revision is not before its
-    /// start (etcd: watchable_store.go, progressIfSync).
+    /// Whether the watcher may be sent a progress notification. It must have received everything up to the hub's
+    /// revision, and that revision must not be before its start revision (etcd: watchable_store.go, progressIfSync).
     fn is_current(&self, watcher: &Watcher) -> bool {
         watcher.state == WatcherState::Synced
             && self.revision >= watcher.start
@@ -422,8 +426,8 @@ impl Hub {
                 continue;
             }
             if revision > self.revision + 1 && self.synced_count > 0 {
-                // A batch is missing, for example after an installed snapshot. All watchers read the store again, each
-                // from its own position.
+                // We have missed some revisions, for example because a snapshot was installed. Every watcher now has to
+                // catch up from the store, starting at its own position.
                 self.demote_all(view.revision);
                 return;
             }
@@ -470,16 +474,17 @@ impl Hub {
         }
     }
 
-    /// Moves back a watcher that couldn't receive the events of `revision`, so that it reads them from the store later.
-    /// It is parked if its stream is blocked.
+    /// Marks a watcher as behind because it couldn't receive the events of `revision`. It will read them from the store
+    /// later. If its stream is blocked, the watcher is parked.
     fn fall_behind(&mut self, id: WatcherId, revision: Revision) {
         self.remove_from_index(id);
         self.watcher_mut(id).next = revision;
         self.add_behind(id);
     }
 
-    /// Queues those events of a revision that a watcher wants. `header` is the revision in the response header. Returns
-    /// false, and queues nothing, if the queue is full or a page is not in memory.
+    /// Queues the events of one revision for a watcher, leaving out those that it filters. `header` is the revision to
+    /// put in the response header. Returns false, and queues nothing, if the stream's queue is full or a needed page is
+    /// not in memory.
     fn queue_events<'a>(
         &mut self,
         id: WatcherId,
@@ -510,8 +515,8 @@ impl Hub {
         let Ok(encoded) = encoded else {
             return false;
         };
-        // Check again, because encoding a huge revision takes long enough for other front threads to use up the memory
-        // on their own copies.
+        // Check again that the stream has room. Encoding a huge revision takes a while, and other front threads may
+        // have used up the memory meanwhile by encoding the same revision for their own watchers.
         if encoded.len() > 64 && stream.is_blocked(&self.backlogs) {
             return false;
         }
@@ -549,8 +554,8 @@ impl Hub {
         }
     }
 
-    /// Takes about `bytes_max` bytes of messages for a client. Returns the frames, whether to poll again, and the
-    /// message counts for the metrics.
+    /// Takes messages from a stream's queue, up to about `bytes_max` bytes, to send to its client. Returns the frames,
+    /// whether to poll again, and the message counts for the metrics.
     pub(super) fn poll(
         &mut self,
         token: Token,
@@ -568,7 +573,8 @@ impl Hub {
         self.events_pending -= sent;
         self.events_sent += sent;
         stream.count_unsent(&mut self.backlogs);
-        // Ask for another poll even if the queue is empty, because that is how we learn that these frames were sent.
+        // If we returned frames, ask for another poll even if the queue is now empty. That next poll tells us that the
+        // frames have been sent.
         let (more, counts) = (stream.unsent_bytes() > 0, stream.counts);
         if stream.has_room() && !stream.parked.is_empty() {
             match self.backlogs.is_full(&stream.share) {
@@ -668,8 +674,8 @@ impl Hub {
         if stream.is_blocked(&self.backlogs) {
             watcher.state = WatcherState::Parked;
             stream.parked.insert(id);
-            // If the stream's own queue has room, it is the connection that is full, so wait for a turn there.
-            // Otherwise a later poll drains the queue and unparks the watcher.
+            // The stream is blocked by either its connection or its own queue. If the queue has room, wait for room on
+            // the connection. If not, the watcher resumes once a later poll has drained the queue.
             if stream.has_room() {
                 self.backlogs.wait(&mut stream.share, watcher.stream);
             }
@@ -726,8 +732,8 @@ impl Hub {
     }
 }
 
-/// The keys of a request; `None` if the range is empty. An empty key means the smallest one, and the range end `"\0"`
-/// means that there is no upper bound.
+/// The key or key range that a request watches, or `None` if the range is empty. An empty key stands for the smallest
+/// possible key, and the range end `"\0"` means that there is no upper bound.
 fn span_of(request: &WatchCreateRequest) -> Option<Span> {
     let key = match request.key.is_empty() {
         true => Bytes::from_static(&[0]),

@@ -22,7 +22,7 @@ pub(super) fn buckets(parsed: &Parsed) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A cursor over the keys of a nested bucket.
+/// Returns a cursor over the keys of a bucket. `names` is the path to that bucket, starting with a top-level bucket.
 fn find(db: &Db, names: &[String]) -> Result<Cursor, Failure> {
     let mut cursor = db.snapshot().top(Wait::Block);
     for name in names {
@@ -74,7 +74,7 @@ pub(super) fn get(parsed: &Parsed) -> Result<(), Failure> {
     }
 }
 
-/// Decodes hexadecimal digits. The errors are those of Go.
+/// Decodes hexadecimal digits. The error messages match those of Go's `encoding/hex`.
 fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
     if let Some(wrong) = text.bytes().find(|byte| !byte.is_ascii_hexdigit()) {
         let shown = char::from(wrong);
@@ -139,7 +139,8 @@ struct Sums {
 
 fn sum(usage: &[BucketUsage], prefix: &str) -> (usize, Sums) {
     let (mut count, mut sums) = (0, Sums::default());
-    // Each selected bucket's depth in tree levels, counted from its top-level bucket. `None` if it isn't selected.
+    // For each selected bucket, the number of B+tree levels from the root of its top-level bucket down to its own
+    // leaves. `None` for buckets that aren't selected.
     let mut levels: Vec<Option<u64>> = vec![None; usage.len()];
     for (at, bucket) in usage.iter().enumerate() {
         let above = match bucket.parent {

@@ -12,16 +12,17 @@ use tokio::runtime::Runtime;
 
 use crate::bootstrap::StartError;
 
-/// The timeouts are the defaults of etcdctl.
+/// The connect timeout. It and the request timeout below match etcdctl's defaults.
 const DIAL_MAX: Duration = Duration::from_secs(2);
 const REQUEST_MAX: Duration = Duration::from_secs(5);
-/// The largest response. A member list is far smaller.
+/// The response size limit, far above any realistic member list.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// The minimum time between two log lines about waiting. `REPEAT_PAUSE` applies if the reason hasn't changed.
+/// The minimum time between two log lines that explain why we are waiting. The longer `REPEAT_PAUSE` applies if the
+/// reason is the same as last time.
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
 const REPEAT_PAUSE: Duration = Duration::from_secs(30);
 
-/// A client of the cluster that writes its steps to the server log.
+/// A client for the cluster. It reports each step that it takes in the server log.
 pub struct Session {
     runtime: Runtime,
     admin: Admin,
@@ -31,7 +32,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Reads the password file. Does not connect yet.
+    /// Creates a session, which includes reading the password file. Does not connect yet.
     pub fn new(config: &Config, endpoints: Vec<String>, log: &Log) -> Result<Session, StartError> {
         let client = client::Config {
             endpoints,
@@ -73,7 +74,7 @@ impl Session {
         Ok(())
     }
 
-    /// Logs a reason for waiting, unless the last such line is too recent.
+    /// Logs why we are waiting, unless we have done so too recently.
     pub fn report(&mut self, text: &str, reason: String) {
         let is_due = self.reported.as_ref().is_none_or(|(last, at)| {
             at.elapsed()

@@ -687,8 +687,8 @@ fn a_healthy_cluster_has_no_findings_and_no_check_lacks_facts() {
 }
 
 /// The programs that findings may ask the operator to run.
-const PROGRAMS: &str = "cat chmod df dmesg etcdctl findmnt iostat ip kubeadm mainstay namei openssl ping rm ss \
-    timedatectl";
+const PROGRAMS: &str = "cat chmod df dmesg etcdctl findmnt iostat ip journalctl kubeadm mainstay namei openssl \
+    ping rm ss systemctl timedatectl";
 
 #[test]
 fn each_problem_is_found() {
@@ -718,7 +718,11 @@ fn each_problem_is_found() {
         // Check that each command starts with a known program. A step's command and its explanation are both strings,
         // so the compiler wouldn't notice if they were swapped.
         for step in found.iter().flat_map(|finding| &finding.steps) {
-            let program = step.command.split(' ').next().unwrap_or_default();
+            let program = step
+                .command
+                .split(' ')
+                .find(|word| !word.contains('='))
+                .unwrap_or_default();
             assert!(
                 program.is_empty() || PROGRAMS.split(' ').any(|known| known == program),
                 "{name}: `{}` does not look like a command",

@@ -227,8 +227,7 @@ impl<W> Lessor<W> {
         }
     }
 
-    /// Delays some expiries, so that the leases expiring in any one second number at most three quarters of
-    /// `REVOKES_PER_SECOND`.
+    /// Delays some expiries, so that leases expire at no more than three quarters of the rate `REVOKES_PER_SECOND`.
     fn spread(&mut self, now: Instant, extend: Duration) {
         const SECOND: i128 = 1_000_000_000;
         let per_second = (3 * REVOKES_PER_SECOND / 4) as i128;

@@ -258,8 +258,8 @@ mod tests {
             (append(3, 3, 12, 0, 12), false),
             (append(3, 3, 12, 3, 12), false),
             (append(3, 3, 15, 1, 14), false),
-            // Appends are sent in full after a gap in the indexes, and after a term change until the preceding entry
-            // also has the new term.
+            // An append is sent in full after a gap in the indexes. After a term change, appends are sent in full
+            // until one of them follows an entry of the new term.
             (append(3, 3, 20, 1, 16), true),
             (append(4, 3, 21, 0, 16), true),
             (append(4, 3, 21, 2, 16), true),

@@ -219,7 +219,7 @@ pub enum Outcome {
     Pruned(Vec<BackupId>),
 }
 
-/// A request from the log uploader for an unscheduled backup, which it needs as the start of a new chain of log files.
+/// The log uploader's request that the scheduler take a backup early, so that a new chain of log files can start.
 pub(super) struct Request {
     pub(super) since: Instant,
     /// The backups that existed at the time of the request. None of them can start a new chain, so the request is

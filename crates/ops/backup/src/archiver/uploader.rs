@@ -264,8 +264,8 @@ impl Uploader {
             (State::Uploading { end, .. }, Ok(Outcome::EntriesMissing)) => {
                 self.on_obstacle(Obstacle::EntriesMissing(end.folder.chain, end.to), cx)
             }
-            // The log file didn't fit into the work directory, so retry with a file that covers a quarter as many time
-            // marks.
+            // The log file didn't fit into the work directory, so retry with a smaller one. A file ends at a time mark
+            // (see `log::format`), so we shorten it by keeping only the first quarter of its marks.
             (
                 State::Uploading {
                     end,

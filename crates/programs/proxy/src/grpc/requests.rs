@@ -56,9 +56,9 @@ impl Requests {
     async fn next_encoded(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             let message = self.joiner.next(MESSAGE_BYTES_MAX, self.encoding.as_deref())?;
-            // Only the current request can be refused for lack of memory. Requests queued behind it are charged but
-            // never refused, because they pile up under backpressure, which must not end the stream. HTTP/2 flow
-            // control limits how many there can be.
+            // Only the current request can be refused for lack of memory. Requests queued behind it count towards the
+            // budget but are never refused, because they pile up during normal backpressure, and refusing one would end
+            // the stream. HTTP/2 flow control limits how many there can be.
             let refusable = message.as_ref().map_or(self.joiner.left(), Bytes::len);
             let held = message.as_ref().map_or(0, Bytes::len) + self.joiner.left();
             self.memory

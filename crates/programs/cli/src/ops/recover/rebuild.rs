@@ -1,5 +1,5 @@
 //! Repairs a member whose data file or `.snap` file is damaged but whose WAL is usable. The member keeps its identity
-//! and stays in its cluster, so the operator only has to confirm if entries would be lost.
+//! and stays in its cluster, so `--confirm` is needed only when the repair would lose entries.
 
 use std::path::PathBuf;
 

@@ -79,7 +79,7 @@ try_package_files() { # ARCH
     dpkg-deb --extract "$out/mainstay_${version}_$1.deb" "$root"
     cmp "$root/usr/bin/mainstay" "$(unpacked "$1")/mainstay"
     expect 'data\-dir' zcat "$root/usr/share/man/man1/mainstay-server.1.gz"
-    expect '<key> <value>' zcat "$root/usr/share/man/man1/mainstay-ctl-put.1.gz"
+    expect '<key> [value]' zcat "$root/usr/share/man/man1/mainstay-ctl-put.1.gz"
     expect _mainstay bash -c ". '$root/usr/share/bash-completion/completions/mainstay' && complete -p mainstay"
 }
 

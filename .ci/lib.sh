@@ -16,3 +16,22 @@ need() { # PROGRAM PACKAGE...
     "${apt[@]}" update >/dev/null
     "${apt[@]}" install --no-install-recommends "$@" >/dev/null
 }
+
+# Installs a package from conda-forge into target/tools, for programs that Debian doesn't have, and puts it on PATH.
+need_conda() { # PROGRAM PACKAGE
+    local tools installer
+    tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools")
+    [[ :$PATH: == *":$tools/bin:"* ]] || export PATH=$PATH:$tools/bin
+    command -v "$1" >/dev/null && return
+    installer=$(type -P micromamba mamba conda | sed -n 1p) || true
+    if [ -z "$installer" ]; then
+        echo "$1 is missing. Install it, or install micromamba so that this script can get it from conda-forge." >&2
+        return 1
+    fi
+    # Only the program itself is linked, so that the dependencies of its package never end up on PATH.
+    rm -rf "${tools:?}/env/$1"
+    timeout 600 "$installer" create --quiet --yes --prefix "$tools/env/$1" --override-channels -c conda-forge "$2" >/dev/null
+    mkdir -p "$tools/bin"
+    ln -sf "$tools/env/$1/bin/$1" "$tools/bin/$1"
+    command -v "$1" >/dev/null || { echo "The package $2 has no program named $1." >&2 && return 1; }
+}

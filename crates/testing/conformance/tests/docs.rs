@@ -8,6 +8,7 @@
 //! - `server`: the commands occupy a terminal of their own, and the next block runs when the server is ready.
 //! - `background`: the commands occupy a terminal of their own, and the next block runs at once.
 //! - `packaged`: the commands need systemd or several machines, so packaging/try-containers runs them.
+//! - `lab`: the commands need a Kubernetes cluster, so a test in interop/lab/tests runs them.
 //! - `elsewhere`: only the syntax is checked. The comment `<!-- Not run: REASON -->` must come before the block.
 //!
 //! The plain blocks before the first server share one terminal, and those after it share another. A variable that is
@@ -71,7 +72,7 @@ fn fences(text: &str) -> Result<Vec<Fence>, String> {
             "sh" => Way::Through,
             "sh server" => Way::Server,
             "sh background" => Way::Background,
-            "sh elsewhere" | "sh packaged" => Way::Elsewhere,
+            "sh elsewhere" | "sh packaged" | "sh lab" => Way::Elsewhere,
             info if info.starts_with("sh") || info.starts_with("bash") || info.starts_with("console") => {
                 return Err(format!("line {}: no test knows how to run `{info}`", number + 1));
             }
@@ -319,7 +320,7 @@ fn commands_in_the_documents_succeed() {
     }
 }
 
-/// Extracts the metric names from the alert rules in docs/alerts.yaml. The `_bucket` suffix of histograms is removed.
+/// Extracts the metric names from the alert rules. The `_bucket` suffix of histograms is removed.
 fn alert_metrics(rules: &str) -> BTreeSet<&str> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let words = rules.split(|c| !is_name(c));
@@ -333,7 +334,7 @@ fn alert_metrics(rules: &str) -> BTreeSet<&str> {
 #[test]
 fn alerts_use_metrics_that_a_member_has() {
     let harness = Harness::find();
-    let rules = read(&root().join("docs/alerts.yaml"));
+    let rules = read(&root().join("deploy/helm/mainstay/files/alerts.yaml"));
     let metrics = alert_metrics(&rules);
     assert!(metrics.len() > 10, "{metrics:?}");
     // Some metrics exist only after a message to another member has succeeded or failed.
@@ -423,11 +424,11 @@ fn links_lead_to_pages_and_headings() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Error messages and comments refer to documentation pages by path, so check that those pages exist.
+/// Error messages, comments and the runbook links of alerts refer to pages by path, so check that those pages exist.
 #[test]
 fn pages_that_the_sources_name_exist() {
     let mut sources = files(&root().join("packaging"), &[""]);
-    for folder in ["crates", "xtask", "examples", "docs"] {
+    for folder in ["crates", "xtask", "examples", "docs", "deploy"] {
         sources.extend(files(
             &root().join(folder),
             &[".rs", ".js", ".go", ".py", ".toml", ".yaml"],

@@ -35,3 +35,17 @@ need_conda() { # PROGRAM PACKAGE
     ln -sf "$tools/env/$1/bin/$1" "$tools/bin/$1"
     command -v "$1" >/dev/null || { echo "The package $2 has no program named $1." >&2 && return 1; }
 }
+
+# Puts prometheus and promtool on PATH. Installing Debian's package would start a service, so we only unpack it.
+need_prometheus() {
+    local root package update=(apt-get -qq update)
+    root=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools/prometheus")
+    export PATH=$PATH:$root/usr/bin
+    type -P prometheus promtool >/dev/null && return
+    [ "$EUID" = 0 ] || update=(sudo -n "${update[@]}")
+    timeout 300 "${update[@]}" >/dev/null
+    mkdir -p "$root"
+    # Newer distributions have a separate package for promtool.
+    (cd "$root" && timeout 300 apt-get -qq download '^prom(etheus|tool)$')
+    for package in "$root"/*.deb; do dpkg-deb --extract "$package" "$root"; done
+}

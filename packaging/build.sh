@@ -1,8 +1,7 @@
 # shellcheck shell=bash
-# Compiles the static binary, and packs it as an archive, a Debian package, and the files of the image.
+# Compiles the static binary, and packs it as an archive, a Debian package, an SBOM, and the files of the image.
 
 compression=9
-export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 
 # The command is `cargo install`, so each release also tries that way of installation.
 compile() { # ARCH
@@ -39,7 +38,9 @@ pack() { # ARCH BINARY
     done
     install -m 644 LICENSE CHANGELOG.md "$files"
     install -m 644 packaging/etcd.{service,sysusers} "$files/systemd"
+    crates "$1" >"$work/crates.json"
     licences "$1" >"$files/THIRD-PARTY"
+    sbom "$1" >"$out/$name.cdx.json"
     tar -C "$work" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" -c "$name" |
         gzip -n -$compression >"$out/$name.tar.gz"
     pack_image "$1" "$files"
@@ -51,10 +52,43 @@ link_names() { # DIRECTORY
     for name in etcd etcdctl etcdutl; do ln -s mainstay "$1/$name"; done
 }
 
+# Prints the metadata of the third-party crates in the binary. Cargo.lock won't do, because it also lists the crates of
+# tests, build scripts and other platforms.
+crates() { # ARCH
+    local target
+    target=$(cpu "$1")-unknown-linux-gnu
+    cargo tree --locked --quiet --package mainstay --target "$target" --edges normal,no-proc-macro --prefix none >"$work/tree"
+    cargo metadata --locked --quiet --format-version 1 --filter-platform "$target" |
+        jq --rawfile tree "$work/tree" '($tree | split("\n") | map(split(" ")[:2] | join(" "))) as $used
+            | [.packages[] | select(.source and ("\(.name) v\(.version)" | IN($used[])))]'
+}
+
+# Prints a software bill of materials (SBOM) for the binary, in the CycloneDX format.
+sbom() { # ARCH
+    jq --arg version "$version" --arg arch "$1" --arg glibc "$(glibc_version "$1")" \
+        --arg rust "$(rustc --version | cut -d' ' -f2)" --arg os "$(sed -n 's/^ID=//p' /etc/os-release)" '
+        def component($name; $version; $purl; $licence):
+            {type: "library", name: $name, version: $version, purl: $purl, licenses: [{expression: $licence}]};
+        {
+            bomFormat: "CycloneDX", specVersion: "1.5", version: 1,
+            metadata: {
+                timestamp: (env.SOURCE_DATE_EPOCH | tonumber | todate),
+                component: (component("mainstay"; $version; "pkg:generic/mainstay@\($version)"; "Apache-2.0")
+                    | .type = "application")
+            },
+            components: [
+                component("glibc"; $glibc; "pkg:deb/\($os)/glibc@\($glibc | @uri)?arch=\($arch)"; "LGPL-2.1-or-later"),
+                component("rust-std"; $rust; "pkg:generic/rust-std@\($rust)"; "MIT OR Apache-2.0"),
+                # Older crates separate alternative licences with a slash.
+                (.[] | component(.name; .version; "pkg:cargo/\(.name)@\(.version | @uri)";
+                    .license // "NOASSERTION" | gsub(" ?/ ?"; " OR ")))
+            ]
+        }' "$work/crates.json"
+}
+
 # Prints the licences and notices of all code in the binary.
 licences() { # ARCH
-    local target name licence manifest file
-    target=$(cpu "$1")-unknown-linux-gnu
+    local name licence manifest file
     cat <<END
 The binary contains the standard library of Rust (MIT OR Apache-2.0), the runtime library of GCC (GPL-3.0 with the
 GCC Runtime Library Exception), and the following libraries.
@@ -66,10 +100,7 @@ that library and run 'packaging/dist build' in the sources of Mainstay.
 
 END
     cat /usr/share/doc/libc6/copyright /usr/share/common-licenses/LGPL-2.1
-    cargo tree --locked --quiet --package mainstay --target "$target" --edges normal,no-proc-macro --prefix none >"$work/crates"
-    cargo metadata --locked --quiet --format-version 1 --filter-platform "$target" |
-        jq -r --rawfile used "$work/crates" '.packages[] | select(.source) | "\(.name) v\(.version)" as $name
-            | select($used | contains("\n\($name)")) | [$name, .license, .manifest_path] | @tsv' |
+    jq -r '.[] | ["\(.name) v\(.version)", .license, .manifest_path] | @tsv' "$work/crates.json" |
         while IFS=$'\t' read -r name licence manifest; do
             printf '\n======== %s: %s\n\n' "$name" "$licence"
             find "${manifest%/*}" -type f -regextype egrep -iregex '.*/([a-z]+-)?(licen[cs]e|copying|copyright|notice)[^/]*' |
@@ -84,8 +115,9 @@ pack_image() { # ARCH FILES
     link_names "$root/usr/local/bin"
     install -D -m 644 -t "$root/usr/share/doc/mainstay" "$2"/{LICENSE,THIRD-PARTY}
     install -D -m 644 -t "$root/usr/share/doc/ca-certificates" /usr/share/doc/ca-certificates/copyright
-    install -d "$root"/{etc/ssl/certs,var/etcd,var/lib/etcd}
-    install -d -m 1777 "$root/tmp"
+    install -d "$root"/{etc/ssl/certs,var/etcd}
+    # A new volume inherits the permissions of its mount point, so these let the container run as any user.
+    install -d -m 1777 "$root"/{tmp,var/lib/etcd,var/backups/etcd}
     # /etc/ssl/certs would include the private authorities of this machine.
     awk 1 /usr/share/ca-certificates/mozilla/*.crt >"$root/etc/ssl/certs/ca-certificates.crt"
 }
@@ -122,5 +154,5 @@ END
 }
 
 write_checksums() {
-    (cd "$out" && sha256sum "mainstay-$version-linux-"*.tar.gz "mainstay_${version}_"*.deb >SHA256SUMS)
+    (cd "$out" && sha256sum "mainstay-$version-linux-"*.{tar.gz,cdx.json} "mainstay_${version}_"*.deb >SHA256SUMS)
 }

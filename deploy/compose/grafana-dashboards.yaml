@@ -1,0 +1,6 @@
+apiVersion: 1
+providers:
+  - name: Mainstay
+    type: file
+    options:
+      path: /etc/grafana/dashboards

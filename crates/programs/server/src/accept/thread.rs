@@ -7,19 +7,21 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread;
 
+use api::error::Status;
 use budget::{Budget, Purpose};
 use listener::handshake::{self, DETECT_PROTOCOL_MAX};
 use listener::{Incoming, Listener, ListenerKind, ListenerTls, Plain, Protocol};
 use member::FrontendParts;
-use member::frontend::Frontend;
+use member::frontend::{Context, Frontend, PeerRequest};
 use rafthttp::{HttpRequest, Responder};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::driver::{Event, Mailbox};
-use crate::front_thread::{Common, Front};
+use crate::front_thread::{Common, Front, call};
 use crate::grpc::{self, ConnectionPolicy};
 use crate::http::{self, HttpRoutes, peer_endpoints};
+use crate::root_user::{self, RootPassword};
 use crate::services::auth::Bearer;
 
 /// The maximum number of concurrent DNS lookups per thread. Lookups are needed to check the host names in peer
@@ -38,6 +40,10 @@ pub enum FrontCommand {
     Accept(Vec<Listener>, Arc<Vec<CommandSender>>),
     /// Respond to a request of another member.
     PeerRequest(HttpRequest, Responder),
+    /// Turn authentication on, if it is off once the member has caught up.
+    EnableAuth(RootPassword),
+    /// Make a request on behalf of this process, and send back whether it succeeded.
+    OwnRequest(PeerRequest, Sender<Result<(), Status>>),
     /// Finish in-flight requests and end.
     Stop,
 }
@@ -86,6 +92,15 @@ async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, event
             FrontCommand::PeerRequest(request, responder) => {
                 spawn_local(peer_endpoints::respond(front.clone(), request, responder));
             }
+            FrontCommand::EnableAuth(password) => {
+                spawn_local(root_user::enable_auth(front.clone(), password));
+            }
+            FrontCommand::OwnRequest(request, result) => {
+                let front = front.clone();
+                spawn_local(async move {
+                    let _ = result.send(call::peer(&front, request, Context::default()).await.map(drop));
+                });
+            }
             FrontCommand::Stop => break,
         }
     }
@@ -103,6 +118,9 @@ async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, event
 
 /// Accepts connections and hands them to the front threads in turn.
 async fn accept(front: Rc<Front>, listener: Listener, all: Arc<Vec<CommandSender>>) {
+    if listener.kind != ListenerKind::Metrics {
+        root_user::until_protected(&front).await;
+    }
     let mut next = 0;
     listener::accept_all(&front.common.log, listener, |incoming, acceptor| {
         let command = FrontCommand::Serve(incoming, acceptor.kind, acceptor.tls.clone());

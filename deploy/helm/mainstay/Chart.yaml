@@ -1,0 +1,9 @@
+apiVersion: v2
+name: mainstay
+description: An etcd-compatible key-value store, with TLS, authentication and built-in backups
+type: application
+# Both versions follow the workspace's version in Cargo.toml.
+version: 1.0.0
+appVersion: 1.0.0
+kubeVersion: ">=1.25.0-0"
+keywords: [etcd, key-value, raft]

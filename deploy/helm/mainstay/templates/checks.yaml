@@ -1,0 +1,90 @@
+{{- /* Refuses values that the schema can't judge, before Helm changes anything. This file renders no resource. */}}
+{{- $name := include "mainstay.fullname" . }}
+{{- $backup := .Values.backup }}
+{{- $tls := .Values.tls }}
+
+{{- if gt (len $name) 52 }}
+  {{- fail (printf "The name %s is too long for a StatefulSet. Use a shorter release name, or set fullnameOverride." $name) }}
+{{- end }}
+{{- range $flag, $_ := .Values.settings }}
+  {{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|root-password-file|(peer-)?(cert-file|key-file|trusted-ca-file|client-cert-auth|auto-tls)|backup-(target|interval|log-interval|retention|encrypt-to)|(listen-|initial-cluster|initial-advertise|auto-cluster|auto-restore|join|discovery).*)$" $flag }}
+    {{- fail (printf "Remove settings.%s, because the chart controls this flag. 'helm show values' lists what you can set instead." $flag) }}
+  {{- end }}
+{{- end }}
+{{- if and $backup.target $backup.existingClaim }}
+  {{- fail "Set either backup.target or backup.existingClaim, not both." }}
+{{- end }}
+{{- range $key := list "credentialsSecret" "encryptTo" "autoRestore" "restoreKeySecret" }}
+  {{- if and (get $backup $key) (not (include "mainstay.backupTarget" $)) }}
+    {{- fail (printf "backup.%s is set, but backups are off. Set backup.target or backup.existingClaim." $key) }}
+  {{- end }}
+{{- end }}
+{{- if and $backup.autoRestore (hasPrefix "age1" $backup.encryptTo) (not $backup.restoreKeySecret) }}
+  {{- fail "backup.autoRestore can't read encrypted backups without the private key. Set backup.restoreKeySecret." }}
+{{- end }}
+{{- if and (not $tls.client.enabled) (or $tls.client.requireCertificates $tls.client.existingSecret) }}
+  {{- fail "tls.client.requireCertificates and tls.client.existingSecret need tls.client.enabled." }}
+{{- end }}
+{{- if and $tls.certManager.issuerRef (not (and $tls.certManager.enabled $tls.certManager.issuerRef.name)) }}
+  {{- fail "tls.certManager.issuerRef needs a name, and tls.certManager.enabled." }}
+{{- end }}
+{{- if and .Values.monitoring.alerts (not .Values.monitoring.podMonitor) }}
+  {{- fail "monitoring.alerts needs monitoring.podMonitor, because the alerts select the job that it creates." }}
+{{- end }}
+
+{{- /* The remaining checks compare the values with what is running, so "helm template" skips them. */}}
+{{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- if and .Release.IsUpgrade (not $old) (not (lookup "v1" "Service" .Release.Namespace $name)) }}
+  {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+    {{- $labels := .metadata.labels | default dict }}
+    {{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch "^(etcd|mainstay)-[0-9]" (get $labels "helm.sh/chart")) }}
+      {{- fail (printf "This upgrade would replace the StatefulSet %s with an empty cluster called %s. Keep the name with nameOverride or fullnameOverride. If you are coming from Bitnami's chart, follow docs/guides/bitnami.md." .metadata.name $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- with $old }}
+  {{- $container := first .spec.template.spec.containers }}
+  {{- if not .spec.volumeClaimTemplates }}
+    {{- fail (printf "The StatefulSet %s has no persistent volumes, so replacing its pods would lose the data." $name) }}
+  {{- end }}
+  {{- $claim := (first .spec.volumeClaimTemplates).spec }}
+  {{- if or (ne $claim.resources.requests.storage $.Values.storage.size) (ne ($claim.storageClassName | default "") $.Values.storage.className) }}
+    {{- fail (printf "Kubernetes can't change the volumes of a StatefulSet. Set storage.size=%s and storage.className=%q, or see 'Growing the volumes' in docs/guides/kubernetes.md." $claim.resources.requests.storage ($claim.storageClassName | default "")) }}
+  {{- end }}
+  {{- $hasPeerTls := regexMatch "\"ETCD_PEER_(CERT_FILE|AUTO_TLS)\"" (toJson $container) }}
+  {{- if ne $hasPeerTls $tls.peer.enabled }}
+    {{- fail (printf "Set tls.peer.enabled=%t, as in the running cluster. Members with and without TLS can't reach each other." $hasPeerTls) }}
+  {{- end }}
+  {{- if hasPrefix "etcd-" (dig "metadata" "labels" "helm.sh/chart" "" .) }}
+    {{- if contains "prestop.sh" (toJson $container.lifecycle) }}
+      {{- fail "Bitnami's pods remove their member from the cluster when they stop. First upgrade the release with Bitnami's chart and removeMemberOnContainerTermination=false, as docs/guides/bitnami.md describes." }}
+    {{- end }}
+    {{- $members := int .spec.replicas }}
+    {{- if ne $members (int $.Values.replicas) }}
+      {{- fail (printf "Set replicas=%d, as in Bitnami's release. You can scale the cluster once all members run Mainstay." $members) }}
+    {{- end }}
+    {{- if ne (regexMatch "\"ETCD_(CERT_FILE|AUTO_TLS)\"" (toJson $container.env)) $tls.client.enabled }}
+      {{- fail (printf "Set tls.client.enabled=%t, as in Bitnami's release, so that its clients keep working." (not $tls.client.enabled)) }}
+    {{- end }}
+    {{- if ne (contains "\"ETCD_ROOT_PASSWORD" (toJson $container.env)) $.Values.auth.enabled }}
+      {{- fail (printf "Set auth.enabled=%t, as in Bitnami's release, so that its clients keep working." (not $.Values.auth.enabled)) }}
+    {{- end }}
+    {{- $secrets := list (include "mainstay.rootSecret" $) }}
+    {{- range $.Values.extraVolumes }}
+      {{- $secrets = append $secrets (tpl (dig "secret" "secretName" "" .) $) }}
+    {{- end }}
+    {{- range compact $secrets }}
+      {{- $annotations := dig "metadata" "annotations" dict (lookup "v1" "Secret" $.Release.Namespace .) }}
+      {{- if and (eq (get $annotations "meta.helm.sh/release-name") $.Release.Name) (ne (get $annotations "helm.sh/resource-policy") "keep") }}
+        {{- fail (printf "Helm would delete a Secret that the members need. First run: kubectl annotate --namespace %s secret %s helm.sh/resource-policy=keep" $.Release.Namespace .) }}
+      {{- end }}
+    {{- end }}
+    {{- if has "Delete" (values (.spec.persistentVolumeClaimRetentionPolicy | default dict)) }}
+      {{- fail "Kubernetes may delete this release's volumes together with its pods. First upgrade the release with Bitnami's chart and persistentVolumeClaimRetentionPolicy set to Retain." }}
+    {{- end }}
+    {{- /* This check comes last, because following it starts the downtime. */}}
+    {{- if and $.Values.auth.enabled (gt $members 1) }}
+      {{- fail (printf "Everything is ready, so stop all etcd members now and repeat this command. With authentication on, Bitnami's etcd releases must not run in one cluster with Mainstay. This stops them and keeps their volumes: kubectl delete --namespace %s statefulset %s --cascade=foreground" $.Release.Namespace $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,47 @@
+{{- $name := include "mainstay.fullname" . }}
+{{- $job := include "mainstay.job" . }}
+{{- $metadata := include "mainstay.metadata" . | fromYaml }}
+{{- $_ := set $metadata "labels" (merge (deepCopy .Values.monitoring.labels) $metadata.labels) }}
+{{- if .Values.monitoring.podMonitor }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  name: {{ $name }}
+  {{- toYaml $metadata | nindent 2 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "mainstay.memberSelector" . | nindent 6 }}
+  podMetricsEndpoints:
+    - port: metrics
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: {{ quote $job }}}
+        # A member keeps its name when its pod is replaced, but not its address.
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
+{{- if .Values.monitoring.alerts }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  name: {{ $name }}
+  {{- toYaml $metadata | nindent 2 }}
+spec:
+  {{- /* Each release watches only its own job, or two releases would both raise every alert. */}}
+  {{- $selector := printf "job=%q, namespace=%q" $job .Release.Namespace }}
+  {{- $rules := .Files.Get "files/alerts.yaml" | replace "job=~\".*(etcd|mainstay).*\"" $selector }}
+  {{- $rules = replace "runbook_url: docs/" (printf "runbook_url: %s/" (trimSuffix "/" .Values.monitoring.docsUrl)) $rules }}
+  {{- fromYaml $rules | toYaml | nindent 2 }}
+{{- end }}
+{{- if .Values.monitoring.dashboard }}
+{{- $_ := set $metadata.labels "grafana_dashboard" (get $metadata.labels "grafana_dashboard" | default "1") }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-dashboard
+  {{- toYaml $metadata | nindent 2 }}
+data:
+  mainstay.json: {{ .Files.Get "files/dashboard.json" | quote }}
+{{- end }}

@@ -1,0 +1,258 @@
+{{- $name := include "mainstay.fullname" . }}
+{{- $scheme := include "mainstay.clientScheme" . }}
+{{- $target := include "mainstay.backupTarget" . }}
+{{- $backup := .Values.backup }}
+{{- $tls := .Values.tls }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}
+  {{- include "mainstay.metadata" . | nindent 2 }}
+  {{- with .Values.serviceAccount.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+automountServiceAccountToken: false
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  {{- include "mainstay.metadata" . | nindent 2 }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-headless
+  # A new cluster forms only when all of its members are running.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels:
+      {{- include "mainstay.memberSelector" . | nindent 6 }}
+  {{- /* Nothing in the pod template may depend on replicas, or scaling would restart the members. */}}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "mainstay.memberSelector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "mainstay.pod" . | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      # Leaves time to hand over leadership and to upload the rest of the log archive.
+      terminationGracePeriodSeconds: {{ .Values.maintenance | ternary 1 60 }}
+      affinity:
+        {{- with .Values.nodeAffinity }}
+        nodeAffinity:
+          {{- toYaml . | nindent 10 }}
+        {{- end }}
+        {{- $members := dict "matchLabels" (include "mainstay.memberSelector" . | fromYaml) | toJson }}
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {{ $members }}
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: {{ . }}
+                labelSelector: {{ $members }}
+            {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: mainstay
+          {{- include "mainstay.container" . | nindent 10 }}
+          {{- if .Values.maintenance }}
+          # The image has no "sleep", so a proxy that nobody uses keeps the pod running.
+          command: [/usr/local/bin/mainstay, gateway, start]
+          {{- else }}
+          command:
+            - /usr/local/bin/mainstay
+            - server
+            {{- range $flag, $value := .Values.settings }}
+            {{- if not (kindIs "invalid" $value) }}
+            {{- /* toJson writes a large number without an exponent. */}}
+            - {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+            {{- end }}
+            {{- end }}
+          {{- end }}
+          # The settings are variables so that commands such as "mainstay recover" inherit them.
+          env:
+            - name: ETCD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - {name: ETCD_DATA_DIR, value: /var/lib/etcd/data}
+            - {name: ETCD_AUTO_CLUSTER_FILE, value: /etc/mainstay/members/members}
+            - {name: ETCD_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
+            - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+            {{- if .Values.auth.enabled }}
+            - {name: ETCD_ROOT_PASSWORD_FILE, value: /etc/mainstay/root/password}
+            {{- end }}
+            {{- if $tls.client.enabled }}
+            - {name: ETCD_CERT_FILE, value: /etc/mainstay/client/tls.crt}
+            - {name: ETCD_KEY_FILE, value: /etc/mainstay/client/tls.key}
+            {{- end }}
+            {{- if $tls.client.requireCertificates }}
+            - {name: ETCD_CLIENT_CERT_AUTH, value: "true"}
+            - {name: ETCD_TRUSTED_CA_FILE, value: /etc/mainstay/client/ca.crt}
+            {{- end }}
+            {{- if $tls.peer.enabled }}
+            - {name: ETCD_PEER_CERT_FILE, value: /etc/mainstay/peer/tls.crt}
+            - {name: ETCD_PEER_KEY_FILE, value: /etc/mainstay/peer/tls.key}
+            - {name: ETCD_PEER_TRUSTED_CA_FILE, value: /etc/mainstay/peer/ca.crt}
+            - {name: ETCD_PEER_CLIENT_CERT_AUTH, value: "true"}
+            # The common name identifies a member. Its address can't, because DNS lags behind a pod that has moved.
+            - {name: ETCD_PEER_CERT_ALLOWED_CN, value: {{ $tls.peer.commonName | quote }}}
+            - {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
+            {{- end }}
+            {{- if $target }}
+            - {name: ETCD_BACKUP_TARGET, value: {{ $target | quote }}}
+            - {name: ETCD_BACKUP_INTERVAL, value: {{ $backup.interval | quote }}}
+            - {name: ETCD_BACKUP_LOG_INTERVAL, value: {{ $backup.logInterval | quote }}}
+            - {name: ETCD_BACKUP_RETENTION, value: {{ $backup.retention | quote }}}
+            {{- end }}
+            {{- if $backup.autoRestore }}
+            - {name: ETCD_AUTO_RESTORE, value: "true"}
+            {{- if $backup.restoreKeySecret }}
+            - {name: ETCD_AUTO_RESTORE_KEY_FILE, value: /etc/mainstay/restore/backup.key}
+            {{- end }}
+            {{- end }}
+            {{- with $backup.encryptTo }}
+            - {name: ETCD_BACKUP_ENCRYPT_TO, value: {{ . | quote }}}
+            {{- end }}
+            # These let "kubectl exec" run etcdctl and "mainstay doctor" without any flags.
+            - name: ETCDCTL_ENDPOINTS
+              value: {{ $scheme }}://$(ETCD_NAME).{{ include "mainstay.domain" . }}:2379
+            {{- if $tls.client.enabled }}
+            - {name: ETCDCTL_CACERT, value: /etc/mainstay/client/ca.crt}
+            {{- end }}
+            {{- if $tls.client.requireCertificates }}
+            - {name: ETCDCTL_CERT, value: /etc/mainstay/client/tls.crt}
+            - {name: ETCDCTL_KEY, value: /etc/mainstay/client/tls.key}
+            {{- end }}
+            {{- if .Values.auth.enabled }}
+            - {name: ETCDCTL_USER, value: root}
+            - name: ETCDCTL_PASSWORD
+              valueFrom:
+                secretKeyRef:
+                  name: {{ include "mainstay.rootSecret" . }}
+                  key: {{ .Values.auth.secretKey | quote }}
+            {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          {{- with $backup.credentialsSecret }}
+          envFrom:
+            - secretRef:
+                name: {{ . | quote }}
+          {{- end }}
+          ports:
+            - {name: client, containerPort: 2379, protocol: TCP}
+            - {name: peer, containerPort: 2380, protocol: TCP}
+            - {name: metrics, containerPort: 2381, protocol: TCP}
+          {{- if not .Values.maintenance }}
+          # Opening a large database can take a while, so allow half an hour.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 900
+          # This doesn't depend on a quorum, which a restart wouldn't bring back.
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 15
+            timeoutSeconds: 10
+            failureThreshold: 8
+          # Succeeds on a voter that has caught up, so a rolling update waits for that. A replaced pod has a new address,
+          # and cluster DNS may serve the old one for 30 seconds. The delay ensures that two replaced members can find
+          # each other before a third one stops.
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            initialDelaySeconds: 15
+            periodSeconds: 3
+            timeoutSeconds: 3
+            failureThreshold: 3
+          {{- end }}
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          {{- $secrets := dict "backup" $backup.credentialsSecret "restore" $backup.restoreKeySecret }}
+          {{- if $tls.client.enabled }}{{ $_ := set $secrets "client" (include "mainstay.clientSecret" .) }}{{ end }}
+          {{- if $tls.peer.enabled }}{{ $_ := set $secrets "peer" (include "mainstay.peerSecret" .) }}{{ end }}
+          {{- if .Values.auth.enabled }}{{ $_ := set $secrets "root" (include "mainstay.rootSecret" .) }}{{ end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/etcd}
+            - {name: tmp, mountPath: /tmp}
+            - {name: members, mountPath: /etc/mainstay/members, readOnly: true}
+            - {name: namespace, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+            {{- range $volume, $secret := $secrets }}
+            {{- if $secret }}
+            - {name: {{ $volume }}, mountPath: /etc/mainstay/{{ $volume }}, readOnly: true}
+            {{- end }}
+            {{- end }}
+            {{- if $backup.existingClaim }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+      volumes:
+        - name: tmp
+          emptyDir: {}
+        - name: members
+          configMap:
+            name: {{ $name }}-members
+        # The members get no API token, but "mainstay doctor" needs the namespace for the commands that it suggests.
+        - name: namespace
+          downwardAPI:
+            items:
+              - path: namespace
+                fieldRef:
+                  fieldPath: metadata.namespace
+        {{- range $volume, $secret := $secrets }}
+        {{- if $secret }}
+        - name: {{ $volume }}
+          secret:
+            secretName: {{ $secret | quote }}
+            defaultMode: 288 # 0440
+            {{- if eq $volume "root" }}
+            items:
+              - {key: {{ $.Values.auth.secretKey | quote }}, path: password}
+            {{- end }}
+        {{- end }}
+        {{- end }}
+        {{- with $backup.existingClaim }}
+        - name: backups
+          persistentVolumeClaim:
+            claimName: {{ . | quote }}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- tpl (toYaml .) $ | nindent 8 }}
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.storage.size }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  {{- include "mainstay.metadata" . | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "mainstay.memberSelector" . | nindent 6 }}

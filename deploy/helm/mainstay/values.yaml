@@ -1,0 +1,138 @@
+# The settings of the Mainstay chart. docs/guides/kubernetes.md explains how to use them.
+
+# The number of members, from 1 to 9. Three members survive one failure, and five survive two. Change it with
+# "helm upgrade", not with "kubectl scale".
+replicas: 3
+
+image:
+  repository: mainstay
+  # Defaults to the chart's appVersion. To pin a digest, append it: "1.0.0@sha256:...".
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets with registry credentials.
+  pullSecrets: []
+
+# Each member's volume. We recommend SSDs, and five times the quota (2 GiB by default) plus 5 GiB.
+storage:
+  size: 16Gi
+  # Defaults to the default StorageClass.
+  className: ""
+
+# There is no CPU limit, because a throttled member delays every write.
+resources:
+  requests:
+    cpu: 100m
+    memory: 512Mi
+  limits:
+    memory: 4Gi
+
+auth:
+  # Create the user root and require a login before the first client is served.
+  enabled: true
+  # A Secret with root's password. By default, the chart generates a password and stores it in NAME-root.
+  existingSecret: ""
+  secretKey: password
+
+# By default, the chart generates one certificate authority (CA) for the client port and another for the peer port.
+# An existing Secret needs the keys tls.crt, tls.key and ca.crt.
+tls:
+  client:
+    enabled: true
+    existingSecret: ""
+    # Require clients to present a certificate from the client port's CA (mTLS).
+    requireCertificates: false
+    # More host names or IP addresses for the certificate, such as those of a load balancer.
+    extraHosts: []
+  peer:
+    # This can't be changed after the installation.
+    enabled: true
+    existingSecret: ""
+    # The peer port accepts only certificates with this common name.
+    commonName: mainstay-peer
+  certManager:
+    # Let cert-manager issue and renew the certificates.
+    enabled: false
+    # Your issuer for the client port, such as {kind: ClusterIssuer, name: internal-ca}. By default, the chart creates
+    # one. The peer port always has a CA of its own.
+    issuerRef: {}
+
+# Backups are on once you set either target or existingClaim. Give each cluster its own prefix or volume.
+backup:
+  # s3://bucket/prefix, gs://bucket/prefix or az://account/container/prefix.
+  target: ""
+  # A ReadWriteMany PersistentVolumeClaim to use instead of a bucket.
+  existingClaim: ""
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID, and files in /etc/mainstay/backup.
+  # For workload identity, use serviceAccount.annotations instead.
+  credentialsSecret: ""
+  # The time between full backups, the time until a write is archived, and how far back you can restore.
+  interval: 6h
+  logInterval: 1m
+  retention: 7d
+  # Encrypt backups for this public key (age1...), which "mainstay backup keygen" prints.
+  encryptTo: ""
+  # Restore the newest backup when all volumes are empty. Otherwise, the members wait for you to decide.
+  autoRestore: false
+  # A Secret with the private key in backup.key. autoRestore needs it to read encrypted backups.
+  restoreKeySecret: ""
+
+monitoring:
+  # A PodMonitor and a PrometheusRule, both for the Prometheus Operator.
+  podMonitor: false
+  alerts: false
+  # A ConfigMap that Grafana's dashboard sidecar picks up.
+  dashboard: false
+  # Labels for these resources. kube-prometheus-stack only sees them with {release: ITS-RELEASE-NAME}.
+  labels: {}
+  # Where the alerts' runbook links lead: the address of Mainstay's docs folder.
+  docsUrl: docs
+
+networkPolicy:
+  # Allow only this cluster's own pods to connect to the peer port.
+  enabled: true
+  # Who may connect to the client port, as the "from" list of a NetworkPolicy rule. By default, everybody may.
+  clients: []
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+# More server flags, without the dashes. docs/reference/flags.md lists them, and null removes a default.
+settings:
+  # Keep one hour of history. Without compaction, every update takes up space forever.
+  auto-compaction-retention: 1h
+
+# Stop the members but keep their pods, so that you can run "mainstay recover" on their volumes.
+maintenance: false
+
+# "required" never puts two members on one node, and we recommend it for production. "preferred" also works if there
+# are fewer nodes than members. Both try to spread the members over zones.
+antiAffinity: preferred
+nodeAffinity: {}
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
+priorityClassName: ""
+
+podLabels: {}
+podAnnotations: {}
+# On OpenShift, set the three IDs to null so that the platform assigns them.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 1001
+  runAsGroup: 1001
+  fsGroup: 1001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+serviceAccount:
+  annotations: {}
+
+extraEnv: []
+# This list and auth.existingSecret may contain template expressions.
+extraVolumes: []
+extraVolumeMounts: []
+
+clusterDomain: cluster.local
+nameOverride: ""
+fullnameOverride: ""

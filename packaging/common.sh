@@ -4,6 +4,7 @@
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 out=$(realpath -m "${DIST_DIR:-target/dist}")
 case $(uname -m) in aarch64) native=arm64 ;; *) native=amd64 ;; esac
+export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 umask 022
 
 step() { printf '==> %s (%s s)\n' "$1" "$SECONDS"; }

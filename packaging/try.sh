@@ -71,6 +71,9 @@ try_archive() { # ARCH
     visit "$work/data-$1" TERM $(emulator "$1") "$files/etcd"
     $(emulator "$1") "$files/etcdutl" check "$work/data-$1/data" >/dev/null
     grep -q '^======== rustls v' "$files/THIRD-PARTY"
+    # The SBOM lists what is linked into the binary, and not what only tests use.
+    jq -e '[.components[].purl] | any(startswith("pkg:cargo/rustls@")) and all(contains("/libfuzzer-sys@") | not)' \
+        "$out/${files##*/}.cdx.json" >/dev/null || fail "the SBOM lists the wrong crates"
 }
 
 try_package_files() { # ARCH

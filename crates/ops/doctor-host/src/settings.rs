@@ -171,6 +171,7 @@ pub(crate) fn certificates(config: &Config) -> Vec<CertificateFile> {
                     .ok()
                     .and_then(|file| refusal(file, &format!("{prefix}{flag}"), info)),
                 expiry: read.as_ref().ok().and_then(|file| file.expiry),
+                is_issued_by_mainstay: certs::is_issued_by_mainstay(Path::new(path)),
                 error: read.err().map(|error| explained(&error, path)),
             });
         }

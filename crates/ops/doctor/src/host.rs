@@ -124,6 +124,8 @@ pub struct CertificateFile {
     pub path: String,
     /// When it expires, in seconds since 1970. `None` if it cannot be used.
     pub expiry: Option<i64>,
+    /// Whether it comes from `mainstay certs`, which can then renew it.
+    pub is_issued_by_mainstay: bool,
     /// Why the file or its private key cannot be used.
     pub error: Option<String>,
     /// Why Mainstay would reject a certificate in this file, although the file itself is readable.
@@ -140,9 +142,6 @@ pub struct Preflight {
     pub contradictions: Vec<String>,
     /// The process that is still running this member, such as the etcd that is about to be replaced.
     pub predecessor: Option<String>,
-    /// The etcd release that `predecessor` runs. Only set if that release applies some requests differently from
-    /// Mainstay.
-    pub outdated_release: Option<String>,
     /// The URLs on which the member cannot listen.
     pub unusable_urls: Vec<(String, String)>,
     /// The URLs whose host has no address.

@@ -5,8 +5,8 @@
 //!
 //! Start with `ctl` and `utl`, which hold the commands that etcd also has. Each begins with a table of its commands,
 //! from which `flags` builds the parser, the help and the shell completion. `ops` holds the commands that Mainstay
-//! adds: `backup`, `recover`, `member replace`, `doctor`, `top` and `console`. The remaining modules are shared
-//! helpers, mostly for formatting output.
+//! adds: `backup`, `recover`, `member replace`, `doctor`, `migrate check`, `top`, `console` and `certs`. The remaining modules are
+//! shared helpers, mostly for formatting output.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -46,6 +46,11 @@ pub fn utl(program: &str, args: &[String]) -> ExitCode {
     finish(check_arguments().and_then(|()| utl::run(program, args)))
 }
 
+/// Runs `mainstay certs`. `args` are the words after `certs`.
+pub fn certs(args: &[String]) -> ExitCode {
+    finish(check_arguments().and_then(|()| ops::certs::run(args)))
+}
+
 /// Rejects arguments that aren't UTF-8. A lossy conversion would make a command write or delete the wrong key.
 fn check_arguments() -> Result<(), Failure> {
     // Reject environment variables that aren't UTF-8 as well. They would look unset, so the command would silently run
@@ -65,11 +70,12 @@ fn check_arguments() -> Result<(), Failure> {
     }
 }
 
-/// `ctl` and `utl` as subcommands of `mainstay`, for its help and completion.
-pub fn commands() -> [clap::Command; 2] {
+/// `ctl`, `utl` and `certs` as subcommands of `mainstay`, for its help and completion.
+pub fn commands() -> [clap::Command; 3] {
     [
         ctl::TOOL.clap("mainstay ctl", true).name("ctl"),
         utl::TOOL.clap("mainstay utl", true).name("utl"),
+        ops::certs::command(),
     ]
 }
 

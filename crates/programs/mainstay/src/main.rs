@@ -9,6 +9,7 @@
 
 mod allocator;
 mod dev;
+mod helm_hook;
 mod man;
 mod name_service;
 #[cfg(test)]
@@ -33,7 +34,7 @@ const EXAMPLES: &str =
 When you run it through a link named etcd, etcdctl or etcdutl, the binary acts as that program.";
 
 /// The `mainstay ctl` subcommands that also work at the top level, such as `mainstay doctor`, with their descriptions.
-const SHORTCUTS: [(&str, &str); 4] = [
+const SHORTCUTS: [(&str, &str); 5] = [
     (
         "doctor",
         "Checks a cluster for problems and explains how to fix them",
@@ -43,6 +44,7 @@ const SHORTCUTS: [(&str, &str); 4] = [
         "recover",
         "Recovers from quorum loss, restores a backup, or repairs this machine's member",
     ),
+    ("migrate", "Checks whether a cluster of etcd is ready for Mainstay"),
     ("member", "Lists, adds, removes and replaces members"),
 ];
 
@@ -62,6 +64,8 @@ fn main() -> ExitCode {
         (_, Some("ctl")) => cli::ctl("mainstay ctl", &rest[1..]),
         (_, Some(word)) if SHORTCUTS.iter().any(|(name, _)| *name == word) => cli::ctl("mainstay ctl", rest),
         (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
+        (_, Some("certs")) => cli::certs(&rest[1..]),
+        (_, Some("helm-hook")) => helm_hook::run(rest),
         (_, Some("server")) => {
             dev::end_with_parent();
             serve(program, &rest[1..])
@@ -100,7 +104,7 @@ fn serve(program: &str, args: &[String]) -> ExitCode {
 
 /// Builds the command tree of the whole binary, for help and shell completion.
 fn parts() -> Command {
-    let [ctl, utl] = cli::commands();
+    let [ctl, utl, certs] = cli::commands();
     let shortcuts = SHORTCUTS.map(|(name, about)| {
         let globals = ctl.get_arguments().filter(|flag| flag.is_global_set()).cloned();
         let command = ctl.find_subcommand(name).expect("a shortcut is a command of ctl");
@@ -113,6 +117,7 @@ fn parts() -> Command {
         .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
         .subcommands([config::command(), ctl, utl])
         .subcommands(shortcuts)
+        .subcommand(certs)
         .subcommands([proxy::gateway::command(), proxy::grpc::command(), dev::command()])
         .subcommand(
             Command::new("completion")
@@ -143,6 +148,7 @@ fn explain(args: &[String]) -> ExitCode {
     let synonyms = [
         ("clt", "ctl"),
         ("client", "ctl"),
+        ("tls", "certs"),
         ("start", "server"),
         ("run", "server"),
         ("serve", "server"),

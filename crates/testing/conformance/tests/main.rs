@@ -2,9 +2,11 @@
 
 mod attacks;
 mod backup;
+mod backup_formats;
 mod browser;
 mod catch_up;
 mod certificates;
+mod certs_command;
 mod cluster;
 mod console_access;
 mod console_keys;
@@ -26,6 +28,7 @@ mod kill;
 mod locks;
 mod log_archive;
 mod members;
+mod migrate_check;
 mod nesting;
 mod observe;
 mod peer_tls;
@@ -36,6 +39,7 @@ mod refusals;
 mod replacement;
 mod resume;
 mod rolling;
+mod root_password;
 mod runbook;
 mod service;
 mod settings;

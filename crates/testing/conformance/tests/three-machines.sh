@@ -11,12 +11,6 @@ if [ "$PPID" != 1 ]; then
 fi
 scene=$PWD
 
-certificate() { # FILE NAME ADDRESSES
-    openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj "/CN=$2" -keyout "$1.key" |
-        openssl x509 -req -CA "$scene/ca.crt" -CAkey "$scene/ca.key" -CAcreateserial -days 365 -out "$1.crt" \
-            -extfile <(printf 'subjectAltName=%s\nextendedKeyUsage=serverAuth,clientAuth\n' "$3")
-}
-
 # Installs the member mN at 10.0.0.N without starting it.
 machine() { # N [SETTING...]
     local etc=$scene/machines/m$1/etc address=10.0.0.$1
@@ -27,8 +21,8 @@ machine() { # N [SETTING...]
     printf '%s:x:0:0::/:/bin/sh\n' root etcd >"$etc/passwd"
     printf '%s:x:0:\n' root etcd >"$etc/group"
     cp "$REPOSITORY/packaging/etcd.service" "$etc/systemd/system/"
-    cp "$scene/ca.crt" "$etc/etcd/"
-    certificate "$etc/etcd/member" "m$1" "IP:$address,IP:127.0.0.1"
+    mainstay certs add --dir "$scene/certs" --member "m$1=$address" >/dev/null
+    cp "$scene/certs/m$1"/* "$etc/etcd/"
     # On a shared interface, members connect from addresses that are not in their certificates, so that check is off.
     printf '%s\n' "ETCD_NAME=m$1" ETCD_INITIAL_CLUSTER_TOKEN=production \
         ETCD_INITIAL_CLUSTER=m1=https://10.0.0.1:2380,m2=https://10.0.0.2:2380,m3=https://10.0.0.3:2380 \
@@ -36,7 +30,7 @@ machine() { # N [SETTING...]
         ETCD_{LISTEN,ADVERTISE}_CLIENT_URLS="https://$address:2379" "ETCD_LISTEN_METRICS_URLS=http://$address:2381" \
         ETCD_{,PEER_}CERT_FILE=/etc/etcd/member.crt ETCD_{,PEER_}KEY_FILE=/etc/etcd/member.key \
         ETCD_{,PEER_}TRUSTED_CA_FILE=/etc/etcd/ca.crt ETCD_{,PEER_}CLIENT_CERT_AUTH=true \
-        ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true "${@:2}" >"$etc/default/etcd"
+        ETCD_PEER_CERT_ALLOWED_CN=mainstay-member ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION=true "${@:2}" >"$etc/default/etcd"
 }
 
 on() { # MACHINE
@@ -73,12 +67,12 @@ has_voters() { # COUNT
 # Starts m1 to m3, writes the key `greeting`, and leaves the shell on m1 with the variables of an administrator.
 three_machines() { # [SETTING...]
     local n
-    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 365 -subj /CN=ca -keyout ca.key -out ca.crt
-    certificate client root DNS:client
+    mainstay certs create --member m1=10.0.0.1,m2=10.0.0.2,m3=10.0.0.3 >/dev/null
     for n in 1 2 3; do machine $n "$@"; done
     for n in 3 2 1; do on m$n && systemctl start etcd; done
     export ETCDCTL_ENDPOINTS=https://10.0.0.1:2379,https://10.0.0.2:2379,https://10.0.0.3:2379
-    export ETCDCTL_CACERT=$scene/ca.crt ETCDCTL_CERT=$scene/client.crt ETCDCTL_KEY=$scene/client.key
+    export ETCDCTL_CACERT=$scene/certs/ca.crt
+    export ETCDCTL_CERT=$scene/certs/root/client.crt ETCDCTL_KEY=$scene/certs/root/client.key
     eventually has_voters 3
     etcdctl put greeting hello
 }

@@ -53,7 +53,22 @@ fn expiring(member: &Member) -> Vec<Finding> {
         };
         let text = format!("{subject} of {} {when}. {users} cannot connect without a valid certificate.", member.label());
         let finding = Finding::new(severity, &member.name, text);
-        Some(match flag.ends_with("ca-file") {
+        let mut files = member.host.iter().flat_map(|host| &host.certificates);
+        let is_ours = files.find(|file| file.flag == flag).map(|file| file.is_issued_by_mainstay);
+        let is_authority = flag.ends_with("ca-file");
+        if is_ours == Some(true) {
+            let (command, copy) = match is_authority {
+                true => ("mainstay certs renew --ca", "the new ca.crt to all members and clients"),
+                false => ("mainstay certs renew", "the new member.crt to each member"),
+            };
+            let text = format!("where you keep the CA, and then copy {copy}. Members reload it without a restart");
+            return Some(finding.run(command, text));
+        }
+        let finding = match is_ours {
+            None => finding.run("mainstay certs renew", "where you keep the CA, if that command issued the certificate"),
+            Some(_) => finding,
+        };
+        Some(match is_authority {
             true => finding
                 .control(Action::Settings, format!("on its machine, to find the file that --{flag} names"))
                 .advise("Add a new CA to this file on all members and clients, and then replace the certificates that \

@@ -1,6 +1,8 @@
-//! The commands that Mainstay adds to those of etcdctl. They share its global flags and its connection.
+//! The commands that Mainstay adds to those of etcdctl. Apart from `certs`, they share its global flags and its
+//! connection.
 
 pub(crate) mod backup;
+pub(crate) mod certs;
 pub(crate) mod console;
 pub(crate) mod doctor;
 pub(crate) mod recover;

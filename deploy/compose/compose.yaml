@@ -28,6 +28,7 @@ x-member: &member
     start_period: 1m
   user: "65532:65532"
   read_only: true
+  tmpfs: [/tmp] # For the working copies of commands such as `mainstay backup now`.
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped

@@ -33,7 +33,7 @@ PATIENCE = 180  # The longest wait for anything, in seconds.
 # The settings of a service that this test either applies or can safely ignore.
 UNDERSTOOD = {
     *("build", "cap_drop", "command", "entrypoint", "environment", "healthcheck", "hostname", "image", "networks"),
-    *("ports", "read_only", "restart", "security_opt", "user", "volumes"),
+    *("ports", "read_only", "restart", "security_opt", "tmpfs", "user", "volumes"),
 }
 STARTED = time.time()
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -145,6 +145,8 @@ class Project:
             run("install", *(["-d"] if source.is_dir() else ["-D", "/dev/null"]), f"{root}{target}")
         for source, target, options in [(root, "", "bind,ro" if service.get("read_only") else "bind"), *mounts]:
             run("mount", "-o", options, source, f"{root}{target}")
+        for target in service.get("tmpfs", []):
+            run("mount", "-t", "tmpfs", "tmpfs", f"{root}{target}")
 
     def inside(self, name, tool, *options):
         """The command line of `unshare` or `nsenter` for a process with the container's user and environment."""
@@ -397,14 +399,18 @@ def check_cluster(project):
     equal(member_ids(), after)
     check_keys()
 
-    step("all members lose their volumes")
-    project.exec("m1", "mainstay", "backup", "now")
-    project.down(*MEMBERS)
-    for name in MEMBERS:
-        shutil.rmtree(project.volume(name))
-    project.up(*MEMBERS)
-    project.wait()
-    check_keys()
+    # The second time, the target holds the backups of two clusters, and only the newer one has the last key.
+    for key in "/app/first", "/app/second":
+        step("all members lose their volumes")
+        project.exec("m1", "etcdctl", "put", key, "value")
+        traffic.written.add(key)
+        project.exec("m1", "mainstay", "backup", "now")
+        project.down(*MEMBERS)
+        for name in MEMBERS:
+            shutil.rmtree(project.volume(name))
+        project.up(*MEMBERS)
+        project.wait()
+        check_keys()
     monitoring.expect("Complete", "Current", roles, no_alerts=resolved)
 
 

@@ -62,7 +62,7 @@ groups:
           description: >-
             Its server log and its /readyz page say what it is waiting for. Don't delete any data or backups to end the
             wait, because they may be the only copy.
-          runbook_url: docs/guides/auto-cluster.md
+          runbook_url: docs/guides/auto-cluster.md#when-a-member-waits
 
       # A waiting member has no leader either, but a recovery from quorum loss would be the wrong remedy.
       - alert: EtcdNoLeader

@@ -4,16 +4,17 @@
 //! a backup. Files are never overwritten, and files whose names don't follow our pattern are left alone.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::path::Path;
 
 use crate::age::{self, Identity, Recipient};
 use crate::catalog::{Catalog, Entry, State};
 use crate::checksum::{Hashing, OnProgress, copy, copy_snapshot};
+use crate::compression::{Format, compress, decompress};
 use crate::draft::Draft;
 use crate::error::Error;
 use crate::location::Location;
-use crate::manifest::{FORMAT, MANIFEST_BYTES_MAX, Manifest};
+use crate::manifest::{MANIFEST_BYTES_MAX, Manifest};
 use crate::name::{BackupId, MANIFEST};
 use crate::paced_file::PacedFile;
 use crate::receipt::Receipts;
@@ -36,6 +37,7 @@ pub struct StoreOptions {
     pub name: Option<String>,
     pub recipients: Vec<Recipient>,
     pub policy: Option<Policy>,
+    pub format: Format,
 }
 
 impl Archive {
@@ -58,7 +60,7 @@ impl Archive {
             nonce: fastrand::u32(..),
         };
         let mut manifest = Manifest {
-            format: FORMAT,
+            format: options.format as u64,
             cluster_id: format!("{:016x}", self.cluster_id),
             id: id.to_string(),
             name: options.name.clone(),
@@ -75,8 +77,11 @@ impl Archive {
         let stored = self
             .store_snapshot(&draft.snapshot, &options.recipients, &mut manifest, progress)
             .and_then(|()| {
+                if options.format == Format::V2 {
+                    self.store_notice(id, &manifest)?;
+                }
                 files.push(format!("{id}{MANIFEST}"));
-                self.store_manifest(&files[1], &manifest)
+                self.store_text(&files[1], &manifest.encode())
             });
         let entry = Entry {
             id,
@@ -87,7 +92,11 @@ impl Archive {
             let _ = self.delete(&entry);
         }
         stored?;
-        self.receipts().write(&id.to_string())?;
+        // Mainstay 1.0.0 prunes the backups that it can read, but leaves their receipts behind. We would then report
+        // those backups as lost, so they get no receipt.
+        if options.format == Format::V2 {
+            self.receipts().write(&id.to_string())?;
+        }
         Ok(entry)
     }
 
@@ -111,7 +120,14 @@ impl Archive {
         // backups.
         let mut identities = Vec::new();
         let mut upload = || {
-            let mut stream: Box<dyn Read> = Box::new(snapshot.reader()?);
+            let mut stream: Box<dyn Read> = Box::new(Uploading {
+                plain: snapshot.reader()?,
+                total: snapshot.content.bytes,
+                progress,
+            });
+            if manifest.format() == Format::V2 {
+                stream = Box::new(compress(stream)?);
+            }
             if !recipients.is_empty() {
                 identities.push(Identity::generate());
                 stream = Box::new(age::encrypt(
@@ -119,8 +135,7 @@ impl Archive {
                     &[recipients, &[identities[0].recipient()]].concat(),
                 )?);
             }
-            let on_bytes = |bytes| progress("uploading", bytes, snapshot.content.bytes);
-            let mut stream = Hashing::new(stream, &on_bytes);
+            let mut stream = Hashing::new(stream, &|_| {});
             self.location.target.write(&path, &mut stream)?;
             Ok((stream.bytes, stream.sha256()))
         };
@@ -129,8 +144,9 @@ impl Archive {
         self.download(manifest, &identities, &mut io::sink(), Path::new(""), progress)
     }
 
-    fn store_manifest(&self, file: &str, manifest: &Manifest) -> Result<(), Error> {
-        let (path, text) = (self.path(file), manifest.encode());
+    /// Uploads a small file, such as a manifest, and reads it back.
+    pub(crate) fn store_text(&self, file: &str, text: &str) -> Result<(), Error> {
+        let path = self.path(file);
         let written = self.location.target.write(&path, &mut text.as_bytes());
         written.map_err(self.location.failed("write", &path))?;
         match self
@@ -177,11 +193,15 @@ impl Archive {
                 }
                 Some(Err(error)) => return Err(self.unreadable(&file, error)),
             };
-            catalog.entries.push(Entry {
+            let entry = Entry {
                 id,
                 state,
                 files: sizes.into_keys().collect(),
-            });
+            };
+            match entry.is_notice() {
+                true => catalog.notices.push(entry),
+                false => catalog.entries.push(entry),
+            }
         }
         Ok(catalog)
     }
@@ -225,7 +245,7 @@ impl Archive {
         }
     }
 
-    /// Downloads a backup to a file in `work_dir`, decrypts and checks it, and compares it with its manifest.
+    /// Downloads a backup to a file in `work_dir`, unpacks and checks it, and compares it with its manifest.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] if a check fails. [`Error::NoKey`] is only returned if the encrypted file matches its
@@ -260,8 +280,8 @@ impl Archive {
         }
     }
 
-    /// Downloads and decrypts a snapshot into `to`, verifying the checksums of both the stored and the decrypted bytes.
-    /// `dir` is only used in error messages.
+    /// Downloads, decrypts and decompresses a snapshot into `to`, verifying the checksums of both the stored bytes and
+    /// the result. It never writes more than the size in the manifest. `dir` is only used in error messages.
     fn download(
         &self,
         manifest: &Manifest,
@@ -275,7 +295,14 @@ impl Archive {
         let stored = self.location.target.read(&self.path(&file)).map_err(unreadable)?;
         let on_bytes = |bytes| progress("reading", bytes, manifest.stored_bytes);
         let mut stored = Hashing::new(stored.take(manifest.stored_bytes.saturating_add(1)), &on_bytes);
-        let mut copy_plain = |plain: &mut dyn Read| copy_snapshot(plain, manifest.content.bytes, to);
+        let mut copy_plain = |plain: &mut dyn Read| match manifest.format() {
+            Format::V1 => copy_snapshot(plain, manifest.content.bytes, to),
+            Format::V2 => copy_snapshot(
+                &mut decompress(BufReader::new(plain))?,
+                manifest.content.bytes,
+                to,
+            ),
+        };
         let copied = match manifest.recipients.is_empty() {
             true => copy_plain(&mut stored).map(Some),
             false => age::decrypt(&mut stored, identities)
@@ -335,5 +362,20 @@ impl Archive {
             ErrorKind::NotFound => self.damaged(file, "the file is missing"),
             _ => self.location.failed("read", &self.path(file))(error),
         }
+    }
+}
+
+/// Reports the progress of an upload in uncompressed bytes, since the compressed size isn't known until the end.
+struct Uploading<'a, R> {
+    plain: R,
+    total: u64,
+    progress: OnProgress<'a>,
+}
+
+impl<R: Read> Read for Uploading<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.plain.read(buffer)?;
+        (self.progress)("uploading", bytes as u64, self.total);
+        Ok(bytes)
     }
 }

@@ -19,6 +19,8 @@ pub(crate) const OVERLAP_SECONDS_MAX: i64 = 300;
 pub struct Catalog {
     /// The backups, oldest first.
     pub entries: Vec<Entry>,
+    /// The entries that only look like backups to Mainstay 1.0.0 (see `notice`), oldest first.
+    pub(crate) notices: Vec<Entry>,
 }
 
 /// The files that share a backup ID. They may or may not make up a complete backup.

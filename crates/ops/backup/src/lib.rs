@@ -19,6 +19,8 @@
 //! - `archiver` has the state machine that decides when a member does its share of the work ([`Archiver`]), and the
 //!   [`Worker`] that does it. `schedule` defines when a backup is due.
 //! - `target` is the storage interface, which `directory` and `bucket` implement, and `age` encrypts the files.
+//!   `rate_limit` slows down the transfers of a target.
+//! - `compression` chooses the [`Format`] of new files, and `notice` protects Mainstay 1.0.0 from the newer format.
 //!
 //! All calls that use a target are blocking. Unless stated otherwise, times are Unix timestamps in seconds.
 
@@ -31,6 +33,7 @@ mod archiver;
 mod bucket;
 mod catalog;
 mod checksum;
+mod compression;
 mod directory;
 mod draft;
 mod error;
@@ -41,8 +44,10 @@ mod log;
 mod manifest;
 mod moment;
 mod name;
+mod notice;
 mod paced_file;
 mod point;
+mod rate_limit;
 mod receipt;
 mod replayer;
 mod restore;
@@ -61,6 +66,7 @@ pub use archiver::{
 };
 pub use catalog::{Catalog, Entry, State, check_encryption};
 pub use checksum::{OnProgress, write_snapshot};
+pub use compression::Format;
 pub use draft::{Cluster, Draft, MemberHash, Voter};
 pub use error::Error;
 pub use history::{Change, ChangeKind, History};
@@ -72,6 +78,7 @@ pub use manifest::{Comparison, Content, Manifest};
 pub use moment::{Moment, parse_time};
 pub use name::{BackupId, check_name, format_time, now};
 pub use point::Point;
+pub use rate_limit::RateLimit;
 pub use replayer::{Replayer, Rules};
 pub use restore::{Restored, Restorer};
 pub use retention::{Policy, Reason};

@@ -5,12 +5,11 @@ use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision, Term};
 
 use crate::checksum::sha256;
-use crate::name::{ENCRYPTED, PLAIN};
+use crate::compression::Format;
+use crate::name::SNAPSHOT;
 use crate::point::Point;
 use crate::retention::Policy;
 
-/// The manifest format version. Readers reject other versions, but ignore unknown fields.
-pub(crate) const FORMAT: u64 = 1;
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
 /// The start of the manifest's last field, which holds the SHA-256 of everything before this text.
@@ -19,7 +18,7 @@ const CHECKSUM_FIELD: &str = ",\n  \"manifest_sha256\": ";
 /// The description of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The version of this layout.
+    /// The number of the backup's [`Format`]. Readers reject unknown formats, but ignore unknown fields.
     pub format: u64,
     /// The cluster ID, as 16 hexadecimal digits.
     pub cluster_id: String,
@@ -48,7 +47,7 @@ pub struct Manifest {
 /// Describes the contents of a snapshot. Every field is read from the snapshot itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// The unencrypted size in bytes, including the trailing checksum.
+    /// The size in bytes before compression and encryption, including the trailing checksum.
     pub bytes: u64,
     /// The consistent index.
     pub index: LogIndex,
@@ -99,15 +98,13 @@ impl Comparison {
 impl Manifest {
     /// The file name of the snapshot.
     pub fn file(&self) -> String {
-        format!(
-            "{}{}",
-            self.id,
-            if self.recipients.is_empty() {
-                PLAIN
-            } else {
-                ENCRYPTED
-            }
-        )
+        let endings = SNAPSHOT[usize::from(self.format() == Format::V2)];
+        format!("{}{}", self.id, endings[usize::from(!self.recipients.is_empty())])
+    }
+
+    /// The format of the snapshot file.
+    pub fn format(&self) -> Format {
+        Format::up_to(self.format)
     }
 
     /// Serializes the manifest as JSON, with its checksum as the last field.
@@ -123,7 +120,10 @@ impl Manifest {
     pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         let invalid = |error| format!("the manifest is invalid: {error}");
         let value: serde_json::Value = serde_json::from_slice(bytes).map_err(invalid)?;
-        if let Some(format) = value["format"].as_u64().filter(|format| *format != FORMAT) {
+        if let Some(format) = value["format"]
+            .as_u64()
+            .filter(|format| *format != Format::up_to(*format) as u64)
+        {
             return Err(format!(
                 "the manifest has format {format}, which needs a newer Mainstay"
             ));

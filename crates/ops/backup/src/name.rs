@@ -10,8 +10,8 @@ use types::{LogIndex, Revision};
 use crate::error::Error;
 
 pub(crate) const MANIFEST: &str = ".json";
-pub(crate) const PLAIN: &str = ".db";
-pub(crate) const ENCRYPTED: &str = ".db.age";
+/// The endings of a snapshot file, indexed by whether it is compressed and then by whether it is encrypted.
+pub(crate) const SNAPSHOT: [[&str; 2]; 2] = [[".db", ".db.age"], [".db.zst", ".db.zst.age"]];
 /// The suffix added to a file's name while it is being written to a directory target.
 pub(crate) const PART: &str = ".part";
 
@@ -48,7 +48,7 @@ impl BackupId {
         };
         let ending = name.strip_prefix(&id.to_string())?;
         let ending = ending.strip_suffix(PART).unwrap_or(ending);
-        [MANIFEST, PLAIN, ENCRYPTED].contains(&ending).then_some(id)
+        (ending == MANIFEST || SNAPSHOT.as_flattened().contains(&ending)).then_some(id)
     }
 }
 
@@ -118,7 +118,7 @@ mod tests {
             revision: Revision(3_981_122),
             nonce: 0xc0ffee,
         };
-        for ending in [".db", ".db.age", ".json", ".db.part"] {
+        for ending in [".db", ".db.age", ".db.zst", ".db.zst.age", ".json", ".db.part"] {
             assert_eq!(BackupId::of_file(&format!("{stem}{ending}")), Some(id));
         }
         for (from, to) in [

@@ -1,7 +1,7 @@
 //! Receipts are empty files in `<cluster ID>/ends/` whose names record that a file was stored. There is one for each
-//! backup, for the first log file of each chain, and for the last log file. Without them, a target that has lost its
-//! oldest or newest files would look just like one that never had them. A receipt whose file is missing reveals the
-//! loss.
+//! compressed backup, for the first log file of each chain, and for the last log file. Without them, a target that has
+//! lost its oldest or newest files would look just like one that never had them. A receipt whose file is missing
+//! reveals the loss.
 //!
 //! A receipt is written after its file and deleted before it. The folder sorts before `full` and `log`, so a tool that
 //! copies the target in alphabetical order takes the receipts first, and an interrupted copy is noticed.

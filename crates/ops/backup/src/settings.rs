@@ -6,8 +6,10 @@ use config::Config;
 
 use crate::age::Recipient;
 use crate::archive::StoreOptions;
+use crate::compression::Format;
 use crate::error::Error;
 use crate::location::Location;
+use crate::rate_limit::RateLimit;
 use crate::retention::Policy;
 use crate::schedule::Schedule;
 
@@ -23,7 +25,9 @@ pub struct Settings {
     pub log_schedule: Option<Schedule>,
     /// How many bytes of WAL segments the member retains while they wait to be archived.
     pub log_hold_bytes: u64,
-    /// The options of each backup.
+    /// The limit on the transfers of full backups.
+    pub rate_limit: Option<RateLimit>,
+    /// The options of each backup. Their format is the newest that this member agrees to.
     pub options: StoreOptions,
     /// `--backup-encrypt-to`, as given.
     pub encrypt_to: String,
@@ -59,11 +63,13 @@ impl Settings {
             },
             log_hold_bytes: config::parse_size(&given.log_hold)
                 .ok_or_else(|| invalid("log-hold", &given.log_hold, "a size such as 512MiB or 4GiB"))?,
+            rate_limit: RateLimit::parse(&given.rate_limit)?,
             options: StoreOptions {
                 member: config.name.clone(),
                 name: None,
                 recipients: Recipient::parse_list(&given.encrypt_to)?,
                 policy: Some(Policy::parse(&given.retention, &given.keep)?),
+                format: Settings::format(config),
             },
             encrypt_to: given.encrypt_to.clone(),
             prunes: given.prune,
@@ -72,5 +78,14 @@ impl Settings {
                 dir => dir.into(),
             },
         }))
+    }
+
+    /// The newest format that a member agrees to. A member without a target has a say too, because an operator may run
+    /// `recover` with its binary.
+    pub fn format(config: &Config) -> Format {
+        match config.backup.as_ref().is_none_or(|given| given.compress) {
+            true => Format::V2,
+            false => Format::V1,
+        }
     }
 }

@@ -24,6 +24,7 @@ struct Fixture {
     stores: Vec<Option<RefCell<Store>>>,
     /// A script to apply to all stores right after the next copy is taken.
     after_copy: Cell<&'static str>,
+    format: Format,
     archive: Archive,
     dir: tempfile::TempDir,
 }
@@ -76,6 +77,7 @@ impl Fixture {
                 .map(|script| (*script != "down").then(|| store(script)))
                 .collect(),
             after_copy: Cell::new(""),
+            format: Format::V2,
             archive: Archive {
                 location: Location::open(dir.path().to_str().unwrap()).unwrap(),
                 cluster_id: 7,
@@ -98,6 +100,7 @@ impl Fixture {
     fn back_up(&self, time: i64, keys: &[Identity]) -> Files {
         let options = StoreOptions {
             recipients: keys.iter().map(Identity::recipient).collect(),
+            format: self.format,
             ..Default::default()
         };
         let entry = self
@@ -235,14 +238,13 @@ const DAMAGES: &[Damage] = &[
     ("SHA-256", |f| edit(&f.snapshot, |b| b[40] ^= 1)),
     ("SHA-256", |f| edit(&f.snapshot, |b| *b.last_mut().unwrap() ^= 1)),
     ("SHA-256", |f| edit(&f.snapshot, |b| b.fill(0))),
-    ("SHA-256", |f| edit(&f.snapshot, |b| b[4096..12288].rotate_left(4096))),
+    ("SHA-256", |f| edit(&f.snapshot, |b| b.rotate_left(100))),
     ("manifest is missing", |f| fs::remove_file(&f.manifest).unwrap()),
-    ("the manifest are missing", |f| fs::remove_file(&f.manifest).and_then(|()| fs::remove_file(&f.snapshot)).unwrap()),
     ("manifest is invalid", |f| edit(&f.manifest, Vec::clear)),
     ("manifest is invalid", |f| edit(&f.manifest, |b| b.truncate(200))),
     ("manifest is invalid", |f| edit(&f.manifest, |b| *b = vec![b'['; 1 << 20])),
     ("its checksum", |f| replace(&f.manifest, "true", "false")),
-    ("newer Mainstay", |f| f.forge(|m| m.format = 2)),
+    ("newer Mainstay", |f| f.forge(|m| m.format = 3)),
     ("another cluster", |f| f.forge(|m| m.cluster_id = "8".into())),
     ("another backup", |f| f.forge(|m| m.id = "../../other".into())),
     ("another backup", |f| f.forge(|m| m.content.revision += 1)),
@@ -259,52 +261,103 @@ const PLAIN_DAMAGES: &[Damage] = &[
 ];
 
 #[rustfmt::skip]
+const COMPRESSED_DAMAGES: &[Damage] = &[
+    ("the manifest are missing", |f| fs::remove_file(&f.manifest).and_then(|()| fs::remove_file(&f.snapshot)).unwrap()),
+    ("incomplete", |f| { edit(&f.snapshot, |b| b.truncate(b.len() - 2)); f.forge(|_| {}) }),
+    ("checksum", |f| { edit(&f.snapshot, |b| *b.last_mut().unwrap() ^= 1); f.forge(|_| {}) }),
+    ("checksum at its end", |f| { edit(&f.snapshot, |b| *b = endless_zeros()); f.forge(|_| {}) }),
+];
+
+/// A zstd frame of 4 MB that expands to 128 GB. Each of its blocks repeats one byte.
+fn endless_zeros() -> Vec<u8> {
+    [
+        &[0x28, 0xb5, 0x2f, 0xfd, 0, 0x58][..],
+        &[2, 0, 0x10, 0].repeat(1_000_000),
+    ]
+    .concat()
+}
+
+#[rustfmt::skip]
 const ENCRYPTED_DAMAGES: &[Damage] = &[
-    ("changed or cut off", |f| { edit(&f.snapshot, |b| b.truncate(9000)); f.forge(|_| {}) }),
+    ("changed or cut off", |f| { edit(&f.snapshot, |b| b.truncate(b.len() - 100)); f.forge(|_| {}) }),
     ("header", |f| { replace(&f.snapshot, "org/v1", "org/v2"); f.forge(|_| {}) }),
 ];
 
 #[test]
 fn each_damage_is_found_and_named() {
     let key = [Identity::generate()];
-    for (keys, more) in [(&key[..0], PLAIN_DAMAGES), (&key[..], ENCRYPTED_DAMAGES)] {
+    for (format, keys, more) in [
+        (Format::V1, &key[..0], PLAIN_DAMAGES),
+        (Format::V2, &key[..0], COMPRESSED_DAMAGES),
+        (Format::V2, &key[..], ENCRYPTED_DAMAGES),
+    ] {
         for (number, (words, damage)) in DAMAGES.iter().chain(more).enumerate() {
-            let fixture = Fixture::new(&["a=secret"]);
+            let fixture = Fixture {
+                format,
+                ..Fixture::new(&["a=secret"])
+            };
             let files = fixture.back_up(0, keys);
             assert!(fixture.fetch(keys).is_ok());
             damage(&files);
             match fixture.fetch(keys).err() {
                 Some(Error::Damaged { reason, .. }) if reason.contains(words) => {}
-                other => panic!("damage {number} with {} keys: {other:?}", keys.len()),
+                other => panic!(
+                    "damage {number} in {format:?} with {} keys: {other:?}",
+                    keys.len()
+                ),
             }
         }
     }
 }
 
-/// Mainstay 1.0.0 wrote this target with its own implementation of age. It took a backup of an empty store, and then
-/// archived two puts in the log.
-#[test]
-fn an_encrypted_backup_and_log_of_version_1_0_0_are_restored() {
-    let archive = Archive {
-        location: Location::open(&format!("{GOLDEN}/1.0.0")).unwrap(),
+/// A target with a backup of an empty store, and two puts in the log archive. Mainstay 1.0.0 wrote the target `1.0.0`,
+/// and encrypted it with its own implementation of age. `format-2` is from the first version that used zstd.
+pub(crate) fn golden_archive(name: &str) -> Archive {
+    Archive {
+        location: Location::open(&format!("{GOLDEN}/{name}")).unwrap(),
         cluster_id: 0xcdf8_1819_4e3a_8c32,
-    };
-    let restorer = Restorer {
-        archive: &archive,
-        inventory: &archive.inventory().unwrap(),
-        identities: &Identity::read_file(&format!("{GOLDEN}/test-key.txt")).unwrap(),
-        work_dir: &std::env::temp_dir(),
-        progress: &QUIET,
-    };
-    let restored = restorer.restore(&Moment::Latest).unwrap();
-    assert_eq!(
-        (restored.base.revision, restored.snapshot.content.revision),
-        (Revision(1), Revision(3))
-    );
+    }
 }
 
 #[test]
-#[ignore = "needs the age program"]
+fn a_notice_follows_the_backups_that_1_0_0_can_read_for_as_long_as_they_exist() {
+    let mut fixture = Fixture::new(&["a=1"]);
+    for (time, number) in (0..).zip([2, 1, 2, 2, 1, 1, 2]) {
+        fixture.format = Format::up_to(number);
+        fixture.back_up(time, &[]);
+    }
+    let archive = &fixture.archive;
+    let times = |entries: Vec<Entry>| Vec::from_iter(entries.iter().map(|entry| entry.id.time));
+    assert_eq!(archive.catalog().unwrap().entries.len(), 7);
+    assert_eq!(archive.receipts().backups().unwrap().len(), 4);
+    for expected in [&[2, 6][..], &[2, 6], &[6], &[6], &[6], &[6], &[]] {
+        archive.delete_spent_notices(&archive.catalog().unwrap()).unwrap();
+        let catalog = archive.catalog().unwrap();
+        assert_eq!(times(catalog.notices), expected);
+        archive.delete(&catalog.entries[0]).unwrap();
+    }
+}
+
+#[test]
+fn the_backups_and_logs_of_earlier_versions_are_restored() {
+    for archive in ["1.0.0", "format-2"].map(golden_archive) {
+        let restorer = Restorer {
+            archive: &archive,
+            inventory: &archive.inventory().unwrap(),
+            identities: &Identity::read_file(&format!("{GOLDEN}/test-key.txt")).unwrap(),
+            work_dir: &std::env::temp_dir(),
+            progress: &QUIET,
+        };
+        let restored = restorer.restore(&Moment::Latest).unwrap();
+        assert_eq!(
+            (restored.base.revision, restored.snapshot.content.revision),
+            (Revision(1), Revision(3))
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs the age and zstd programs"]
 fn real_age_reads_our_backups_and_we_read_its_files() {
     let key_file = format!("{GOLDEN}/test-key.txt");
     let keys = Identity::read_file(&key_file).unwrap();
@@ -315,13 +368,20 @@ fn real_age_reads_our_backups_and_we_read_its_files() {
         output.stdout
     };
     // The value makes the snapshot longer than one chunk.
-    let fixture = Fixture::new(&[&format!("a={}", "x".repeat(100_000))]);
+    let mut fixture = Fixture::new(&[&format!("a={}", "x".repeat(100_000))]);
+    let compressed = fixture.back_up(0, &keys).snapshot;
+    fixture.format = Format::V1;
     let (encrypted, plain) = (
         fixture.back_up(0, &keys).snapshot,
         fixture.back_up(1, &[]).snapshot,
     );
     let expected = fs::read(&plain).unwrap();
     assert!(run_age(["--decrypt", "--identity", &key_file], &encrypted) == expected);
+    let mut pipeline = Command::new("sh");
+    pipeline
+        .args(["-c", r#"age -d -i "$0" "$1" | zstd -d"#, &key_file])
+        .arg(compressed);
+    assert!(pipeline.output().unwrap().stdout == expected);
 
     let theirs = run_age(
         ["--encrypt", "--recipient", &keys[0].recipient().to_string()],
@@ -437,7 +497,7 @@ impl Target for Faulty {
 
 #[test]
 fn a_backup_fails_if_the_target_changes_one_of_its_files() {
-    for ending in [".db", name::MANIFEST] {
+    for ending in [".db.zst", name::MANIFEST] {
         let mut fixture = Fixture::new(&["a=1"]);
         fixture.archive.location.target = Arc::new(Faulty(fixture.archive.location.target, ending));
         let stored = fixture

@@ -74,10 +74,10 @@ pub fn of_settings(config: &Config) -> Host {
             .map(ToString::to_string)
             .collect(),
         listen_peer_urls: config.listen_peer_urls.iter().map(ToString::to_string).collect(),
-        backup_file_system: config.backup.as_ref().and_then(|backup| {
-            let dir = Path::new(backup.target.strip_prefix("file://").unwrap_or(&backup.target));
-            files::file_system(dir.is_absolute().then_some(dir)?, 0)
-        }),
+        backup_file_system: config
+            .backup
+            .as_ref()
+            .and_then(|backup| backup_file_system(&backup.target)),
         backup_marker: Some(backup_marker(config))
             .filter(|marker| config.backup.is_none() && marker.exists())
             .map(|marker| files::absolute(&marker)),
@@ -89,6 +89,12 @@ pub fn of_settings(config: &Config) -> Host {
     host.exposed_paths.sort();
     host.exposed_paths.dedup();
     host
+}
+
+/// The file system of a backup target, or `None` for a bucket.
+pub fn backup_file_system(target: &str) -> Option<doctor::FileSystem> {
+    let dir = Path::new(target.strip_prefix("file://").unwrap_or(target));
+    files::file_system(dir.is_absolute().then_some(dir)?, 0)
 }
 
 /// Writes a marker file if backups are configured, so that `doctor` can notice if the member is later started without

@@ -12,6 +12,8 @@ pub struct Backup {
     pub keep: String,
     pub prune: bool,
     pub encrypt_to: String,
+    pub compress: bool,
+    pub rate_limit: String,
     pub work_dir: String,
 }
 

@@ -1,14 +1,15 @@
-//! Finds out whether all members follow Mainstay's rules for locks and elections.
+//! Finds out whether all members follow Mainstay's rules for locks and elections, and which backup formats they read.
 //!
 //! When a lock or campaign call is cancelled, we delete its key if that is safe. If some members may be running etcd,
-//! it is safe in fewer cases (see [`recipes::Cluster`]), so we need to know. Members announce that they follow the
-//! rules with a header in their `/version` response.
+//! it is safe in fewer cases (see [`recipes::Cluster`]), so we need to know. Likewise, we compress backups only if
+//! every member can read them. Members announce both with headers in their `/version` response.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::clock::Instant;
+use backup::Format;
 use member::Shared;
 use mutex::lock;
 use rafthttp::{Call, Transport};
@@ -18,11 +19,14 @@ use types::MemberId;
 /// The header with which a member announces that it follows Mainstay's rules for locks and elections. It is sent in
 /// `/version` responses on peer URLs. Neither etcd nor Mainstay 1.0.0 sends it.
 pub const LOCK_RULES_HEADER: &str = "x-mainstay-lock-rules";
+/// The header with the number of the newest backup format that a member agrees to. Neither etcd nor Mainstay 1.0.0
+/// sends it.
+pub const BACKUP_FORMAT_HEADER: &str = "x-mainstay-backup-format";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Remembers for each peer whether it follows Mainstay's rules for locks and elections, according to its last answer.
-#[derive(Default)]
+/// Remembers each peer's last answer.
+#[derive(Clone, Default)]
 pub struct PeerKinds(Arc<Mutex<BTreeMap<MemberId, Peer>>>);
 
 #[derive(Default)]
@@ -31,6 +35,8 @@ struct Peer {
     /// connection: we ask again after each reconnection, because the member's binary may have been swapped.
     asked_for: Option<Instant>,
     follows_rules: bool,
+    /// The answer on the connection `asked_for`, once it has arrived.
+    backup_format: Option<Format>,
     attempts: usize,
 }
 
@@ -47,7 +53,26 @@ impl PeerKinds {
         }
     }
 
-    /// Asks each member that has connected since the last call whether it follows Mainstay's lock rules.
+    /// The newest backup format that each member agrees to, where `own` is this member's. An answer only counts while
+    /// the connection that it was given for lasts, because the member may come back with an older binary.
+    pub fn backup_formats(&self, shared: &Shared, own: Format) -> BTreeMap<MemberId, Option<Format>> {
+        let (info, peers) = (shared.cluster_info(), lock(&self.0));
+        let format = |id| match id == shared.member_id {
+            true => Some(own),
+            false => {
+                peers
+                    .get(&id)
+                    .filter(|peer| peer.asked_for == shared.active_since(id))?
+                    .backup_format
+            }
+        };
+        info.members
+            .iter()
+            .map(|member| (member.id, format(member.id)))
+            .collect()
+    }
+
+    /// Sends a `/version` request to each member that has connected since the last call.
     pub fn refresh(&self, shared: &Shared, transport: &Transport) {
         let info = shared.cluster_info();
         lock(&self.0).retain(|id, _| info.members.iter().any(|member| member.id == *id));
@@ -59,16 +84,23 @@ impl PeerKinds {
                 if since.is_none() || urls.is_empty() || peer.asked_for == since {
                     continue;
                 }
-                (peer.asked_for, peer.attempts) = (since, peer.attempts + 1);
+                (peer.asked_for, peer.backup_format, peer.attempts) = (since, None, peer.attempts + 1);
                 urls[peer.attempts % urls.len()].clone()
             };
             let peers = self.0.clone();
             transport.call(
                 url,
                 Call::get("/version", REQUEST_TIMEOUT),
-                move |response| match (lock(&peers).get_mut(&id), response) {
+                move |response| match (
+                    lock(&peers).get_mut(&id).filter(|peer| peer.asked_for == since),
+                    response,
+                ) {
                     (Some(peer), Ok(response)) => {
-                        peer.follows_rules = response.header(LOCK_RULES_HEADER).is_some()
+                        peer.follows_rules = response.header(LOCK_RULES_HEADER).is_some();
+                        let number = response
+                            .header(BACKUP_FORMAT_HEADER)
+                            .and_then(|text| text.parse().ok());
+                        peer.backup_format = Some(number.map_or(Format::V1, Format::up_to));
                     }
                     (Some(peer), Err(_)) => peer.asked_for = None,
                     (None, _) => {}

@@ -159,16 +159,16 @@ fn no_fault_of_the_target_passes_for_a_success() {
     let faults = [
         (("GET", "bucket", Fault::Status(403)), "denied", "cannot list"),
         (("GET", "bucket", Fault::LongToken), "target", "too long"),
-        (("PUT", ".db", Fault::Status(403)), "denied", "cannot write"),
-        (("GET", ".db", Fault::Status(403)), "denied", "cannot read"),
-        (("PUT", ".db", Fault::Status(500)), "target", "cannot write"),
+        (("PUT", ".db.zst", Fault::Status(403)), "denied", "cannot write"),
+        (("GET", ".db.zst", Fault::Status(403)), "denied", "cannot read"),
+        (("PUT", ".db.zst", Fault::Status(500)), "target", "cannot write"),
         (("PUT", ".json", Fault::Status(503)), "target", "cannot write"),
-        (("PUT", ".db", Fault::Cut), "target", "cannot write"),
-        (("GET", ".db", Fault::Cut), "target", "cannot read"),
-        (("PUT", ".db", Fault::Discard), "read-back", "is missing"),
+        (("PUT", ".db.zst", Fault::Cut), "target", "cannot write"),
+        (("GET", ".db.zst", Fault::Cut), "target", "cannot read"),
+        (("PUT", ".db.zst", Fault::Discard), "read-back", "is missing"),
         (("PUT", ".json", Fault::Discard), "read-back", "is missing"),
-        (("PUT", ".db", Fault::Alter), "read-back", "SHA-256"),
-        (("PUT", ".db", Fault::Shorten), "read-back", "SHA-256"),
+        (("PUT", ".db.zst", Fault::Alter), "read-back", "SHA-256"),
+        (("PUT", ".db.zst", Fault::Shorten), "read-back", "SHA-256"),
         (("PUT", ".json", Fault::Alter), "read-back", "other bytes"),
     ];
     thread::scope(|scope| {
@@ -213,17 +213,18 @@ fn a_stalled_upload_holds_no_pages_and_does_not_delay_the_stop() {
     let bucket = Bucket::start();
     let (plain, harness) = (Harness::find(), with_target(&bucket.url()));
     let mut cluster = Cluster::start(&plain, "backup-stall", &[OURS], &[ONCE]);
-    // Write 17 MiB, so that the backup is large enough to need a multipart upload.
-    for _ in 0..17 {
-        assert!(cluster.try_ctl(0, &["put", "a"], &"x".repeat(1 << 20)).0);
+    // Write 24 MiB of noise, so that even the compressed backup is large enough to need a multipart upload.
+    for _ in 0..24 {
+        let noise: String = (0..1 << 20).map(|_| fastrand::alphanumeric()).collect();
+        assert!(cluster.try_ctl(0, &["put", "a"], &noise).0);
     }
     tool(&harness, &cluster.members[0], "backup now", 0);
-    bucket.fail(Some(("PUT", ".db", Fault::Stall)));
+    bucket.fail(Some(("PUT", ".db.zst", Fault::Stall)));
     cluster.harness = &harness;
     cluster.restart(0, Stop::Term);
     eventually("the upload begins", || bucket.is_stalled().then_some(()));
     cluster.put(0, "a");
-    cluster.ctl(0, &["compaction", "19", "--physical"]);
+    cluster.ctl(0, &["compaction", "26", "--physical"]);
     cluster.ctl(0, &["defrag", "--command-timeout=60s"]);
     let status = json(&cluster.ctl(0, &["endpoint", "status", "-w", "json"]));
     assert!(
@@ -315,6 +316,7 @@ fn wrong_settings_stop_the_start_and_are_not_logged() {
         ("s3://bucket", "--backup-interval=6"),
         ("s3://bucket", "--backup-log-interval=500ms"),
         ("s3://bucket", "--backup-log-hold=1G"),
+        ("s3://bucket", "--backup-rate-limit=20"),
     ] {
         let mut server = member.spawn(&with_target(target), OURS, &[flag]);
         assert_eq!(server.wait().code(), Some(1));
@@ -374,7 +376,7 @@ fn refused_requests_leave_no_content_in_the_log_archive() {
     eventually("the log archive runs", || (archived() > 0).then_some(()));
     check("ctl user add root:pw", 0);
     check("ctl auth enable", 0);
-    // Use random-looking digits as the value, so that gzip can't shrink it to less than a third of its size.
+    // Use random-looking digits as the value, so that compression can't shrink it to less than a third of its size.
     let noise: String = (1..6000u64).map(|n| n.wrapping_pow(23).to_string()).collect();
     let noise = &noise[..60_000];
     for request in ["put a", "del", "user get", "role delete"] {
@@ -384,4 +386,17 @@ fn refused_requests_leave_no_content_in_the_log_archive() {
     eventually("the put is archived", || (archived() == 2).then_some(()));
     assert!(bucket.objects(".log").concat().len() < 10_000);
     assert_eq!(check("backup get a", 0), "a\nb\n");
+}
+
+#[test]
+fn a_target_that_will_not_survive_is_reported_at_the_start() {
+    let (member, dir) = (
+        Member::new("backup-volatile"),
+        tempfile::tempdir_in("/dev/shm").expect("a directory"),
+    );
+    let harness = with_target(&format!("file://{}/new", dir.path().display()));
+    let server = member.start(&harness, OURS, &[ONCE]);
+    eventually("the warning", || {
+        server.log().contains("not on persistent storage").then_some(())
+    });
 }

@@ -37,7 +37,7 @@ fn check(cluster: &Cluster<'_>, line: &str, code: i32) -> String {
 }
 
 /// Waits until the first member sees that all acknowledged writes are in the backup target. Returns the revision.
-fn wait_for_archive(cluster: &Cluster<'_>) -> u64 {
+pub(crate) fn wait_for_archive(cluster: &Cluster<'_>) -> u64 {
     cluster.ctl_until_success(0, &["get", "a"]);
     let status = &json(&cluster.ctl(0, &["endpoint", "status", "-w", "json"]))[0]["Status"];
     let index = status["raftIndex"].as_u64().expect("an index");
@@ -48,7 +48,7 @@ fn wait_for_archive(cluster: &Cluster<'_>) -> u64 {
 }
 
 /// Waits until the wall clock reaches the next whole second, and returns that time.
-fn next_second() -> String {
+pub(crate) fn next_second() -> String {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
     let second = now() + 1;
     eventually("the next second", || (now() >= second).then_some(()));
@@ -64,7 +64,7 @@ fn uploader(cluster: &Cluster<'_>) -> usize {
         .expect("a member")
 }
 
-fn gaps(cluster: &Cluster<'_>) -> Vec<Value> {
+pub(crate) fn gaps(cluster: &Cluster<'_>) -> Vec<Value> {
     let list = json(&check(cluster, "backup list -w json", 0));
     list.as_array()
         .expect("a list")
@@ -274,7 +274,7 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
             .metrics()
             .contains("mainstay_backup_failing{cause=\"settings\"}")
     );
-    assert!(bucket.objects(".db").is_empty() && bucket.objects(".log").is_empty());
+    assert!(bucket.objects(".db.zst").is_empty() && bucket.objects(".log").is_empty());
     assert!(
         bucket
             .objects(".age")
@@ -284,7 +284,7 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
     cluster.flags.push("--backup-encrypt-to=none".to_owned());
     cluster.restart(0, Stop::Term);
     eventually("both continue", || {
-        bucket.objects(".db").pop().and(bucket.objects(".log").pop())
+        bucket.objects(".db.zst").pop().and(bucket.objects(".log").pop())
     });
 }
 
@@ -334,7 +334,7 @@ fn an_outage_loses_no_entry_that_fits_into_the_held_segments() {
     });
     bucket.fail(None);
     expect_present_state(&cluster);
-    assert_eq!(bucket.objects(".db").len(), 1);
+    assert_eq!(bucket.objects(".db.zst").len(), 1);
     eventually("it is released", || {
         (metric(&cluster.members[0], "log_held_bytes") == 0).then_some(())
     });

@@ -58,6 +58,7 @@ impl Archiver {
             options: &self.options,
             seen,
             now,
+            log_format: self.scheduler.observe(seen, now),
             outputs: Vec::new(),
         };
         let may_prune = self.uploader.as_ref().is_none_or(Uploader::is_following);
@@ -84,6 +85,17 @@ impl Archiver {
             .and_then(|uploader| uploader.request.as_ref());
         self.scheduler.tick(request, may_prune, cx);
         std::mem::take(&mut cx.outputs)
+    }
+
+    /// Whether the rate limit should be lifted, because the log archive can't start until a backup is finished and the
+    /// WAL is piling up. If the backup were still running when the WAL reaches its limit, the entries that follow the
+    /// backup would be deleted, and we would have to start over.
+    pub fn must_hurry(&self) -> bool {
+        let is_waiting = self
+            .uploader
+            .as_ref()
+            .is_some_and(|uploader| !uploader.is_following());
+        is_waiting && self.marks.backlog_bytes() >= self.options.backlog_bytes
     }
 
     /// The time of the oldest change that is not yet archived as far as this member knows, in seconds since 1970.

@@ -1,12 +1,13 @@
 //! The inputs and outputs of the [`crate::Archiver`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::clock::Instant;
 use types::{LogIndex, MemberId, Revision, Term};
 
 use crate::catalog::Catalog;
+use crate::compression::Format;
 use crate::error::Error;
 use crate::inventory::{Gap, Inventory};
 use crate::log::format::Mark;
@@ -14,6 +15,7 @@ use crate::log::name::{Folder, LogFile};
 use crate::manifest::Comparison;
 use crate::name::BackupId;
 use crate::point::Point;
+use crate::rate_limit::RateLimit;
 use crate::schedule::Schedule;
 use crate::settings::Settings;
 
@@ -34,6 +36,8 @@ pub struct ArchiverOptions {
     /// How many bytes of unarchived entries trigger an early upload. Members take turns to upload, and a member with a
     /// later turn uses a higher threshold, up to twice this value for the last member.
     pub backlog_bytes: u64,
+    /// The limit on the transfers of full backups.
+    pub rate_limit: Option<RateLimit>,
     /// The member name.
     pub member: String,
     /// The public keys for encryption.
@@ -55,6 +59,7 @@ impl ArchiverOptions {
             // the WAL space that may be retained, so that even the last member starts its upload when only half of that
             // space is used.
             backlog_bytes: settings.log_hold_bytes.max(wal::SEGMENT_BYTES) / 4,
+            rate_limit: settings.rate_limit,
             member: settings.options.member.clone(),
             recipients: settings
                 .options
@@ -109,9 +114,17 @@ pub struct Observation {
     pub running: Vec<MemberId>,
     /// Whether the cluster has other members, running or not.
     pub has_peers: bool,
+    /// The newest format that each member can read, including this member and any learners. It is `None` unless the
+    /// member is connected and has told us since it connected.
+    pub formats: BTreeMap<MemberId, Option<Format>>,
 }
 
 impl Observation {
+    /// The newest format that all members can read.
+    pub(super) fn format(&self) -> Format {
+        Format::agreed(self.formats.values().copied())
+    }
+
     /// Whether the member is ready and has a leader. If not, its data may be stale, so it skips its turns.
     pub(super) fn is_connected(&self) -> bool {
         self.is_ready && self.leader != MemberId::NONE
@@ -183,11 +196,12 @@ pub enum Action {
         folder: Folder,
         from: Point,
         marks: Vec<Mark>,
+        format: Format,
     },
     /// Lists the full backups and the log files. Yields [`Outcome::Inventory`].
     ListAll,
     /// Takes a backup. Yields [`Outcome::BackedUp`].
-    BackUp,
+    BackUp(Format),
     /// Deletes the files that have expired by the given Unix time, in seconds. Yields [`Outcome::Pruned`].
     Prune(i64),
 }
@@ -213,6 +227,7 @@ pub enum Outcome {
     BackedUp {
         id: BackupId,
         bytes: u64,
+        stored_bytes: u64,
         comparison: Comparison,
     },
     /// The backups that were deleted.
@@ -232,6 +247,8 @@ pub(super) struct Context<'a> {
     pub(super) options: &'a ArchiverOptions,
     pub(super) seen: &'a Observation,
     pub(super) now: Time,
+    /// The format for new log files.
+    pub(super) log_format: Format,
     pub(super) outputs: Vec<Output>,
 }
 

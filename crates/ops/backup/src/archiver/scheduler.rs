@@ -3,13 +3,19 @@
 //! In each backup period, the member waits for its turn, lists the target, and takes a backup unless another member
 //! already has. Turns are shorter when the need is urgent, for example when there is no recent backup or the uploader
 //! needs one to start a new chain.
+//!
+//! The scheduler also decides on the format of log files, because that depends on the backups. Mainstay 1.0.0 takes a
+//! backup only if the current period has none that it can read, and it doesn't look inside log files. If we put log
+//! files that it can't read after such a backup, a cluster that is rolled back would be left without a usable log
+//! archive until the next period. So log files get the new format only once this period's backups have it.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use api::clock::Instant;
 
-use super::protocol::{Action, Context, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
+use super::protocol::{Action, Context, Lane, Observation, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
+use crate::compression::Format;
 use crate::error::Error;
 use crate::inventory::Inventory;
 
@@ -23,6 +29,12 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
 /// that have no backup target configured.
 const URGENT_TURN_MIN: Duration = Duration::from_secs(5);
 const URGENT_BYTES_PER_SECOND: u64 = 10 << 20;
+/// How long a backup waits, after this member has become ready, for the others to say which formats they can read.
+/// Otherwise the first backup of a new cluster would often be uncompressed.
+const FORMAT_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Once all members can read the new format again, we list the target after this pause, to find out whether a backup in
+/// the old format was taken in the meantime. The pause limits the listings that an unstable connection can cause.
+const RELIST_PAUSE: Duration = Duration::from_secs(10);
 
 pub(super) struct Scheduler {
     state: State,
@@ -43,6 +55,10 @@ pub(super) struct Scheduler {
     retry_pause: Duration,
     /// Whether this member has taken a backup and has not pruned since.
     must_prune: bool,
+    ready_since: Option<Instant>,
+    /// The newest format that all members could read at the last step.
+    agreed: Format,
+    log_format: Format,
 }
 
 #[derive(Clone, Copy)]
@@ -72,7 +88,20 @@ impl Scheduler {
             attempt_began_at: now.monotonic,
             retry_pause: RETRY_PAUSE_MIN,
             must_prune: false,
+            ready_since: None,
+            agreed: Format::V2,
+            log_format: Format::V1,
         }
+    }
+
+    /// Follows the formats that the members can read, and returns the format for new log files.
+    pub(super) fn observe(&mut self, seen: &Observation, now: Time) -> Format {
+        self.ready_since = self.ready_since.or(seen.is_ready.then_some(now.monotonic));
+        if std::mem::replace(&mut self.agreed, seen.format()) < self.agreed {
+            self.list_at = self.list_at.min(now.monotonic + RELIST_PAUSE);
+        }
+        self.log_format = self.log_format.min(self.agreed);
+        self.log_format
     }
 
     pub(super) fn tick(&mut self, request: Option<&Request>, may_prune: bool, cx: &mut Context<'_>) {
@@ -105,7 +134,18 @@ impl Scheduler {
         let Some(delay) = cx.delay(&cx.options.schedule) else {
             return false;
         };
-        let turn = URGENT_TURN_MIN + Duration::from_secs(cx.seen.data_file_bytes / URGENT_BYTES_PER_SECOND);
+        let is_new = self
+            .ready_since
+            .is_none_or(|since| !cx.has_waited(since, FORMAT_WAIT_MAX));
+        if is_new && cx.seen.formats.values().any(Option::is_none) {
+            return false;
+        }
+        // A rate limit makes each turn longer by the time to upload the data and read it back. Otherwise the next
+        // member would start a duplicate backup, and add to the traffic that the limit is meant to reduce.
+        let (bytes, limit) = (cx.seen.data_file_bytes, cx.options.rate_limit);
+        let transfer = limit.map_or(Duration::ZERO, |limit| 2 * limit.duration_of(bytes));
+        let delay = (delay + transfer * cx.place()).min(cx.options.schedule.interval() / 2);
+        let turn = URGENT_TURN_MIN + Duration::from_secs(bytes / URGENT_BYTES_PER_SECOND) + transfer;
         let mut urgent = self
             .urgent_since
             .into_iter()
@@ -121,6 +161,16 @@ impl Scheduler {
         may_prune: bool,
         cx: &mut Context<'_>,
     ) {
+        if let Ok(Outcome::Inventory(inventory)) = &result {
+            // The period isn't updated during an attempt, so a slow attempt can end in a later one.
+            let period = self.period.start..self.period.end.max(cx.now.unix_seconds + 1);
+            let current = inventory
+                .catalog
+                .complete()
+                .filter(|(entry, manifest)| manifest.policy.is_some() && period.contains(&entry.id.time));
+            let oldest_format = current.map(|(_, manifest)| manifest.format()).min();
+            self.log_format = oldest_format.unwrap_or(self.log_format).min(self.agreed);
+        }
         let next = match (self.state, result) {
             (State::Listing, Ok(Outcome::Inventory(inventory))) => {
                 self.listed(&inventory, request, may_prune, cx)
@@ -197,7 +247,7 @@ impl Scheduler {
             // to make room on the disk for the backup's temporary copy of the data.
             cx.outputs.push(Output::HoldWal(cx.seen.applied));
         }
-        Ok(run(Action::BackUp, State::BackingUp, cx))
+        Ok(run(Action::BackUp(self.agreed), State::BackingUp, cx))
     }
 
     fn finish(&mut self, may_prune: bool, cx: &mut Context<'_>) -> State {

@@ -392,7 +392,17 @@ impl Uploader {
             folder,
             marks: marks.len(),
         };
-        Ok(run(Action::Upload { folder, from, marks }, state, cx))
+        let format = cx.log_format;
+        Ok(run(
+            Action::Upload {
+                folder,
+                from,
+                marks,
+                format,
+            },
+            state,
+            cx,
+        ))
     }
 
     /// Handles the case that this member can't continue the chain of log files. It first gives the other members time
@@ -592,6 +602,7 @@ fn start_chain(
         folder: Folder { chain, part: 0 },
         from,
         marks: Vec::new(),
+        format: cx.log_format,
     };
     Ok(run(action, State::StartingChain(search.obstacle), cx))
 }

@@ -6,8 +6,9 @@ use types::LogIndex;
 use wal::CommittedReader;
 
 use super::protocol::{Action, Outcome};
-use crate::archive::Archive;
+use crate::archive::{Archive, StoreOptions};
 use crate::checksum::OnProgress;
+use crate::compression::Format;
 use crate::draft::{Cluster, Draft};
 use crate::error::Error;
 use crate::log::format::{Header, without_content};
@@ -50,17 +51,22 @@ impl Worker<'_> {
                 entry.map(Outcome::Entry).map_err(unreadable)
             }
             Action::ListBackups => self.archive.catalog().map(Outcome::Catalog),
-            Action::Upload { folder, from, marks } => {
+            Action::Upload {
+                folder,
+                from,
+                marks,
+                format,
+            } => {
                 let rules = self.rules;
-                self.upload(folder, &Header { from, marks, rules })
+                self.upload(folder, &Header { from, marks, rules }, format)
             }
             Action::ListAll => self.archive.inventory().map(Outcome::Inventory),
-            Action::BackUp => self.back_up(),
+            Action::BackUp(format) => self.back_up(format),
             Action::Prune(now) => self.prune(now),
         }
     }
 
-    fn upload(&mut self, folder: Folder, header: &Header) -> Result<Outcome, Error> {
+    fn upload(&mut self, folder: Folder, header: &Header, format: Format) -> Result<Outcome, Error> {
         let mut entries = None;
         if let Some(last) = header.marks.last() {
             let read = self.wal.read(header.from.index + 1, (last.index, last.term));
@@ -86,7 +92,7 @@ impl Worker<'_> {
         } = self.settings;
         let file = self
             .archive
-            .store_log(folder, header, entries, &options.recipients, work_dir)?;
+            .store_log(folder, header, entries, format, &options.recipients, work_dir)?;
         if *prunes {
             // Ignore errors. A receipt only records that a log file exists, so a leftover receipt is harmless, and it
             // is deleted when that file expires.
@@ -95,15 +101,18 @@ impl Worker<'_> {
         Ok(Outcome::Uploaded(file))
     }
 
-    fn back_up(&self) -> Result<Outcome, Error> {
+    fn back_up(&self, format: Format) -> Result<Outcome, Error> {
         let draft = Draft::take(self.cluster, &self.settings.work_dir, self.progress)?;
         (self.on_draft)(&draft);
-        let entry = self
-            .archive
-            .store(&draft, &self.settings.options, self.progress)?;
+        let options = StoreOptions {
+            format,
+            ..self.settings.options.clone()
+        };
+        let entry = self.archive.store(&draft, &options, self.progress)?;
         Ok(Outcome::BackedUp {
             id: entry.id,
             bytes: draft.snapshot.content.bytes,
+            stored_bytes: entry.manifest().map_or(0, |manifest| manifest.stored_bytes),
             comparison: draft.comparison,
         })
     }
@@ -126,6 +135,7 @@ impl Worker<'_> {
             }
             self.archive
                 .delete_log(&inventory, &inventory.expired_log(policy, time))?;
+            self.archive.delete_spent_notices(&inventory.catalog)?;
         }
         Ok(Outcome::Pruned(deleted))
     }

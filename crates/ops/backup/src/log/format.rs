@@ -1,26 +1,33 @@
-//! The format of a log file. The contents below are compressed with gzip, and then encrypted if the member has public
-//! keys. Numbers are big-endian.
+//! The format of a log file. The contents below are compressed, and then encrypted if the member has public keys.
+//! Numbers are big-endian.
 //!
 //! ```text
 //! "MSTYLOG1"
 //! u32 length, JSON of the header
 //! for each entry: u8 kind, u64 term, u32 length, data
 //! ```
+//!
+//! In [`Format::V1`], the contents are a gzip stream. In [`Format::V2`] they are a zstd frame, which follows a gzip
+//! stream of the text `MSTYZSTD`. That prefix makes Mainstay 1.0.0 say that the file needs a newer version, rather than
+//! that it is corrupt.
 
-use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::io::{self, BufReader, Cursor, ErrorKind, Read, Write};
 
 use api::etcdserverpb as pb;
 use aws_lc_rs::digest::{Context, SHA256};
-use flate2::read::GzDecoder;
+use flate2::bufread::GzDecoder;
+use flate2::{Compression, GzBuilder};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision, Term};
 use wal::{Entry, EntryKind};
 
+use crate::compression::{Format, compress, decompress};
 use crate::point::Point;
 use crate::replayer::Rules;
 
 const MAGIC: &[u8; 8] = b"MSTYLOG1";
+const ZSTD_FOLLOWS: &[u8; 8] = b"MSTYZSTD";
 const HEADER_BYTES_MAX: u32 = 1 << 20;
 /// No entry can be larger, because this is the limit for Raft messages between members.
 const ENTRY_BYTES_MAX: u32 = 512 << 20;
@@ -125,9 +132,31 @@ pub(crate) fn write_entry(entry: &Entry, to: &mut impl Write) -> io::Result<()> 
     to.write_all(data)
 }
 
+/// Compresses the contents of a log file.
+pub(crate) fn pack<'a>(contents: impl Read + 'a, format: Format) -> io::Result<Box<dyn Read + 'a>> {
+    // A random gzip comment gives each upload a unique checksum, and therefore a unique name.
+    let gzip = GzBuilder::new().comment(fastrand::u64(..).to_string());
+    // Use level 2, because level 1 has fixed Huffman codes that don't adapt to the data.
+    let level = Compression::new(2);
+    Ok(match format {
+        Format::V1 => Box::new(gzip.read(contents, level)),
+        Format::V2 => Box::new(gzip.read(&ZSTD_FOLLOWS[..], level).chain(compress(contents)?)),
+    })
+}
+
+/// Decompresses a log file of either format.
+pub(crate) fn unpack(compressed: Box<dyn Read>) -> io::Result<Box<dyn Read>> {
+    let mut gzip = GzDecoder::new(BufReader::new(compressed));
+    let start = read_array(&mut gzip)?;
+    Ok(match start == *ZSTD_FOLLOWS && gzip.read(&mut [0])? == 0 {
+        true => Box::new(decompress(gzip.into_inner())?),
+        false => Box::new(Cursor::new(start).chain(gzip)),
+    })
+}
+
 /// Decodes a log file, with one entry in memory at a time.
 pub struct Decoder {
-    input: BufReader<GzDecoder<Box<dyn Read>>>,
+    input: BufReader<Box<dyn Read>>,
     pub(crate) header: Header,
     /// The index of the last entry that was read.
     pub(crate) index: LogIndex,
@@ -136,7 +165,7 @@ pub struct Decoder {
 impl Decoder {
     /// Reads the header. Fails if it is damaged or has an unknown format.
     pub fn new(compressed: Box<dyn Read>) -> io::Result<Decoder> {
-        let mut input = BufReader::new(GzDecoder::new(compressed));
+        let mut input = BufReader::new(unpack(compressed)?);
         if read_array(&mut input)? != *MAGIC {
             return Err(invalid("its format is unknown, and may need a newer Mainstay"));
         }

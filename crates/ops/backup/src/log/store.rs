@@ -5,14 +5,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Cursor, ErrorKind, Read, Seek};
 use std::path::Path;
 
-use flate2::{Compression, GzBuilder};
 use wal::Entry;
 
-use super::format::{Decoder, Header, fingerprint, write_entry};
+use super::format::{Decoder, Header, fingerprint, pack, write_entry};
 use super::name::{CHECKSUM_DIGITS, Folder, LogFile};
 use crate::age::{self, Identity, Recipient};
 use crate::archive::Archive;
 use crate::checksum::{Hashing, copy};
+use crate::compression::Format;
 use crate::error::Error;
 use crate::paced_file::{PacedFile, RESERVE_BYTES};
 
@@ -34,6 +34,7 @@ impl Archive {
         folder: Folder,
         header: &Header,
         entries: &mut dyn Iterator<Item = Result<Entry, wal::Error>>,
+        format: Format,
         recipients: &[Recipient],
         work_dir: &Path,
     ) -> Result<LogFile, Error> {
@@ -48,10 +49,7 @@ impl Archive {
             SECOND_RESERVE_BYTES
         };
         let mut encode = || {
-            // A random gzip comment gives each upload a unique checksum, and therefore a unique name.
-            let gzip = GzBuilder::new().comment(fastrand::u64(..).to_string());
-            // Use level 2, because level 1 has fixed Huffman codes that don't adapt to the data.
-            let mut stream: Box<dyn Read> = Box::new(gzip.read(&mut encoder, Compression::new(2)));
+            let mut stream = pack(&mut encoder, format)?;
             if !recipients.is_empty() {
                 stream = Box::new(age::encrypt(stream, recipients)?);
             }

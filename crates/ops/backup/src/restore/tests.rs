@@ -276,6 +276,12 @@ impl Run {
             self.folder,
             &header,
             &mut entries,
+            // Mix the formats, as an upgrade or an outage does.
+            if from / 10 % 2 == 1 {
+                Format::V1
+            } else {
+                Format::V2
+            },
             &self.recipients(),
             self.dir.path(),
         );
@@ -408,7 +414,9 @@ fn damage_is_named_and_never_passes_for_a_complete_restore() {
     run.refuses(&Moment::Time(0), "no state of that time");
     run.refuses(&Moment::Revision(Revision(999)), "closest earlier one");
     alter(&backups[1]);
-    assert!(matches!(run.expect(&Moment::Latest, 30), (false, notes) if notes.contains(".db is damaged")));
+    assert!(
+        matches!(run.expect(&Moment::Latest, 30), (false, notes) if notes.contains(".db.zst is damaged"))
+    );
 
     alter(&files[1]);
     assert!(matches!(run.expect(&Moment::Latest, 10), (true, notes) if notes.contains(".log is damaged")));
@@ -539,7 +547,8 @@ fn log_files_have_no_tokens_and_any_bytes_in_them_cause_no_panic() {
     assert!(run.entries[6..].iter().any(|entry| has_token(&entry.data)));
     for file in files {
         let mut plain = Vec::new();
-        flate2::read::GzDecoder::new(fs::File::open(file).unwrap())
+        log::format::unpack(Box::new(fs::File::open(file).unwrap()))
+            .unwrap()
             .read_to_end(&mut plain)
             .unwrap();
         assert!(!has_token(&plain));

@@ -93,7 +93,7 @@ pub(super) const KIND: Check = Check {
 };
 
 /// Describes a file system that doesn't outlive its container or a reboot.
-pub(super) fn volatile(system: &FileSystem) -> Option<&'static str> {
+pub fn volatile(system: &FileSystem) -> Option<&'static str> {
     match system.magic {
         _ if system.is_empty_dir => Some("on an emptyDir volume, so it will be deleted along with the pod"),
         0x0102_1994 | 0x8584_58f6 => Some("in RAM, so it will not survive a reboot"),

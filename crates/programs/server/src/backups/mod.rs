@@ -12,13 +12,15 @@ mod other_clusters;
 mod source;
 mod workers;
 
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use backup::{
-    Archiver, ArchiverOptions, Gap, Input, Inventory, Lane, Outcome, Output, Settings, State, Time,
+    Action, Archiver, ArchiverOptions, Format, Gap, Input, Inventory, Lane, Observation, Outcome, Output,
+    Settings, State, Time,
 };
 use logging::Log;
 use mutex::lock;
@@ -70,6 +72,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         .span("interval", settings.schedule.interval())
         .flag("encrypted", is_encrypted)
         .emit();
+    warn_if_volatile(settings.target.clone(), log.clone())?;
     let status = Arc::new(Mutex::new(Status {
         interval: settings.schedule.interval(),
         is_bucket: settings.location.is_bucket(),
@@ -89,6 +92,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         settings,
         source,
         messages: messages.clone(),
+        must_hurry: Arc::default(),
     });
     let driver = Driver {
         supervisors: [Lane::Log, Lane::Backup].map(|lane| Supervisor::new(lane, common.clone())),
@@ -102,6 +106,26 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
     let thread = thread::Builder::new().name("archiver".to_owned());
     thread.spawn(move || driver.run(&inbox))?;
     Ok(Backups { status, messages })
+}
+
+/// Logs a warning if the target won't outlive the container or a reboot. The check gets its own thread, because the
+/// target may be on a network file system that hangs.
+fn warn_if_volatile(target: String, log: Log) -> std::io::Result<()> {
+    let check = move || {
+        if let Some(place) = doctor_host::backup_file_system(&target)
+            .as_ref()
+            .and_then(doctor::volatile)
+        {
+            log.warn("the backup target is not on persistent storage; mount a volume there, or use a bucket")
+                .text("target", &target)
+                .text("reason", format!("it is {place}"))
+                .emit();
+        }
+    };
+    thread::Builder::new()
+        .name("backup-check".to_owned())
+        .spawn(check)
+        .map(drop)
 }
 
 /// The state of the archiver thread, which schedules the backup work. It leaves all disk and network I/O to the
@@ -146,10 +170,16 @@ impl Driver {
             if let Some(Input::Done(lane, Ok(outcome))) = &input {
                 self.report(outcome, self.supervisors[*lane as usize].elapsed());
             }
-            let seen = self.common.source.observe();
+            let seen = self.common.source.observe(self.common.settings.options.format);
             for output in archiver.handle(input.unwrap_or(Input::Tick), &seen, self.now()) {
+                if matches!(output, Output::Run(_, Action::BackUp(Format::V1))) {
+                    self.report_uncompressed(&seen);
+                }
                 self.carry_out(output);
             }
+            self.common
+                .must_hurry
+                .store(archiver.must_hurry(), Ordering::Relaxed);
             lock(&self.status).log.waiting_since = archiver.waiting_since();
         }
     }
@@ -199,6 +229,7 @@ impl Driver {
             Outcome::BackedUp {
                 id,
                 bytes,
+                stored_bytes,
                 comparison,
             } => {
                 let line = match comparison.verified {
@@ -210,6 +241,7 @@ impl Driver {
                 };
                 line.show("backup", id)
                     .num("bytes", *bytes)
+                    .num("stored-bytes", *stored_bytes)
                     .span("took", took)
                     .emit();
                 if !comparison.different.is_empty() {
@@ -230,6 +262,25 @@ impl Driver {
             }
             Outcome::End(_) | Outcome::Entry(_) | Outcome::Catalog(_) | Outcome::EntriesMissing => {}
         }
+    }
+
+    /// Says which members keep the next backup from being compressed.
+    fn report_uncompressed(&self, seen: &Observation) {
+        let info = self.common.source.shared.cluster_info();
+        let names = |format: Option<Format>| -> Vec<String> {
+            let members = info
+                .members
+                .iter()
+                .filter(|member| seen.formats.get(&member.id) == Some(&format));
+            members
+                .map(|member| backup::Voter::new(member.id, &member.name, &[]).name)
+                .collect()
+        };
+        self.log
+            .info("taking a backup without compression, because not every member is known to accept it")
+            .list("older-or-opted-out", &names(Some(Format::V1)))
+            .list("unreachable", &names(None))
+            .emit();
     }
 
     fn report_listing(&self, inventory: &Inventory) {

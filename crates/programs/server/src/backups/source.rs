@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup::{Cluster, MemberHash, Observation, Rules, Voter};
+use backup::{Cluster, Format, MemberHash, Observation, Rules, Voter};
 use disk::Disk;
 use member::Shared;
 use rafthttp::Dialer;
 use types::{LogIndex, Revision, Term};
 
+use crate::peer_kinds::PeerKinds;
 use crate::{bootstrap, peer_codec};
 
 /// The timeout for a peer's hash. It is generous because the peer has to read all its revisions.
@@ -26,6 +27,7 @@ pub struct Source {
     pub views: mvcc::ViewSource,
     pub rules: Rules,
     dialer: Dialer,
+    peer_kinds: PeerKinds,
     disk: Arc<dyn Disk>,
     wal_dir: PathBuf,
 }
@@ -37,6 +39,7 @@ impl Source {
         dialer: &Dialer,
         disk: &Arc<dyn Disk>,
         config: &member::Config,
+        peer_kinds: &PeerKinds,
     ) -> Source {
         Source {
             shared: shared.clone(),
@@ -47,6 +50,7 @@ impl Source {
                 learners_max: config.learners_max,
             },
             dialer: dialer.clone(),
+            peer_kinds: peer_kinds.clone(),
             disk: disk.clone(),
             wal_dir: config.wal_dir(),
         }
@@ -63,7 +67,7 @@ impl Source {
         held.saturating_sub(1) as u64 * wal::SEGMENT_BYTES
     }
 
-    pub(super) fn observe(&self) -> Observation {
+    pub(super) fn observe(&self, own_format: Format) -> Observation {
         let (shared, view, info) = (&self.shared, self.views.load(), self.shared.cluster_info());
         let others = info
             .members
@@ -85,6 +89,7 @@ impl Source {
             leader: shared.raft_status.leader(),
             running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
             has_peers: info.members.len() > 1,
+            formats: self.peer_kinds.backup_formats(shared, own_format),
         }
     }
 

@@ -40,6 +40,8 @@ pub(super) struct Common {
     pub(super) settings: Settings,
     pub(super) source: Source,
     pub(super) messages: Sender<Message>,
+    /// The last result of [`backup::Archiver::must_hurry`].
+    pub(super) must_hurry: Arc<AtomicBool>,
 }
 
 /// A message to the driver.
@@ -299,8 +301,13 @@ impl Task {
     fn open(&self, common: &Common) -> Result<Archive, Error> {
         let Location { url, target } = Location::open(&common.settings.target)?;
         let target = Arc::new(Watched(target, self.vitals.clone()));
+        let mut location = Location { url, target };
+        // The log archive has no rate limit. It has to keep up with the clients, or it would get a gap.
+        if let (Lane::Backup, Some(limit)) = (self.lane, common.settings.rate_limit) {
+            location = limit.apply(location, common.must_hurry.clone());
+        }
         Ok(Archive {
-            location: Location { url, target },
+            location,
             cluster_id: common.source.shared.cluster_id,
         })
     }

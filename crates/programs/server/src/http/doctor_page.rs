@@ -92,6 +92,13 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
     page["access"] = json!(access);
     page["member_id"] = json!(common.shared.member_id);
     page["cluster_id"] = json!(common.shared.cluster_id);
+    // `backup now` can't reach the peer ports, so it asks here which format all members can read.
+    let own_format = backup::Settings::format(&common.config);
+    let formats = common
+        .driver
+        .peer_kinds
+        .backup_formats(&common.shared, own_format);
+    page["backup_format"] = json!(backup::Format::agreed(formats.into_values()) as u64);
     page["now_ms"] = json!(crate::clock::unix_ms());
     let page = page.to_string();
     let length = u32::try_from(page.len()).unwrap_or(u32::MAX).to_be_bytes();

@@ -59,6 +59,7 @@ impl World {
             schedule: Schedule::parse("30s").unwrap(),
             log_schedule: Schedule::parse("2s"),
             backlog_bytes: 1 << 20,
+            rate_limit: None,
             member: String::new(),
             recipients: BTreeSet::new(),
             encrypt_to: String::new(),
@@ -162,7 +163,12 @@ impl World {
             Action::ReadEntry(index, _) => Outcome::Entry(Some(run.entries[index.0 as usize - 1].clone())),
             Action::ListBackups => Outcome::Catalog(archive.catalog()?),
             Action::ListAll => Outcome::Inventory(archive.inventory()?),
-            Action::Upload { folder, from, marks } => {
+            Action::Upload {
+                folder,
+                from,
+                marks,
+                format,
+            } => {
                 let last = marks.last().map_or(from.index, |mark| mark.index);
                 let mut entries = run.entries[from.index.0 as usize..last.0 as usize]
                     .iter()
@@ -173,22 +179,24 @@ impl World {
                     marks,
                     rules: RULES,
                 };
-                let file = archive.store_log(folder, &header, &mut entries, &[], dir)?;
+                let file = archive.store_log(folder, &header, &mut entries, format, &[], dir)?;
                 archive.delete_receipts_before(&file)?;
                 Outcome::Uploaded(file)
             }
-            Action::BackUp => {
+            Action::BackUp(format) => {
                 run.member.borrow_mut().apply(&run.entries)?;
                 let mut draft = Draft::take(run, dir, &|_, _, _| {})?;
                 (draft.time, draft.point, draft.comparison.verified) =
                     (self.second, Some(self.position()), true);
                 let options = StoreOptions {
                     policy: Some(policy),
+                    format,
                     ..Default::default()
                 };
                 Outcome::BackedUp {
                     id: archive.store(&draft, &options, &|_, _, _| {})?.id,
                     bytes: 0,
+                    stored_bytes: 0,
                     comparison: draft.comparison,
                 }
             }

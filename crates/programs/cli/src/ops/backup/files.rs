@@ -273,6 +273,7 @@ pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
             backups.archive.delete(entry)?;
         }
         backups.archive.delete_log(&backups.inventory, &files)?;
+        backups.archive.delete_spent_notices(&backups.inventory.catalog)?;
     }
     let log = files.last().map(|last| {
         (

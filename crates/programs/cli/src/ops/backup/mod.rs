@@ -191,6 +191,14 @@ fn location(context: &Context) -> Result<Location, Failure> {
     Ok(Location::open(&url)?)
 }
 
+/// The rate limit for a new backup. Like [`encrypt_to`], it falls back to the installed member's setting.
+fn rate_limit(context: &Context) -> String {
+    match setting(context, "backup-rate-limit") {
+        given if !given.is_empty() => given,
+        _ => installed_settings(context).map_or_else(String::new, |(settings, _)| settings.rate_limit),
+    }
+}
+
 /// The public keys to encrypt a new backup with. If none are given and the backup target comes from the settings of the
 /// member installed on this machine, we use that member's keys.
 fn encrypt_to(context: &Context) -> String {

@@ -1,18 +1,21 @@
-//! The command `backup now`. It uses only etcd's client API, so the members may run etcd.
+//! The command `backup now`. It needs only etcd's client API, so the members may run etcd.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use backup::age::Recipient;
-use backup::{Archive, Cluster, Draft, MemberHash, StoreOptions, Voter};
+use backup::{Archive, Cluster, Draft, Format, MemberHash, RateLimit, StoreOptions, Voter};
 use client::Client;
 use tokio::runtime::Runtime;
 use types::{MemberId, Revision};
 
 use super::files::describe;
-use super::{EXIT_UNVERIFIED, TARGET, WORK_DIR, encrypt_to, failed, location, print, progress, work_dir};
+use super::{
+    EXIT_UNVERIFIED, TARGET, WORK_DIR, encrypt_to, failed, location, print, progress, rate_limit, work_dir,
+};
 use crate::Failure;
 use crate::ctl::{Context, decode, within};
 use crate::flags::{Command, command, text_flag};
@@ -34,6 +37,10 @@ pub(crate) const NOW: Command = command(
         "backup-encrypt-to",
         "Public keys to encrypt the backup for, a file that lists them, or none (default: ETCD_BACKUP_ENCRYPT_TO)",
     ),
+    text_flag(
+        "backup-rate-limit",
+        "Maximum bytes per second for uploading the backup and reading it back, such as 20MiB (default: ETCD_BACKUP_RATE_LIMIT)",
+    ),
     WORK_DIR,
 ]);
 
@@ -48,7 +55,10 @@ const URL_TRIES: usize = 8;
 const SHARED_URL_TRIES: usize = 60;
 
 pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
-    let (location, encrypt_to) = (location(context)?, encrypt_to(context));
+    let (mut location, encrypt_to) = (location(context)?, encrypt_to(context));
+    if let Some(limit) = RateLimit::parse(&rate_limit(context))? {
+        location = limit.apply(location, Arc::default());
+    }
     let recipients = Recipient::parse_list(&encrypt_to)?;
     let name = context.parsed.given("name").then(|| context.parsed.text("name"));
     name.map(backup::check_name).transpose()?;
@@ -67,15 +77,20 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         name: name.map(str::to_owned),
         recipients,
         policy: None,
+        format: remote.format().unwrap_or(Format::V1),
     };
     let draft = Draft::take(&remote, &work_dir(context), &progress())?;
     let entry = archive.store(&draft, &options, &progress())?;
     let comparison = &draft.comparison;
+    let mut size = bytes(draft.snapshot.content.bytes);
+    if let Some(manifest) = entry.manifest().filter(|_| options.format == Format::V2) {
+        size += &format!(" (compressed to {})", bytes(manifest.stored_bytes));
+    }
     let mut text = format!(
         "Saved the backup {} in {}: {} from {}, at revision {}",
         entry.id.short(),
         archive.location.url,
-        bytes(draft.snapshot.content.bytes),
+        size,
         options.member,
         entry.id.revision
     );
@@ -190,6 +205,19 @@ impl<'a> Remote<'a> {
             }
         }
         Err(first_failure.unwrap_or_else(|| failed("it has no URL")))
+    }
+
+    /// Asks the source member for the newest backup format that all members can read. etcd and Mainstay 1.0.0 don't
+    /// know this call.
+    fn format(&self) -> Option<Format> {
+        let ask = async {
+            let client = self.connect(&self.source).await?;
+            let mut stream = client.stream(doctor::EXAMINE_METHOD, &[]).await?;
+            let _ = stream.send(&()).and_then(|()| stream.finish());
+            Ok(stream.next().await?)
+        };
+        let page: serde_json::Value = serde_json::from_slice(&self.wait(ask).ok()??).ok()?;
+        page["backup_format"].as_u64().map(Format::up_to)
     }
 
     /// Blocks on one step of a request, with a timeout.

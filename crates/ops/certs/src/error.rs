@@ -2,8 +2,6 @@
 
 use std::path::PathBuf;
 
-use crate::request::MEMBER_COMMON_NAME;
-
 /// Why a command failed. Only `File` and `Crypto` can occur after it has begun to write.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
@@ -14,7 +12,7 @@ pub enum Error {
     Crypto(#[from] rcgen::Error),
     #[error(
         "{0:?} cannot be a name. Use up to 64 letters, digits and the characters . _ - : @, starting with a letter or \
-         a digit. The names ca, ca.crt, ca.key and {MEMBER_COMMON_NAME} are reserved"
+         a digit. The names ca, ca.crt, ca.key and mainstay-member are reserved"
     )]
     Name(String),
     #[error(

@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn bash_completes_flags_only_after_a_dash() {
-        let [ctl, _] = crate::commands();
+        let [ctl, _, _] = crate::commands();
         let script = script(ctl, Shell::Bash);
         assert!(script.contains("local hidden=\"-*\""), "{script}");
         let mut lists = script.lines().filter(|line| line.contains("\"${opts}\" --"));

@@ -19,6 +19,7 @@ mod soak;
 mod suites;
 mod tidy;
 
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
@@ -56,6 +57,12 @@ enum Task {
     Suites(suites::Options),
     /// Run the storage tests of the Kubernetes API server against our binary (needs Go)
     Kubernetes(kubernetes::Options),
+    /// Run a real Kubernetes cluster on this machine, or test on one (needs root, micromamba and Go)
+    #[command(disable_help_flag = true)]
+    Lab {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        args: Vec<String>,
+    },
     /// Run the client libraries of Python, Node, Java and Rust against each of these servers
     Clients {
         #[arg(required = true)]
@@ -112,6 +119,11 @@ fn main() -> ExitCode {
         Task::Console { test } => console::run_all(&test.unwrap_or_default()),
         Task::Suites(options) => suites::run_all(&options),
         Task::Kubernetes(options) => kubernetes::run_all(&options),
+        Task::Lab { args } => Err(format!(
+            "interop/lab/lab: {}",
+            // Replace this process, so that the caller gets the script's exit code. `exec` only returns on failure.
+            Command::new(root().join("interop/lab/lab")).args(args).exec()
+        )),
         Task::Clients { servers } => clients::run_all(&servers),
         Task::Fuzz(options) => fuzz::run_all(&options),
         Task::Damage => fuzz::damage(),

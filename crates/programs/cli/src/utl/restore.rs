@@ -155,12 +155,20 @@ fn write_member(
         version: new_cluster::version_for_snapshot_file(&db).map_err(failed)?,
         ..plan.membership.clone()
     };
-    new_cluster::write_wal(disk, &membership, plan.own_id, &plan.wal_dir, &snap_dir).map_err(failed)?;
-    // Write the new members and the new consistent index to the data file last, now that the WAL exists. Until this
-    // commit, the data file lists no members and still has the snapshot's consistent index.
     new_cluster::put_members(&mut batch, &plan.membership);
     db.commit(&batch).map_err(failed)?;
-    Ok(())
+    // The WAL appears last, and all at once. A member refuses a data file that has no WAL, so it can't start from the
+    // files of a restore that was killed. Next to a WAL, it might accept a data file that still had the snapshot's
+    // consistent index, and would then skip new entries up to that index.
+    let staged = plan.staged_wal_dir();
+    let publish = || {
+        disk.rename(&staged, &plan.wal_dir)?;
+        disk::sync_parent(&**disk, &plan.wal_dir)
+    };
+    disk.remove_dir_all(&staged)
+        .map_err(|error| Failure::of_file(&staged, &error))?;
+    new_cluster::write_wal(disk, &membership, plan.own_id, &staged, &snap_dir).map_err(failed)?;
+    publish().map_err(|error| Failure::of_file(&plan.wal_dir, &error))
 }
 
 /// The fields of the log lines at the start and the end of a restore (etcd: `snapshot/v3_snapshot.go`).
@@ -190,6 +198,7 @@ fn fields(
 fn remove_made(plan: &Plan, had_dir: bool) {
     let _ = fs::remove_dir_all(plan.data_dir.join("member"));
     let _ = fs::remove_dir_all(&plan.wal_dir);
+    let _ = fs::remove_dir_all(plan.staged_wal_dir());
     if !had_dir {
         let _ = fs::remove_dir(&plan.data_dir);
     }
@@ -289,6 +298,13 @@ impl Plan {
             cluster_id,
             membership,
         })
+    }
+
+    /// Where the WAL is written before it is renamed to `wal_dir`.
+    fn staged_wal_dir(&self) -> PathBuf {
+        let mut path = self.wal_dir.components().as_path().as_os_str().to_owned();
+        path.push(".restore.tmp");
+        path.into()
     }
 
     fn snap_dir(&self) -> PathBuf {
@@ -540,6 +556,32 @@ mod tests {
                 fs::remove_file(&copy).unwrap();
             }
         }
+    }
+
+    #[test]
+    fn a_restore_that_stops_halfway_has_no_wal() {
+        let (dir, disk) = (tempfile::tempdir().unwrap(), RealDisk::shared());
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        let mut batch = Batch::new();
+        batch.create_bucket(schema::META.as_bytes());
+        let db = Db::open(&disk, Path::new(&path("snapshot")), Options::default());
+        db.unwrap().commit(&batch).unwrap();
+        let args = ["snapshot", "restore", "snapshot", "--data-dir", &path("data")].map(String::from);
+        let plan = Plan::new(&super::super::TOOL.parse("etcdutl", &args).unwrap()).unwrap();
+        // This directory is in the way of the `.snap` file, which is written when half of the WAL is done.
+        fs::create_dir_all(
+            plan.snap_dir()
+                .join("0000000000000001-0000000000000001.snap/file"),
+        )
+        .unwrap();
+        let failure = write_member(&disk, &plan, &path("snapshot"), true, 0).unwrap_err();
+        assert!(failure.text.contains(".snap"), "{failure:?}");
+        assert!(!plan.wal_dir.exists());
+        let db = Db::open(&disk, &plan.snap_dir().join("db"), Options::default()).unwrap();
+        assert_eq!(
+            schema::consistent_index(&db.snapshot()).unwrap().0,
+            types::LogIndex(1)
+        );
     }
 
     #[test]

@@ -278,8 +278,8 @@ impl Driver {
         };
         self.log
             .info("taking a backup without compression, because not every member is known to accept it")
-            .list("older-or-opted-out", &names(Some(Format::V1)))
-            .list("unreachable", &names(None))
+            .list("older-or-opted-out", names(Some(Format::V1)))
+            .list("unreachable", names(None))
             .emit();
     }
 

@@ -5,5 +5,5 @@ type: application
 # Both versions follow the workspace's version in Cargo.toml.
 version: 1.0.0
 appVersion: 1.0.0
-kubeVersion: ">=1.25.0-0"
+kubeVersion: ">=1.27.0-0"
 keywords: [etcd, key-value, raft]

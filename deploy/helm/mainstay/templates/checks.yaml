@@ -56,6 +56,11 @@
     {{- fail (printf "Set tls.peer.enabled=%t, as in the running cluster. Members with and without TLS can't reach each other." $hasPeerTls) }}
   {{- end }}
   {{- if hasPrefix "etcd-" (dig "metadata" "labels" "helm.sh/chart" "" .) }}
+    {{- with regexFind ":3\\.[0-9]+\\.[0-9]+" $container.image | trimPrefix ":" }}
+      {{- if semverCompare "<3.5.12" . }}
+        {{- fail (printf "The release runs etcd %s. Upgrade it to 3.5.12 or later before you migrate." .) }}
+      {{- end }}
+    {{- end }}
     {{- if contains "prestop.sh" (toJson $container.lifecycle) }}
       {{- fail "Bitnami's pods remove their member from the cluster when they stop. First upgrade the release with Bitnami's chart and removeMemberOnContainerTermination=false, as docs/guides/bitnami.md describes." }}
     {{- end }}

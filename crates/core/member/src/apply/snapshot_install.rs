@@ -207,6 +207,10 @@ impl ApplyStage {
         self.shared.tokens.revoke(None);
         self.publish_replaced(&snapshot, router);
         self.versions.check_at(self.now);
+        // The snapshot may cover the entry that publishes this member, and then we would never see that entry applied.
+        if !self.readiness.has_caught_up {
+            self.publish_attributes(router);
+        }
         Ok(())
     }
 

@@ -7,6 +7,7 @@
 //! area.
 
 mod auth;
+mod auto_cluster;
 mod backup;
 mod defrag;
 mod history;
@@ -65,6 +66,7 @@ const GROUPS: &[(&str, &[Mutant])] = &[
     ("defrag", defrag::MUTANTS),
     ("backup", backup::MUTANTS),
     ("recovery", recovery::MUTANTS),
+    ("auto-cluster", auto_cluster::MUTANTS),
     ("locks", locks::MUTANTS),
     ("overload", overload::MUTANTS),
     ("review", review::MUTANTS),

@@ -25,6 +25,7 @@ const DETERMINISTIC: &[&str] = &[
     "crates/core/",
     "crates/net/http2/",
     "crates/net/tls/",
+    "crates/ops/auto-cluster/",
     "crates/ops/console-values/",
     "crates/ops/usage-stats/",
 ];

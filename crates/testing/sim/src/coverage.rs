@@ -105,6 +105,13 @@ goals {
     WatchersWithoutPermission => "watchers cancelled because their user lost permission",
     RequestIdWraps => "runs in which the clock of request IDs wrapped around",
     RequestIdsExhausted => "runs in which processes reached the end of the request IDs",
+    ClustersFormed => "clusters formed by --auto-cluster",
+    ClustersRestored => "clusters restored by --auto-restore",
+    DisksLostWhileForming => "disks lost before their cluster had a leader",
+    LostDisksReplaced => "members replaced after they had lost their disk",
+    AddressesFollowed => "changed addresses followed",
+    ClustersShrunk => "voters removed because they were dropped from the list",
+    RemovedMembersSetAside => "removed members that set their data aside",
 }
 others {
     ResponsesInPieces => "responses sent in pieces",

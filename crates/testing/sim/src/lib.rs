@@ -18,7 +18,8 @@
 //! - Fault injection: `faults` picks each fault, helped by modules such as `corruption_scenario` and `restart`.
 //! - The expected behaviour: `model`, `auth_model` and `membership_model`, which the `*_checker` modules, `invariants`
 //!   and `final_checks` compare with the members. `linearizability` is an independent second check.
-//! - Extra scenarios: `archiving` for backups, and `locks` for the lock and election services.
+//! - Extra scenarios: `archiving` for backups, `locks` for the lock and election services, and `auto_cluster` for
+//!   members that form and repair their cluster by themselves.
 //! - Reporting: `trace`, `coverage` and `campaign`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -28,6 +29,7 @@ mod archive_checker;
 mod archiving;
 mod auth_checker;
 mod auth_model;
+mod auto_cluster;
 mod backup_target;
 mod bursts;
 mod campaign;

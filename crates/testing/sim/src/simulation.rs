@@ -200,8 +200,10 @@ pub fn run_plan(plan: &Plan) -> Report {
     if sim.violation.is_none() {
         sim.settle_and_check();
     }
-    if let Err(violation) = crate::locks::run(plan, &mut sim.trace) {
-        sim.violation.get_or_insert(violation);
+    for scenario in [crate::locks::run, crate::auto_cluster::run] {
+        if let Err(violation) = scenario(plan, &mut sim.trace) {
+            sim.violation.get_or_insert(violation);
+        }
     }
     let mut counts = std::mem::take(&mut sim.trace.counts);
     counts.insert(Counter::TermsWithLeader, sim.state_checker.elections() as u64);

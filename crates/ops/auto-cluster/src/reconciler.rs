@@ -1,0 +1,484 @@
+//! The state machine of a member with data. On the leader, it brings the membership in line with the list.
+//!
+//! Each round begins with a copy of the membership, questions all peers, and ends with at most one change. Only members
+//! in that copy are ever removed, so a reply can't be older than the member that it is used against. A voter is removed
+//! for just two reasons: an empty disk has taken its place, or the operator has dropped it from the list. Being down is
+//! never enough, however long it lasts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use types::MemberId;
+
+use crate::report::{Answer, List, Member, Report, Running};
+
+/// How long we keep questioning an address that isn't in our list, after the process there has asked us.
+const CALLER_MEMORY: Duration = Duration::from_secs(10);
+/// The maximum number of such addresses.
+const CALLERS_MAX: usize = 32;
+
+/// A cluster admits one learner at a time, so a learner that stays silent for this long has to make way for the next.
+const LEARNER_PATIENCE: Duration = Duration::from_secs(30);
+
+/// A member that is at most this many entries behind has caught up.
+const BEHIND_ENTRIES_MAX: u64 = 1000;
+
+/// What a member remembers between rounds. Times are measured from an arbitrary fixed moment.
+#[derive(Default)]
+pub struct Reconciler {
+    /// The URLs of the processes that have asked us, with the time of their last question.
+    callers: BTreeMap<String, Duration>,
+    silent_since: BTreeMap<MemberId, Duration>,
+    moved: BTreeMap<MemberId, String>,
+}
+
+/// The result of a round of questions.
+pub struct Survey {
+    /// Our own report, taken before any question was sent.
+    pub own: Report,
+    /// The answers, by URL.
+    pub answers: BTreeMap<String, Answer>,
+    /// The members to which we have a raft connection.
+    pub connected: BTreeSet<MemberId>,
+}
+
+/// What the caller has to do after a round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Nothing, because all is as it should be.
+    Idle,
+    /// Nothing yet, for this reason.
+    Wait(String),
+    /// Propose this change. The text describes it for the log.
+    Change(Change, String),
+    /// Stop, because the cluster has removed this member.
+    Leave,
+}
+
+/// A change that the leader makes. Each is harmless if it is repeated or delayed, because IDs are never reused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Adds this learner.
+    Add(Member),
+    /// Makes a learner a voter.
+    Promote(MemberId),
+    /// Stores a new peer URL for a member.
+    Move(MemberId, String),
+    /// Hands the leadership to this voter.
+    TransferLeadership(MemberId),
+    /// Removes a member.
+    Remove(MemberId),
+}
+
+impl Reconciler {
+    /// Takes note of a question, so that the next rounds ask back. This is how we learn of members that our own list
+    /// doesn't have yet.
+    pub fn handle_question(&mut self, asker: &Report, now: Duration) {
+        self.callers.retain(|_, at| now < *at + CALLER_MEMORY);
+        if self.callers.len() < CALLERS_MAX || self.callers.contains_key(&asker.url) {
+            self.callers.insert(asker.url.clone(), now);
+        }
+    }
+
+    /// The URLs to question in the next round.
+    pub fn urls(&self, own: &Report, now: Duration) -> BTreeSet<String> {
+        let members = own.running().into_iter().flat_map(|cluster| &cluster.members);
+        let stored = members.flat_map(|member| &member.peer_urls);
+        let recent = self.callers.iter().filter(|(_, at)| now < **at + CALLER_MEMORY);
+        let all = own.list.values().chain(stored).chain(recent.map(|(url, _)| url));
+        all.filter(|url| **url != own.url).cloned().collect()
+    }
+
+    /// The members that were last found at an address that the membership doesn't have yet. Raft must use these
+    /// addresses, because if most members have moved, it couldn't otherwise reach the quorum needed to store them.
+    pub fn moved(&self) -> &BTreeMap<MemberId, String> {
+        &self.moved
+    }
+
+    /// Ends a round.
+    pub fn next(&mut self, survey: &Survey, now: Duration) -> Step {
+        let Some(own) = survey.own.running() else {
+            return Step::Idle;
+        };
+        let cluster = Cluster::new(survey, own);
+        if cluster.has_removed_us() {
+            return Step::Leave;
+        }
+        self.remember(&cluster, now);
+        match own.leader {
+            MemberId::NONE => Step::Wait(cluster.why_no_leader()),
+            leader if leader == own.id && own.is_ready => self.lead(&cluster, now),
+            _ => Step::Idle,
+        }
+    }
+
+    fn remember(&mut self, cluster: &Cluster<'_>, now: Duration) {
+        let (silent_since, moved) = (
+            std::mem::take(&mut self.silent_since),
+            std::mem::take(&mut self.moved),
+        );
+        for member in &cluster.own.members {
+            if cluster.is_silent(member) {
+                let since = silent_since.get(&member.id).copied().unwrap_or(now);
+                self.silent_since.insert(member.id, since);
+            }
+            let found = cluster.reports.get(&member.id).map(|report| &report.url);
+            if let Some(url) = found
+                .or(moved.get(&member.id))
+                .filter(|url| !member.peer_urls.contains(url))
+            {
+                self.moved.insert(member.id, url.clone());
+            }
+        }
+    }
+
+    /// Makes the first change that is possible. Members that are gone are removed first, because that can only make
+    /// the quorum safer, and members that still run are removed last, when their successors already vote.
+    fn lead(&self, cluster: &Cluster<'_>, now: Duration) -> Step {
+        let members = || cluster.own.members.iter();
+        let newcomers = || cluster.newcomers.iter();
+        let steps = (members().filter_map(|member| cluster.follow(member)))
+            .chain(newcomers().filter_map(|newcomer| cluster.make_way(newcomer)))
+            .chain(
+                members()
+                    .filter(|member| cluster.is_silent(member))
+                    .filter_map(|member| cluster.shrink(member)),
+            )
+            .chain(members().filter_map(|member| cluster.promote(member)))
+            .chain(newcomers().filter_map(|newcomer| self.admit(cluster, newcomer, now)))
+            .chain(
+                members()
+                    .filter(|member| !cluster.is_silent(member))
+                    .filter_map(|member| cluster.shrink(member)),
+            )
+            .chain(cluster.strangers());
+        let mut reasons = Vec::new();
+        for step in steps {
+            match step {
+                Step::Wait(reason) if reasons.contains(&reason) => {}
+                Step::Wait(reason) => reasons.push(reason),
+                step => return step,
+            }
+        }
+        match reasons.is_empty() {
+            true => Step::Idle,
+            false => Step::Wait(reasons.join("; ")),
+        }
+    }
+
+    /// Adds a newcomer as a learner, once nothing is in its way.
+    fn admit(&self, cluster: &Cluster<'_>, newcomer: &Report, now: Duration) -> Option<Step> {
+        if cluster.refusal(newcomer).is_some() || cluster.predecessor(newcomer).is_some() {
+            return None;
+        }
+        let (name, members) = (&newcomer.name, &cluster.own.members);
+        let mut learners = members.iter().filter(|member| member.is_learner);
+        let Some(learner) = learners.find(|learner| !cluster.is_unmanaged(learner)) else {
+            let member = Member {
+                id: newcomer.id(),
+                name: name.clone(),
+                peer_urls: vec![newcomer.url.clone()],
+                is_learner: true,
+                has_started: false,
+            };
+            return Some(Step::Change(
+                Change::Add(member),
+                format!("added {name} as a learner"),
+            ));
+        };
+        Some(match self.silent_since.get(&learner.id) {
+            Some(since) if now >= *since + LEARNER_PATIENCE => Step::Change(
+                Change::Remove(learner.id),
+                format!(
+                    "removed the learner {}, which doesn't respond, to make way for {name}",
+                    label(learner)
+                ),
+            ),
+            _ => Step::Wait(format!("{name} is next, after the learner {}", label(learner))),
+        })
+    }
+}
+
+/// A survey, sorted by who has answered.
+struct Cluster<'a> {
+    survey: &'a Survey,
+    own: &'a Running,
+    /// The reports of the processes that have a member's ID, including our own.
+    reports: BTreeMap<MemberId, &'a Report>,
+    /// The processes without data that are not members yet.
+    newcomers: Vec<&'a Report>,
+}
+
+impl<'a> Cluster<'a> {
+    fn new(survey: &'a Survey, own: &'a Running) -> Cluster<'a> {
+        let (mut reports, mut newcomers) = (BTreeMap::new(), Vec::new());
+        for (url, answer) in &survey.answers {
+            // Trust a process's URL only if asking that URL has led us to it.
+            let Some(report) = answer.report().filter(|report| report.url == *url) else {
+                continue;
+            };
+            let is_member = own.members.iter().any(|member| member.id == report.id());
+            match report.running() {
+                Some(other) if other.cluster_id != own.cluster_id => {}
+                _ if is_member => drop(reports.insert(report.id(), report)),
+                None => newcomers.push(report),
+                Some(_) => {}
+            }
+        }
+        reports.insert(own.id, &survey.own);
+        Cluster {
+            survey,
+            own,
+            reports,
+            newcomers,
+        }
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &'a Member> + use<'a> {
+        self.own.members.iter().filter(|member| !member.is_learner)
+    }
+
+    fn is_majority(&self, voters: usize) -> bool {
+        2 * voters > self.voters().count()
+    }
+
+    fn has_removed_us(&self) -> bool {
+        self.survey.answers.values().any(|answer| match answer {
+            Answer::Reply(reply) => {
+                let cluster_id = reply.report.running().map(|other| other.cluster_id);
+                reply.asker_was_removed && cluster_id == Some(self.own.cluster_id)
+            }
+            _ => false,
+        })
+    }
+
+    fn is_unmanaged(&self, member: &Member) -> bool {
+        let mut answers = member.peer_urls.iter().map(|url| self.survey.answers.get(url));
+        answers.any(|answer| answer == Some(&Answer::Unmanaged))
+    }
+
+    fn is_silent(&self, member: &Member) -> bool {
+        !(self.reports.contains_key(&member.id)
+            || self.survey.connected.contains(&member.id)
+            || self.is_unmanaged(member))
+    }
+
+    /// Whether a member follows us, and has caught up with what we had applied when the round began.
+    fn is_healthy(&self, member: &Member) -> bool {
+        let state = self.reports.get(&member.id).and_then(|report| report.running());
+        state.is_some_and(|state| {
+            state.is_ready
+                && state.leader == self.own.id
+                && state.applied >= self.own.applied.saturating_sub(BEHIND_ENTRIES_MAX)
+        })
+    }
+
+    /// Whether some member once had `name` in its list, and no longer has.
+    fn was_dropped(&self, name: &str) -> bool {
+        let mut states = self.reports.values().filter_map(|report| report.running());
+        states.any(|state| state.dropped.contains(name))
+    }
+
+    /// The list that a majority of the voters have, provided that every voter in that list has it too.
+    fn agreed_list(&self) -> Option<&'a List> {
+        let list_of = |voter: &Member| self.reports.get(&voter.id).map(|report| &report.list);
+        self.voters().filter_map(list_of).find(|list| {
+            let has_it = |voter: &Member| list_of(voter) == Some(*list);
+            self.is_majority(self.voters().filter(|voter| has_it(voter)).count())
+                && self
+                    .voters()
+                    .all(|voter| has_it(voter) || !list.contains_key(&voter.name))
+        })
+    }
+
+    /// Stores the new address of a member that has moved.
+    fn follow(&self, member: &Member) -> Option<Step> {
+        let url = &self.reports.get(&member.id)?.url;
+        let name = label(member);
+        match self
+            .own
+            .members
+            .iter()
+            .find(|other| other.peer_urls.contains(url))
+        {
+            Some(other) if other.id == member.id => None,
+            Some(other) => Some(Step::Wait(format!(
+                "{name} has moved to {url}, which the membership still has for {}",
+                label(other)
+            ))),
+            None => Some(Step::Change(
+                Change::Move(member.id, url.clone()),
+                format!("changed the peer URL of {name} to {url}"),
+            )),
+        }
+    }
+
+    /// Why a newcomer isn't wanted. It is wanted if a member lists it. It is also wanted if its own list merely extends
+    /// ours, so that growing the cluster doesn't have to wait until the old members have been given the new list.
+    fn refusal(&self, newcomer: &Report) -> Option<String> {
+        let Report { name, url, .. } = newcomer;
+        let lists_it = |report: &Report| report.list.get(name) == Some(url);
+        let mut own = self.survey.own.list.iter();
+        let extends_ours = own.all(|(name, url)| newcomer.list.get(name) == Some(url));
+        let is_wanted =
+            self.reports.values().any(|report| lists_it(report)) || extends_ours && !self.was_dropped(name);
+        match (lists_it(newcomer), is_wanted) {
+            (true, true) => None,
+            (true, false) => Some(format!("{name}={url} can join once it is in the members' lists")),
+            (false, _) => Some(format!("{name}={url} is not in its own list")),
+        }
+    }
+
+    /// The member whose name or address the newcomer has.
+    fn predecessor(&self, newcomer: &Report) -> Option<&'a Member> {
+        let mut members = self.own.members.iter();
+        members.find(|member| member.name == newcomer.name || member.peer_urls.contains(&newcomer.url))
+    }
+
+    /// Removes the member whose place an empty disk has taken.
+    fn make_way(&self, newcomer: &Report) -> Option<Step> {
+        if let Some(reason) = self.refusal(newcomer) {
+            return Some(Step::Wait(reason));
+        }
+        let (old, Report { name, url, .. }) = (self.predecessor(newcomer)?, newcomer);
+        let is_listed_elsewhere = old.name != *name && self.survey.own.list.contains_key(&old.name);
+        Some(match self.is_silent(old) && !is_listed_elsewhere {
+            true => Step::Change(
+                Change::Remove(old.id),
+                format!(
+                    "removed {}, because {name} has started in its place without data",
+                    label(old)
+                ),
+            ),
+            false => Step::Wait(format!(
+                "{name}={url} has the name or the address of {}, which may still be running",
+                label(old)
+            )),
+        })
+    }
+
+    fn promote(&self, member: &Member) -> Option<Step> {
+        let report = self.reports.get(&member.id).filter(|_| member.is_learner)?;
+        let name = label(member);
+        Some(match self.refusal(report) {
+            // It was dropped while it was joining, and it would keep all other newcomers waiting.
+            Some(_) if !report.list.contains_key(&report.name) => Step::Change(
+                Change::Remove(member.id),
+                format!("removed the learner {name}, because it is not in its own list"),
+            ),
+            Some(reason) => Step::Wait(reason),
+            None if self.is_healthy(member) => {
+                Step::Change(Change::Promote(member.id), format!("promoted {name} to a voter"))
+            }
+            None => Step::Wait(format!("the learner {name} is catching up")),
+        })
+    }
+
+    /// Removes a member that the operator has dropped from the list.
+    fn shrink(&self, member: &Member) -> Option<Step> {
+        let name = label(member);
+        let list = self.agreed_list();
+        if list.unwrap_or(&self.survey.own.list).contains_key(&member.name) {
+            return None;
+        }
+        if !self.was_dropped(&member.name) {
+            return (!member.is_learner).then(|| {
+                Step::Wait(format!(
+                    "{name} is a member, but has never been in the list; add it, or remove it with 'member remove'"
+                ))
+            });
+        }
+        let Some(list) = list else {
+            return Some(Step::Wait(format!(
+                "{name} is removed once a majority of the voters, including all that stay, respond with the new list"
+            )));
+        };
+        let removal = Step::Change(
+            Change::Remove(member.id),
+            format!("removed {name}, because it was dropped from the list"),
+        );
+        if member.is_learner || self.is_silent(member) {
+            return Some(removal);
+        }
+        let healthy = |name: &String| {
+            self.voters()
+                .find(|voter| voter.name == *name && self.is_healthy(voter))
+        };
+        let staying: Option<Vec<&Member>> = list.keys().map(healthy).collect();
+        let others = self
+            .voters()
+            .filter(|voter| voter.id != member.id && self.is_healthy(voter));
+        let keeps_quorum = 2 * others.count() > self.voters().count() - 1;
+        Some(match staying.as_deref() {
+            Some([heir, ..]) if keeps_quorum && member.id == self.own.id => Step::Change(
+                Change::TransferLeadership(heir.id),
+                format!(
+                    "transferred leadership to {}, because {name} is leaving",
+                    heir.name
+                ),
+            ),
+            Some([_, ..]) if keeps_quorum => removal,
+            _ => Step::Wait(format!(
+                "{name} is removed once all members that stay are healthy voters"
+            )),
+        })
+    }
+
+    /// Points out listed addresses at which a member of a different cluster runs. We never touch such a member's data.
+    fn strangers(&self) -> impl Iterator<Item = Step> {
+        self.survey.own.list.iter().filter_map(|(name, url)| {
+            let other = self.survey.answers.get(url)?.report()?.running()?;
+            (other.cluster_id != self.own.cluster_id).then(|| {
+                Step::Wait(format!(
+                    "{name} has the data of another cluster, {:x}; if you don't need that data, empty its data directory",
+                    other.cluster_id
+                ))
+            })
+        })
+    }
+
+    fn why_no_leader(&self) -> String {
+        let is_lost = |voter: &&Member| {
+            let mut replaced = self
+                .newcomers
+                .iter()
+                .filter_map(|newcomer| self.predecessor(newcomer));
+            replaced.any(|old| old.id == voter.id) && self.is_silent(voter)
+        };
+        let lost: Vec<String> = self.voters().filter(is_lost).map(label).collect();
+        if !lost.is_empty() && !self.is_majority(self.voters().count() - lost.len()) {
+            return format!(
+                "the cluster has lost its quorum, because the data of {} is gone; bring those disks back, or run \
+                 'mainstay recover' on {}",
+                lost.join(" and "),
+                self.survey.own.name
+            );
+        }
+        let silent: Vec<String> = self
+            .voters()
+            .filter(|voter| self.is_silent(voter))
+            .map(label)
+            .collect();
+        let silent = (!silent.is_empty()).then(|| format!("{} can't be reached", silent.join(" and ")));
+        let strangers = self.strangers().filter_map(|step| match step {
+            Step::Wait(reason) => Some(reason),
+            _ => None,
+        });
+        let all: Vec<String> = ["there is no leader".to_owned()]
+            .into_iter()
+            .chain(silent)
+            .chain(strangers)
+            .collect();
+        all.join("; ")
+    }
+}
+
+fn label(member: &Member) -> String {
+    match member.name.as_str() {
+        "" => format!("{:x}", member.id),
+        name => name.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

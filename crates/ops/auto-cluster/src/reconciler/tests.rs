@@ -1,0 +1,89 @@
+//! The leader's next step in situations that an operator can create by mistake.
+
+use super::*;
+use crate::report::{Empty, Reply, State};
+
+/// Decides the next step of the leader `a`, twice and a minute apart, and returns the second result as text.
+///
+/// `members` has a letter for each voter, or a capital letter for a learner. Each word of `processes` is a process that
+/// responds, written as `name:list`, followed by `-names` for the names that it has dropped, or by `!` if it is empty.
+fn next(members: &str, processes: &str) -> String {
+    let url = |name: char| format!("http://{name}:1");
+    let members = members.chars().map(|letter| Member {
+        id: MemberId(letter.to_ascii_lowercase().into()),
+        name: letter.to_lowercase().to_string(),
+        peer_urls: vec![url(letter.to_ascii_lowercase())],
+        is_learner: letter.is_uppercase(),
+        has_started: true,
+    });
+    let mut reports = processes.split(' ').map(|word| {
+        let name = word.chars().next().unwrap();
+        let rest = word[2..].trim_end_matches('!');
+        let (list, dropped) = rest.split_once('-').unwrap_or((rest, ""));
+        Report {
+            name: name.to_string(),
+            url: url(name),
+            list: list.chars().map(|name| (name.to_string(), url(name))).collect(),
+            note: String::new(),
+            state: match word.ends_with('!') {
+                true => State::Empty(Empty {
+                    ticket: MemberId(1000 + u64::from(name)),
+                    must_join: false,
+                    target: None,
+                }),
+                false => State::Running(Running {
+                    id: MemberId(name.into()),
+                    leader: MemberId('a'.into()),
+                    is_ready: true,
+                    members: members.clone().collect(),
+                    dropped: dropped.chars().map(String::from).collect(),
+                    ..Running::default()
+                }),
+            },
+        }
+    });
+    let answer = |report: Report| {
+        let reply = Reply {
+            report,
+            asker_was_removed: false,
+        };
+        (reply.report.url.clone(), Answer::Reply(Box::new(reply)))
+    };
+    let survey = Survey {
+        own: reports.next().unwrap(),
+        answers: reports.map(answer).collect(),
+        connected: BTreeSet::new(),
+    };
+    let mut reconciler = Reconciler::default();
+    reconciler.next(&survey, Duration::ZERO);
+    format!("{:?}", reconciler.next(&survey, Duration::from_secs(60)))
+}
+
+#[test]
+fn the_leader_changes_only_what_the_operator_has_asked_for() {
+    #[rustfmt::skip]
+    let table = [
+        ("abc", "a:abc b:abc", "Idle"),
+        ("abc", "a:abc b:abc c:abc!", "removed c, because c has started in its place"),
+        ("ab", "a:abc b:abc c:abc!", "added c"),
+        ("abC", "a:abc b:abc c:abc", "promoted c"),
+        // Growing needs no new list on the old members, unless the name was dropped or the list is a foreign one.
+        ("abc", "a:abc b:abc c:abc d:abcd!", "added d"),
+        ("abc", "a:abc b:abc-d c:abc d:abcd!", "can join once it is in the members' lists"),
+        ("abc", "a:abc b:abc c:abc d:axd!", "can join once it is in the members' lists"),
+        ("abC", "a:abcd b:abcd d:abcd!", "removed the learner c, which doesn't respond"),
+        ("abC", "a:ab b:ab", "Idle"),
+        // Shrinking needs a name that was dropped, a majority, and all members that stay.
+        ("abcde", "a:abc-de b:abc c:abc", "removed d"),
+        ("abcde", "a:abcde b:bcd-ae c:bcd d:bcd", "removed e"),
+        ("abcd", "a:abc b:abc c:abc", "has never been in the list"),
+        ("abc", "a:a-bc b:abc c:abc", "once a majority"),
+        ("abcde", "a:abcd-e b:abcd c:abcd e:abcd", "including all that stay"),
+        ("abc", "a:b-ac b:b c:b", "transferred leadership to b"),
+        ("abc", "a:abd-c b:abd c:abd", "once all members that stay are healthy voters"),
+    ];
+    for (members, processes, wanted) in table {
+        let found = next(members, processes);
+        assert!(found.contains(wanted), "{members} {processes}: {found}");
+    }
+}

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 use types::Revision;
 
 use crate::archive::Archive;
+use crate::catalog::State;
 use crate::error::Error;
+use crate::location::Location;
 
 const RECORD_BYTES_MAX: u64 = 16 << 10;
 const SUCCESSORS_MAX: usize = 1000;
@@ -22,6 +24,39 @@ pub struct Successor {
     pub peer_urls: Vec<String>,
     /// Its first revision.
     pub revision: Revision,
+}
+
+impl Location {
+    /// The IDs of the clusters that have backups and haven't been superseded. Every recovery creates a new cluster ID,
+    /// so a target may hold a whole line of clusters, of which this returns the last one that has made a backup.
+    pub fn latest_clusters(&self) -> Result<Vec<u64>, Error> {
+        let archive = |cluster_id| Archive {
+            location: self.clone(),
+            cluster_id,
+        };
+        let mut with_backups = Vec::new();
+        for id in self.clusters()? {
+            // A damaged backup counts, because skipping its cluster would silently select older data.
+            let entries = archive(id).inventory()?.catalog.entries;
+            if entries
+                .iter()
+                .any(|entry| !matches!(entry.state, State::Unfinished))
+            {
+                with_backups.push(id);
+            }
+        }
+        let mut latest = Vec::new();
+        for &id in &with_backups {
+            let successors = archive(id).successors()?;
+            if !successors
+                .iter()
+                .any(|successor| with_backups.contains(&successor.cluster_id))
+            {
+                latest.push(id);
+            }
+        }
+        Ok(latest)
+    }
 }
 
 impl Archive {

@@ -95,7 +95,17 @@ struct Backups<'a> {
 impl Backups<'_> {
     fn open(context: &Context) -> Result<Backups<'_>, Failure> {
         let location = location(context)?;
-        let cluster_id = choose_cluster(context, &location)?;
+        let is_ambiguous = context.parsed.text(CLUSTER_ID.name).is_empty() && location.clusters()?.len() > 1;
+        let latest = is_ambiguous.then(|| location.latest_clusters()).transpose()?;
+        let cluster_id = match latest.as_deref() {
+            Some(&[id]) => {
+                note!(
+                    "This is the latest cluster in the target, {id:016x}. --cluster-id selects another one."
+                );
+                id
+            }
+            _ => choose_cluster(context, &location)?,
+        };
         let archive = Archive { location, cluster_id };
         let inventory = archive.inventory()?;
         if let Some(entry) = inventory

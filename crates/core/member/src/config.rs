@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use api::auth::{NoSecrets, Secrets};
 use api::version::ReleaseLine;
+use types::MemberId;
 
 /// One member of `--initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +93,9 @@ pub struct Config {
     /// With `--initial-cluster-state=existing`, the cluster ID and members that the running cluster has reported.
     /// Ignored if this member already has a WAL.
     pub join: Option<Join>,
+    /// With `--auto-cluster`, which of the members in `join` this one is. If `new_cluster` is also set, those members
+    /// are forming the cluster. Ignored if this member already has a WAL.
+    pub assigned_id: Option<MemberId>,
     /// `--strict-reconfig-check`.
     pub strict_reconfig_check: bool,
     /// `--max-learners`.
@@ -218,6 +222,7 @@ impl Default for Config {
             txn_ops_max: 128,
             advertised_urls_match: false,
             join: None,
+            assigned_id: None,
             strict_reconfig_check: true,
             learners_max: 1,
             compaction_batch_limit: 1_000,

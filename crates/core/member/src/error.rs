@@ -39,6 +39,9 @@ pub enum Error {
     /// written. The text says why, and what to do.
     #[error("{0}")]
     Refused(String),
+    /// The cluster has removed this member. Nothing was written. The text says what to do.
+    #[error("{0}")]
+    Removed(String),
     /// The cluster runs a newer release than this member emulates. Nothing was written.
     #[error(
         "{}: invalid downgrade; server version is lower than determined cluster version \

@@ -95,6 +95,7 @@ pub async fn connect(
     let (first_read, answered) = oneshot::channel();
     let io = report_first_read(opened.io, first_read);
     let failed = |error: &io::Error| match tls {
+        _ if error.kind() == io::ErrorKind::ConnectionRefused => DialError::Temporary(error.to_string()),
         Some(tls) => tls_failure(&opened.authority, error, tls),
         // `PlainReader` returns `InvalidData` when the server sends a TLS alert. Such a server will never accept a
         // plain-text connection, so retrying is pointless.
@@ -325,9 +326,15 @@ impl AsyncRead for FirstRead {
             return Poll::Ready(read);
         };
         let ended = || io::Error::from(io::ErrorKind::ConnectionAborted);
-        let result = read.and_then(|()| match buf.filled().len() > start {
-            true => Ok(()),
-            false => Err(ended()),
+        let result = read.and_then(|()| match &buf.filled()[start..] {
+            [] => Err(ended()),
+            // An HTTP/2 GOAWAY frame in place of the server's settings. A member that waits for its cluster sends one,
+            // with the reason as the debug data (RFC 9113, section 6.8).
+            [_, _, _, 7, rest @ ..] if rest.len() > 13 => {
+                let reason = String::from_utf8_lossy(&rest[13..]).replace(char::is_control, " ");
+                Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
+            }
+            _ => Ok(()),
         });
         let is_ok = result.is_ok();
         // The detailed error goes to `reporter`, and our caller gets a generic error. That is enough, because no call

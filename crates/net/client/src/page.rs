@@ -13,6 +13,9 @@ use tokio::sync::oneshot;
 use crate::dial::{refusal, report_first_read};
 use crate::{BoxFuture, Config, Error, Io, open};
 
+/// How a server without data begins its explanation of why it serves no requests.
+pub const WAITING: &str = "this member has no data, and is waiting for its cluster";
+
 /// The maximum size of a response body.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
@@ -47,6 +50,12 @@ impl Page {
     /// Whether the status is 200.
     pub fn is_ok(&self) -> bool {
         self.status == StatusCode::OK
+    }
+
+    /// Whether the page comes from a server without data, which waits for its cluster with `--auto-cluster`.
+    pub fn is_from_waiting_server(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE && self.body.starts_with(WAITING)
+            || self.body.contains("\nmainstay_auto_cluster_waiting 1")
     }
 }
 

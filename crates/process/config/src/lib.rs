@@ -10,6 +10,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod auto_cluster;
 mod backup;
 mod console;
 mod discovery;
@@ -36,6 +37,7 @@ use std::time::Duration;
 use api::version::ReleaseLine;
 
 pub use api::url::{Scheme, Url};
+pub use auto_cluster::AutoCluster;
 pub use backup::Backup;
 pub use console::{ConsoleMode, ConsoleSettings};
 pub use discovery::Discovery;
@@ -74,6 +76,8 @@ pub struct Config {
     pub initial_cluster_token: String,
     pub discovery: Discovery,
     pub join: Join,
+    /// `--auto-cluster` or `--auto-cluster-file`, and the flags that belong to them.
+    pub auto_cluster: Option<AutoCluster>,
     pub discovery_srv: String,
     pub discovery_srv_name: String,
     pub strict_reconfig_check: bool,
@@ -114,6 +118,7 @@ pub struct Config {
     pub auth_token: String,
     pub bcrypt_cost: u64,
     pub auth_token_ttl: u64,
+    pub root_password_file: String,
     pub cors: Vec<String>,
     pub host_whitelist: Vec<String>,
     pub auto_shrink: bool,
@@ -380,8 +385,12 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
         }
     }
     flags::set_replacements(&mut given, notices);
-    resolve::resolve(&given, from_file, sources.default_host, notices)
-        .map(|config| Loaded::Run(Box::new(config)))
+    let auto_cluster = auto_cluster::fill_in(&mut given, sources, notices)?;
+    let config = resolve::resolve(&given, from_file, sources.default_host, notices)?;
+    Ok(Loaded::Run(Box::new(Config {
+        auto_cluster,
+        ..config
+    })))
 }
 
 /// The error for an argument that is not a flag.

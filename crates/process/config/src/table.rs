@@ -298,12 +298,16 @@ const MEMBER: [Flag; 30] = section("Member", [
 ]);
 
 #[rustfmt::skip]
-const CLUSTERING: [Flag; 33] = section("Clustering", [
+const CLUSTERING: [Flag; 37] = section("Clustering", [
     ("initial-advertise-peer-urls", URLS, "http://localhost:2380", USED, "URLs that other members use to reach this member."),
     ("initial-cluster", TEXT, "default=http://localhost:2380", USED, "All members of a new cluster with their peer URLs, as name=url,name=url."),
     ("initial-cluster-state", Kind::OneOf(&["new", "existing"]), "new", USED, "Whether a member without data starts a cluster (new) or joins one (existing)."),
     ("initial-cluster-token", TEXT, "etcd-cluster", USED, "Token from which a new cluster's ID is derived. Use a different token for each cluster, so that they can't be confused."),
     ("advertise-client-urls", URLS, "http://localhost:2379", USED, "URLs that clients use to reach this member."),
+    ("auto-cluster", TEXT, "", USED, "The members that the cluster should have, as name=url,name=url with their peer URLs. With the same list, members form the cluster, replace a lost disk, follow a changed address, and grow or shrink the cluster."),
+    ("auto-cluster-file", TEXT, "", USED, "File with the list for --auto-cluster. Changes to the file take effect without a restart."),
+    ("auto-restore", BOOL, "false", USED, "With --auto-cluster, restore the cluster from --backup-target if every member has lost its data."),
+    ("auto-restore-key-file", TEXT, "", USED, "File with the private key that --auto-restore needs for encrypted backups."),
     ("join", URLS, "", USED, "Client URLs of a running cluster. If this member has no data, it adds itself to that cluster and never starts a new one."),
     ("join-replaces", TEXT, "", USED, "Name or ID of a lost member to remove before joining. Not needed if the lost member had the same peer URL."),
     ("join-cacert", TEXT, "", USED, "CA certificates that verify the cluster for --join. The default is --trusted-ca-file, or else --peer-trusted-ca-file."),
@@ -335,7 +339,7 @@ const CLUSTERING: [Flag; 33] = section("Clustering", [
 ]);
 
 #[rustfmt::skip]
-const SECURITY: [Flag; 31] = section("Security", [
+const SECURITY: [Flag; 32] = section("Security", [
     ("cert-file", TEXT, "", USED, "TLS certificate that this member presents to clients."),
     ("key-file", TEXT, "", USED, "Private key for --cert-file."),
     ("client-cert-auth", BOOL, "false", USED, "Require clients to present a certificate signed by --trusted-ca-file (mTLS)."),
@@ -366,6 +370,7 @@ const SECURITY: [Flag; 31] = section("Security", [
     ("auth-token", TEXT, "simple", USED, "Kind of token that users get when they log in: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m."),
     ("bcrypt-cost", UINT, "10", USED, "Cost factor for hashing passwords with bcrypt, from 4 to 31. Higher values make logins slower."),
     ("auth-token-ttl", UINT, "300", USED, "How long a simple token stays valid after its last use, in seconds."),
+    ("root-password-file", TEXT, "", USED, "If authentication is off, create the user root with the password in this file, and turn authentication on before serving clients. An existing password is never changed."),
     ("force-new-cluster-bump-amount", UINT, "0", USED, "With --force-new-cluster, raise the revision by this amount and mark all older revisions as compacted."),
 ]);
 
@@ -426,7 +431,7 @@ const FEATURES: [Flag; 19] = section("Features", [
 ]);
 
 #[rustfmt::skip]
-const BACKUPS: [Flag; 9] = section("Backups", [
+const BACKUPS: [Flag; 11] = section("Backups", [
     ("backup-target", TEXT, "", USED, "Turn on backups, and store them at file:///path, s3://bucket/prefix, gs://bucket/prefix or az://account/container/prefix."),
     ("backup-interval", TEXT, "6h", USED, "Time between full backups."),
     ("backup-log-interval", TEXT, "1m", USED, "Start uploading each change to the log archive within this time. 0 turns off the log archive, and with it point-in-time recovery."),
@@ -435,6 +440,8 @@ const BACKUPS: [Flag; 9] = section("Backups", [
     ("backup-keep", TEXT, "daily=14", USED, "Older backups to keep as well. For example, daily=14 keeps one for each of 14 days. Takes hourly=N, daily=N, weekly=N, monthly=N, yearly=N or none."),
     ("backup-prune", BOOL, "true", USED, "Delete expired backups automatically."),
     ("backup-encrypt-to", TEXT, "", USED, "Encrypt backups for these age public keys (age1...), or for the keys listed in this file."),
+    ("backup-compress", BOOL, "true", USED, "Compress backups with zstd once all members can read them. With false, the whole cluster keeps the format of Mainstay 1.0.0."),
+    ("backup-rate-limit", TEXT, "0", USED, "Maximum bytes per second for uploading a full backup and reading it back, such as 20MiB. 0 means no limit. The log archive is never limited."),
     ("backup-work-dir", TEXT, "", USED, "Directory for the temporary copy of the data during a backup. The default is the data directory."),
 ]);
 
@@ -457,7 +464,14 @@ const IGNORED: [Flag; 15] = section("", [
     ("test.outputdir", Kind::Nothing, "", FlagSupport::Ignored, ""),
 ]);
 
-const LEN: usize = 30 + 33 + 31 + 17 + CONSOLE.len() + FEATURES.len() + BACKUPS.len() + 15;
+const LEN: usize = MEMBER.len()
+    + CLUSTERING.len()
+    + SECURITY.len()
+    + MONITORING.len()
+    + CONSOLE.len()
+    + FEATURES.len()
+    + BACKUPS.len()
+    + IGNORED.len();
 
 /// All flags, in the order of the help text.
 pub static FLAGS: [Flag; LEN] = {

@@ -9,7 +9,8 @@
 //!
 //! Start with `run`, which leads from the command line to the exit code, and `server`, which starts and stops all the
 //! parts. `embedded` is the counterpart of `run` for a server inside another program. If the member has to discover or
-//! join a cluster first, `bootstrap` contacts the other members.
+//! join a cluster first, `bootstrap` contacts the other members. `root_user` can turn authentication on before the
+//! first client is served.
 //!
 //! A client connection arrives in `accept`, and is then served by `grpc` or by `http` (the JSON gateway, health checks
 //! and metrics). Both pass their calls to `front_thread`, which owns the member's frontend, or to `services` for locks
@@ -44,6 +45,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod accept;
+mod auto_cluster;
 mod backups;
 mod bootstrap;
 mod clock;
@@ -58,6 +60,7 @@ mod peer_codec;
 mod peer_kinds;
 mod peers;
 mod process_lookup;
+mod root_user;
 mod run;
 mod server;
 mod services;
@@ -65,6 +68,7 @@ mod services;
 mod tests;
 mod usage_host;
 
+pub use auto_cluster::HelmHook;
 pub use embedded::Embedded;
 pub use process_lookup::listener_on;
 pub use run::run;

@@ -19,6 +19,7 @@ use logging::{Level, Log, Style};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::low_level::emulate_default_handler;
 
+use crate::auto_cluster::{self, Restart};
 use crate::bootstrap::StartError;
 use crate::driver::Event;
 use crate::server::{Server, texts};
@@ -196,6 +197,15 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
         texts(&config.advertise_client_urls),
     );
     let discovery = config.discovery.clone();
+    let auto_settings = config.auto_cluster.clone();
+    let is_listed = || {
+        auto_settings
+            .as_ref()
+            .is_some_and(|settings| auto_cluster::is_listed(&name, settings))
+    };
+    let list_may_change = auto_settings
+        .as_ref()
+        .is_some_and(|settings| !settings.file.is_empty());
     let stop_timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_ms);
     let (sender, events) = channel();
     let started = Arc::new(AtomicBool::new(false));
@@ -205,6 +215,13 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
     }
     let server = match Server::start(config, log.clone(), RealDisk::shared(), sender, events) {
         Ok(server) => server,
+        Err(StartError::Member(member::Error::Removed(_))) if is_listed() || list_may_change => {
+            return auto_cluster::restart(Restart::Removed, log);
+        }
+        Err(StartError::Changed(what)) => {
+            log.info("starting again").text("reason", what).emit();
+            return auto_cluster::restart(Restart::Changed, log);
+        }
         Err(StartError::Descriptors(error)) => {
             log.fatal(&error.to_string())
                 .num("limit", error.limit)
@@ -261,6 +278,9 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
             has_waited = true;
             continue;
         };
+        if matches!(event, Event::Ready | Event::Readable) && server.holds_clients() {
+            continue;
+        }
         is_waiting &= !matches!(event, Event::Ready);
         if has_waited && matches!(event, Event::Ready) {
             has_waited = false;
@@ -286,6 +306,7 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
             }
             Event::Signal(signal) => break signal,
             Event::Fatal(fatal) => return fail(log, &fatal),
+            Event::Stopped if is_listed() => return auto_cluster::restart(Restart::Removed, log),
             Event::Stopped => {
                 log.info("the member has left the cluster; exiting").emit();
                 return ExitCode::SUCCESS;

@@ -26,6 +26,7 @@ use types::MemberId;
 use crate::accept::listen;
 use crate::accept::tls_configs::TlsConfigs;
 use crate::accept::{self, CommandSender, FrontCommand};
+use crate::auto_cluster::{self, Lobby};
 use crate::backups;
 use crate::bootstrap::{self, Once, SelfJoin, StartError, discovery, initial_cluster};
 use crate::clock::{Clock, unix_ms};
@@ -33,6 +34,7 @@ use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, R
 use crate::front_thread::Common;
 use crate::http::wal_failure;
 use crate::metrics::{MeasuredDisk, Metrics};
+use crate::root_user::RootPassword;
 use crate::{peers, usage_host};
 
 /// Pause between attempts to open a data directory that another process has locked.
@@ -51,10 +53,11 @@ pub struct Server {
     client_listeners: Mutex<Vec<Listener>>,
     events: Receiver<Event>,
     /// Keeps the channel of `events` open.
-    _sender: Sender<Event>,
+    sender: Sender<Event>,
     log: Log,
     traces: Option<Exporter>,
     backups: Option<backups::Backups>,
+    auto_cluster: Option<Arc<auto_cluster::Running>>,
     /// The address of each listener, with the port that the kernel has chosen.
     #[cfg(test)]
     pub addresses: Vec<(ListenerKind, String)>,
@@ -75,7 +78,11 @@ impl Server {
     ) -> Result<Server, StartError> {
         let fronts = thread::available_parallelism().map_or(1, usize::from);
         check_directory(&config, &*disk)?;
+        let root_password = RootPassword::read(&config).map_err(StartError::Settings)?;
         let backups = backup::Settings::of(&config)?;
+        if config.auto_cluster.is_some() {
+            auto_cluster::prepare(&config, &disk, &log)?;
+        }
         let is_initialized = announce_directory(&config, &log, &*disk);
         log.info("configuring peer listeners")
             .list("listen-peer-urls", texts(&config.listen_peer_urls))
@@ -139,7 +146,18 @@ impl Server {
                 .for_dialing(server_name, &log)
                 .map_err(StartError::Settings)?,
         );
-        if config.join.is_asked_for() {
+        if let Some(settings) = &config.auto_cluster {
+            let lobby = Lobby {
+                given: &config,
+                settings,
+                backups: backups.as_ref(),
+                disk: &disk,
+                dialer: &dialer,
+                listeners: &listeners,
+                log: &log,
+            };
+            lobby.before_opening(&mut member_config)?;
+        } else if config.join.is_asked_for() {
             let join = SelfJoin {
                 given: &config,
                 disk: &disk,
@@ -165,7 +183,8 @@ impl Server {
             opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
         }
         config.emulated = member_config.line;
-        if is_initialized && config.gates.is_on("InitialCorruptCheck") {
+        if is_initialized && member_config.assigned_id.is_none() && config.gates.is_on("InitialCorruptCheck")
+        {
             bootstrap::before_serving(&opened, &member_config, &dialer, &log)
                 .map_err(StartError::Settings)?;
         }
@@ -174,21 +193,26 @@ impl Server {
                 .error(error)
                 .emit();
         }
-        let is_alone = member_config.initial_cluster.len() == 1 && config.initial_cluster_state == "new";
+        let is_alone = member_config.initial_cluster.len() == 1 && member_config.new_cluster;
         if !is_initialized && is_alone && !config.join.is_asked_for() {
             let _ = metrics.findings.has_founded_cluster.set(());
         }
         let front_parts = std::mem::take(&mut opened.fronts);
         let shared = opened.shared.clone();
+        let auto_cluster = config.auto_cluster.as_ref();
+        let auto_cluster =
+            auto_cluster.map(|settings| auto_cluster::Running::open(&config, settings, &disk, &shared));
+        let auto_cluster = auto_cluster.transpose()?;
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
+        let peer_kinds = crate::peer_kinds::PeerKinds::default();
         // Start backups before the driver, because the driver purges old WAL segments. The log archive must first have
         // a chance to protect the segments that it hasn't uploaded yet.
         let backups = backups.map(|settings| {
             backups::start(
                 settings,
-                backups::Source::new(&shared, &views, &dialer, &disk, &member_config),
+                backups::Source::new(&shared, &views, &dialer, &disk, &member_config, &peer_kinds),
                 &log,
             )
         });
@@ -200,6 +224,7 @@ impl Server {
                 clock,
                 log: log.clone(),
                 metrics: metrics.clone(),
+                peer_kinds,
                 timeline: (config.console.mode != config::ConsoleMode::Off).then(Arc::default),
                 warning_apply_duration: config.warning_apply_duration,
                 events: sender.clone(),
@@ -242,6 +267,7 @@ impl Server {
             console: Default::default(),
             console_pools: Default::default(),
             dialer: dialer.clone(),
+            auto_cluster: auto_cluster.clone(),
             config,
             shared,
             views,
@@ -268,10 +294,11 @@ impl Server {
             fronts: Arc::new(commands),
             client_listeners: Mutex::new(client_listeners),
             events,
-            _sender: sender,
+            sender,
             log,
             traces,
             backups,
+            auto_cluster,
             #[cfg(test)]
             addresses,
             #[cfg(test)]
@@ -286,6 +313,20 @@ impl Server {
         }
         let front = server.fronts.first().expect("there is at least one front thread");
         peers::start(&server.driver, peer_options, dialer, front, peer_listeners)?;
+        if let Some(password) = root_password {
+            let _ = front.send(FrontCommand::EnableAuth(password));
+        }
+        if let Some(running) = &server.auto_cluster {
+            let front = front.clone();
+            running.start(auto_cluster::Parts {
+                driver: server.driver.clone(),
+                submit: Box::new(move |request, result| {
+                    drop(front.send(FrontCommand::OwnRequest(request, result)))
+                }),
+                events: server.sender.clone(),
+                log: server.log.clone(),
+            })?;
+        }
         // Serve metrics right away, so that monitoring can reach a member that is still waiting for a quorum.
         server.open(metrics_listeners);
         Ok(server)
@@ -295,6 +336,13 @@ impl Server {
         if let Some(first) = self.fronts.first() {
             let _ = first.send(FrontCommand::Accept(listeners, self.fronts.clone()));
         }
+    }
+
+    /// Whether the caller has to ignore that the member is ready. [`Event::Ready`] is sent again when the wait ends.
+    pub fn holds_clients(&self) -> bool {
+        self.auto_cluster
+            .as_ref()
+            .is_some_and(|running| running.holds_clients())
     }
 
     /// Starts accepting client connections.
@@ -357,6 +405,7 @@ impl Server {
         let shared = self.driver.shared();
         wal_failure(shared).unwrap_or(match shared.raft_status.leader() {
             MemberId::NONE => "there is no leader",
+            _ if self.holds_clients() => "no second member has a copy of the restored data yet",
             _ => "its name and URLs are not committed yet",
         })
     }

@@ -24,6 +24,28 @@ use crate::shared::{self, ClusterInfo};
 /// A member counts as healthy after it has been connected for this long (etcd: server.go, HealthInterval).
 const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A membership change that the member's own process asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reconfiguration {
+    /// Adds a learner. Unlike a client, the caller chooses its ID.
+    AddLearner {
+        /// The new member's ID.
+        id: MemberId,
+        /// Its name.
+        name: String,
+        /// Its peer URLs.
+        peer_urls: Vec<String>,
+    },
+    /// Promotes a learner. Only the leader accepts this.
+    Promote(MemberId),
+    /// Replaces a member's peer URLs.
+    Update(MemberId, Vec<String>),
+    /// Transfers leadership to a voter. Only the leader accepts this.
+    TransferLeadership(MemberId),
+    /// Removes a member.
+    Remove(MemberId),
+}
+
 /// A promotion whose result is not known yet.
 #[derive(Clone, Debug)]
 pub(super) struct Promotion {
@@ -96,6 +118,36 @@ impl Frontend {
             ..ConfChange::default()
         };
         Ok(self.propose_change(token, change, WaitFor::Done, context))
+    }
+
+    pub(super) fn reconfigure(&mut self, token: Token, wanted: Reconfiguration, context: &Context) -> Answer {
+        match wanted {
+            // A learner can't endanger the quorum, so we skip the health check that etcd's API makes.
+            Reconfiguration::AddLearner { id, name, peer_urls } => {
+                let request = MemberAddRequest {
+                    peer_ur_ls: peer_urls,
+                    is_learner: true,
+                };
+                let member = state_machine::Member {
+                    id,
+                    name,
+                    peer_urls: self::peer_urls(&request)?,
+                    is_learner: true,
+                    ..state_machine::Member::default()
+                };
+                let change = change(ConfChangeType::ConfChangeAddLearnerNode, &member, false);
+                Ok(self.propose_change(token, change, WaitFor::Done, context))
+            }
+            Reconfiguration::Promote(id) => Ok(self.promote(token, id, Origin::Peer, context)),
+            Reconfiguration::Update(MemberId(id), peer_ur_ls) => {
+                let request = MemberUpdateRequest { id, peer_ur_ls };
+                self.member_update(token, request.encode_to_vec().into(), context)
+            }
+            Reconfiguration::TransferLeadership(id) => self.move_leader(token, id, context),
+            Reconfiguration::Remove(MemberId(id)) => {
+                self.member_remove(token, MemberRemoveRequest { id }.encode_to_vec().into(), context)
+            }
+        }
     }
 
     /// Refuses a membership change that could leave the cluster without a quorum. Clients get the error at once, even

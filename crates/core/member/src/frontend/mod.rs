@@ -67,6 +67,7 @@ use crate::shared::Shared;
 pub use crate::message::{ApplyRequest, FrontendEvent, LeaderRequest, LeaseInfo, Origin, RaftRequest};
 pub use identity::Credentials;
 pub use jobs::{FrontendJob, FrontendJobDone};
+pub use member_calls::Reconfiguration;
 pub use peer_calls::PeerRequest;
 pub use pieces::{Delivery, StreamedResponse};
 pub use validate::is_read_only;

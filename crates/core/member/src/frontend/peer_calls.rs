@@ -12,10 +12,11 @@ use types::{LeaseId, Revision};
 
 use super::identity::Identity;
 use super::linearizable::Read;
+use super::member_calls::Reconfiguration;
 use super::{ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Origin, Outcome, Token, WaitFor};
 
-/// A request of another member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A request that doesn't come from a client, but from another member or from this member's own process.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerRequest {
     /// A client request that the other member has forwarded because it believes this member is the leader. The response
     /// is a `LeaseKeepAliveResponse`, `LeaseTimeToLiveResponse` or `MemberPromoteResponse`.
@@ -27,6 +28,9 @@ pub enum PeerRequest {
     },
     /// Asks whether a downgrade is in progress. The response is `true` or `false`.
     DowngradeEnabled,
+    /// A change that `--auto-cluster` has decided on. It needs no credentials, so it must never be built from input
+    /// that came over the network.
+    Reconfigure(Reconfiguration),
 }
 
 impl Frontend {
@@ -44,6 +48,11 @@ impl Frontend {
             PeerRequest::HashKv { revision } => {
                 return self
                     .hash_kv(token, revision, context)
+                    .unwrap_or_else(|status| Outcome::Done(Err(status)));
+            }
+            PeerRequest::Reconfigure(change) => {
+                return self
+                    .reconfigure(token, change, context)
                     .unwrap_or_else(|status| Outcome::Done(Err(status)));
             }
             PeerRequest::DowngradeEnabled => {

@@ -5,18 +5,19 @@
 //! entry after it, as 3.5 and 3.6 do.
 //!
 //! Some 3.5 releases left data files whose members disagree with the raft configuration. Raft wins in that case, and
-//! the data file is repaired to match the newest snapshot record plus the membership changes after it.
+//! the data file is repaired to match the newest snapshot record plus the membership changes after it. The same
+//! goes for the members' names and URLs, which releases before 3.5.20 never updated in the data file.
 
 use std::collections::BTreeSet;
 
 use api::raftpb;
-use api::version::ReleaseLine;
+use api::version::{ReleaseLine, Version};
 use bbolt::Db;
 use bytes::Bytes;
 use disk::Disk;
 use mvcc::schema;
 use prost::Message;
-use state_machine::{ChangeContext, Membership, MembershipRepair};
+use state_machine::{ChangeContext, Committed, EntryKind, Member, Membership, MembershipRepair};
 use types::{LogIndex, MemberId, Term};
 use wal::{HardState, SnapshotRecord, snapfile};
 
@@ -39,6 +40,10 @@ pub(super) struct KnownMembers {
     pub(super) repair: MembershipRepair,
     /// Raft's voters and learners as of the WAL's snapshot record, or `None` if the files don't record them.
     at_start: Option<(BTreeSet<MemberId>, BTreeSet<MemberId>)>,
+    /// The members and the cluster version in the data file.
+    stored: (Vec<Member>, Option<Version>),
+    /// The members as of the WAL's snapshot record, according to the snapshot file. `None` if that file is missing.
+    recorded: Option<Membership>,
     /// The former members.
     removed: BTreeSet<MemberId>,
 }
@@ -79,6 +84,14 @@ pub(super) fn read_members(
         seed: None,
         repair: MembershipRepair::default(),
         at_start,
+        stored: (
+            members.into_iter().map(Member::from_row).collect(),
+            schema::cluster_version(&rows).map_err(damaged)?,
+        ),
+        recorded: match snapshot {
+            Some((_, parsed)) => Some(parsed.membership),
+            None => (start.index == LogIndex::ZERO).then(Membership::default),
+        },
         removed: removed.into_iter().collect(),
     })
 }
@@ -155,6 +168,8 @@ fn from_snapshot(
         conf_state,
         repair: MembershipRepair::default(),
         at_start: None,
+        stored: Default::default(),
+        recorded: None,
         removed: seed.removed.clone(),
         seed: Some(seed),
     })
@@ -218,7 +233,7 @@ fn changed(
 impl KnownMembers {
     /// Compares the data file's members with the raft configuration at the same index, and corrects them where they
     /// differ. `entries` are the entries after the snapshot record.
-    pub(super) fn repair(&mut self, entries: &[wal::Entry]) {
+    pub(super) fn repair(&mut self, entries: &[wal::Entry], config: &Config) {
         let Some((voters, learners)) = self.at_start.take() else {
             return;
         };
@@ -240,6 +255,20 @@ impl KnownMembers {
             ids.retain(|id| !repair.zombies.contains(id));
         }
         self.removed.extend(&repair.zombies);
+        if let Some(recorded) = self.recorded.take() {
+            let committed = entries[..applied].iter().map(|entry| Committed {
+                index: entry.index,
+                term: entry.term,
+                kind: match entry.kind {
+                    wal::EntryKind::ConfChange => EntryKind::ConfChange,
+                    _ => EntryKind::Normal,
+                },
+                data: entry.data.clone(),
+            });
+            let (members, version) = &self.stored;
+            repair.outdated =
+                MembershipRepair::find_outdated(members, *version, recorded, committed, config.learners_max);
+        }
         self.repair = repair;
     }
 
@@ -283,9 +312,15 @@ impl KnownMembers {
     ) -> Result<(), Error> {
         let (voters, learners) = self.after(entries);
         let known = voters.contains(&member_id) || learners.contains(&member_id);
-        let joins = !self.was_removed(member_id, entries) && self.joins(entries, start);
+        let was_removed = self.was_removed(member_id, entries);
+        let joins = !was_removed && self.joins(entries, start);
         if !(known || joins) {
-            return Err(Error::Refused(format!(
+            let error = if was_removed {
+                Error::Removed
+            } else {
+                Error::Refused
+            };
+            return Err(error(format!(
                 "{}: member {member_id:x} of the WAL is not a member of the cluster in {}: \
                  it was removed, or the files belong to different members; \
                  to add it again, move its data away and start it with --join",

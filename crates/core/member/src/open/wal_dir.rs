@@ -67,6 +67,15 @@ pub(super) fn plan_new(config: &Config) -> Result<NewMember, Error> {
             config.wal_dir().display()
         )));
     }
+    if let (Some(join), Some(member_id)) = (&config.join, config.assigned_id) {
+        let mut first = join.members.clone();
+        first.sort_by_key(|member| member.id);
+        return Ok(NewMember {
+            cluster_id: join.cluster_id,
+            member_id,
+            first: if config.new_cluster { first } else { Vec::new() },
+        });
+    }
     if let Some(join) = &config.join {
         return plan_join(config, join);
     }
@@ -289,7 +298,7 @@ pub(super) fn open(
         && crate::history::has_revisions(&rows).map_err(damaged)?;
     let is_foreign = is_restored_alone
         || applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
-    known.repair(&seen);
+    known.repair(&seen, config);
     // `--force-new-cluster` normally skips the following checks. We still run them if the data file is behind the WAL's
     // newest snapshot record, because the file might then belong to another cluster.
     if !config.force_new_cluster || start != *newest {
@@ -406,7 +415,11 @@ fn drop_own_removals(member_id: MemberId, entries: &mut [wal::Entry], committed:
     for (position, entry) in entries.iter_mut().enumerate().rev() {
         if entry.index > committed && membership::removes(entry, member_id) {
             entry.kind = wal::EntryKind::Normal;
-            entry.data = Bytes::new();
+            entry.data = match state_machine::published_attributes(&entry.data) {
+                // Make a copy, so that the entry doesn't keep the whole read buffer alive.
+                Some(_) => Bytes::copy_from_slice(&entry.data),
+                None => Bytes::new(),
+            };
             first = position;
         }
     }
@@ -452,7 +465,8 @@ impl End {
     }
 }
 
-/// Reads the WAL from `start` without modifying it, ignoring a torn tail. The data of normal entries is dropped.
+/// Reads the WAL from `start` without modifying it, ignoring a torn tail. The data of normal entries is dropped,
+/// unless they publish a member's name and URLs.
 pub(super) fn read_wal(
     disk: &dyn Disk,
     config: &Config,
@@ -523,7 +537,11 @@ pub(super) fn read_wal(
             if state_machine::is_v2_write(&entry.data) {
                 v2_writes.push((entry.index, entry.term));
             }
-            entry.data = Bytes::new();
+            entry.data = match state_machine::published_attributes(&entry.data) {
+                // Make a copy, so that the entry doesn't keep the whole read buffer alive.
+                Some(_) => Bytes::copy_from_slice(&entry.data),
+                None => Bytes::new(),
+            };
         }
         entries.push(entry);
     }

@@ -85,6 +85,18 @@ impl Directories {
         self.exists(&self.wal_dir().join(EXCHANGE_MARKER))
     }
 
+    /// Whether the unfinished exchange, if there is one, was committed with the name `old`.
+    pub fn is_committed_as(&self, old: &str) -> Result<bool, Error> {
+        let names = || self.names(&self.wal_dir().join(EXCHANGE_MARKER));
+        Ok(self.is_committed()? && names()?.iter().any(|name| name.starts_with(old)))
+    }
+
+    /// Deletes the old files of a finished exchange that was committed with the name `old`.
+    pub fn delete_old(&self, old: &str) -> Result<(), Error> {
+        let mut dirs = [self.data.join(old)].into_iter().chain(self.next_to_wal(old));
+        dirs.try_for_each(|dir| self.disk.remove_dir_all(&dir).map_err(Error::at(&dir)))
+    }
+
     /// Commits to swapping the member's files for the staged files, which must already be durable. The old files will
     /// be moved to a directory named `old`.
     ///

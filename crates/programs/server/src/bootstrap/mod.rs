@@ -53,6 +53,9 @@ pub enum StartError {
     /// The discovery service refused the member.
     #[error("{0}")]
     Discovery(String),
+    /// Something has changed while the server was waiting for its cluster, so the process has to start again.
+    #[error("{0}")]
+    Changed(&'static str),
     /// The data directory could not be opened. The text says what to do.
     #[error(transparent)]
     Member(#[from] member::Error),
@@ -129,7 +132,7 @@ pub fn resume_join(config: &mut Config, given: &config::Config, dialer: &Dialer)
 }
 
 /// Makes a new member emulate the etcd release that its cluster runs, unless `--emulated-version` is given.
-fn adopt_release_line(config: &mut Config, given: &config::Config, version: Version) {
+pub fn adopt_release_line(config: &mut Config, given: &config::Config, version: Version) {
     if !given.emulated_is_given && version > MIN_CLUSTER_VERSION {
         config.line = ReleaseLine::of(version);
     }

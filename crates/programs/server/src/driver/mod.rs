@@ -26,6 +26,7 @@ mod timer;
 mod worker_parker;
 mod yielding;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -40,6 +41,7 @@ use member::{
 };
 use mutex::lock;
 use rafthttp::Transport;
+use types::MemberId;
 
 pub use mailbox::{FromMember, Mailbox};
 use peer_queue_budget::PeerQueueBudget;
@@ -104,6 +106,8 @@ pub struct Driver {
     transport: OnceLock<Transport>,
     /// The membership that was last passed to the transport.
     transport_cluster: Mutex<Option<Arc<ClusterInfo>>>,
+    /// Peer URLs that take precedence over those in the membership. Lock this after `transport_cluster`.
+    moved_members: Mutex<BTreeMap<MemberId, String>>,
     /// Lets jobs and callbacks reach the driver later without keeping it alive.
     myself: Weak<Driver>,
 }
@@ -114,6 +118,8 @@ pub struct DriverOptions {
     pub clock: Clock,
     pub log: Log,
     pub metrics: Arc<Metrics>,
+    /// Shared with the backup threads, which start before the driver.
+    pub peer_kinds: crate::peer_kinds::PeerKinds,
     /// `None` with `--console=off`.
     pub timeline: Option<Arc<usage_stats::Timeline>>,
     /// `--warning-apply-duration`.
@@ -148,6 +154,7 @@ impl Driver {
             apply: Stage::empty(),
             backend: Stage::empty(),
             workers: WorkerParker::default(),
+            peer_kinds: options.peer_kinds.clone(),
             options,
             fronts: mailboxes,
             apply_wake: timer::Alarm::off(),
@@ -156,12 +163,12 @@ impl Driver {
             timer: OnceLock::new(),
             announced: AtomicBool::new(false),
             announced_readable: AtomicBool::new(false),
-            peer_kinds: Default::default(),
             closed: AtomicBool::new(false),
             shared: opened.shared.clone(),
             peer_queue_budget: PeerQueueBudget::default(),
             transport: OnceLock::new(),
             transport_cluster: Mutex::default(),
+            moved_members: Mutex::default(),
             myself: myself.clone(),
         });
         opened.start(driver.options.clock.now(), &*driver);
@@ -215,9 +222,20 @@ impl Driver {
         if known.as_ref().is_some_and(is_same) {
             return;
         }
-        let members = cluster.members.iter();
-        transport.set_members(members.map(|member| (member.id, &member.peer_urls[..])));
+        let moved = lock(&self.moved_members);
+        transport.set_members(cluster.members.iter().map(|member| {
+            let urls = moved.get(&member.id).map(std::slice::from_ref);
+            (member.id, urls.unwrap_or(&member.peer_urls))
+        }));
         *known = Some(cluster);
+    }
+
+    /// Makes the transport reach these members at new addresses, which the membership doesn't have yet.
+    pub fn set_moved_members(&self, moved: BTreeMap<MemberId, String>) {
+        if std::mem::replace(&mut *lock(&self.moved_members), moved.clone()) != moved {
+            *lock(&self.transport_cluster) = None;
+            self.update_transport_members();
+        }
     }
 
     /// Starts a graceful shutdown. `Event::Stopped` is sent when it is complete.

@@ -92,6 +92,8 @@ pub struct Common {
     pub console_pools: [LazyPool; 4],
     /// Connects to the peer URLs of other members.
     pub dialer: rafthttp::Dialer,
+    /// `None` unless `--auto-cluster` is given.
+    pub auto_cluster: Option<Arc<crate::auto_cluster::Running>>,
 }
 
 struct OpenCall {

@@ -39,7 +39,13 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
     let path = request.path.as_str();
     let response = match path {
         "/version" => only("GET", &request, || {
-            typed(JSON, version_text(&front.common.shared)).with(crate::peer_kinds::LOCK_RULES_HEADER, "1")
+            let backup_format = backup::Settings::format(&front.common.config) as u64;
+            typed(JSON, version_text(&front.common.shared))
+                .with(crate::peer_kinds::LOCK_RULES_HEADER, "1")
+                .with(
+                    crate::peer_kinds::BACKUP_FORMAT_HEADER,
+                    &backup_format.to_string(),
+                )
         }),
         "/members" => only("GET", &request, || {
             typed(
@@ -53,6 +59,10 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
         "/leases" | "/leases/internal" => match lease(&front, &request).await {
             Some(response) => response,
             None => return,
+        },
+        crate::auto_cluster::PATH => match &front.common.auto_cluster {
+            Some(running) => running.respond(&request.body),
+            None => HttpResponse::error(404, "404 page not found"),
         },
         _ if path.starts_with(PROMOTE) => promote(&front, &request).await.with_cluster(&front),
         _ => super::console_page::report(&front, &request)

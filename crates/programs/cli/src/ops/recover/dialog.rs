@@ -405,15 +405,21 @@ impl Recovery<'_> {
             "  2. On each other machine, old or new:          mainstay recover --join {url}"
         ));
         self.show("     Then run the commands that it prints, which start that member and make it join.");
+        if self.config.auto_cluster.is_some() {
+            self.show("     A member that has no data needs no command, and joins as soon as it runs.");
+        }
         self.show("  3. Check the result:                           mainstay doctor");
         self.show("Clients: watches end with \"compacted\", and must read again. Restart clients that hold a lock or a lease.");
         advice.iter().for_each(|text| self.show(text));
         if self.config.backup.is_some() {
-            self.show(format!("Backups: commands now need --cluster-id={cluster_id:016x}. Those of the old cluster are no longer pruned."));
+            self.show(format!("Backups: new ones go to the folder {cluster_id:016x}. Those of the old cluster are no longer pruned."));
         }
     }
 
     pub(super) fn show_join_steps(&self, url: &str) {
+        if self.config.auto_cluster.is_some() {
+            return self.show(format!("Start this member:  {}", self.installation.start()));
+        }
         if let Some(start) = self.installation.start_with("join", url) {
             return self.show(format!("Start this member:  {start}"));
         }

@@ -207,7 +207,13 @@ impl Recovery<'_> {
         let page = within(self.context.timeout(), async {
             Ok(page::fetch(config, path).await?)
         });
-        page.await.map_err(|failure| Response::Unclear(failure.text))
+        match page.await {
+            // It can stay up during the recovery, because it has no data, and will simply join the new cluster.
+            Ok(page) if page.is_from_waiting_server() => Err(Response::None(
+                "it has no data, and waits for its cluster".to_owned(),
+            )),
+            page => page.map_err(|failure| Response::Unclear(failure.text)),
+        }
     }
 }
 

@@ -1,0 +1,392 @@
+//! Where a server without data waits until its [`Newcomer`] lets it start.
+//!
+//! No member exists yet, so a small HTTP server stands in on all listeners. It replies to the other members' questions,
+//! and tells probes and people why the server isn't ready.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use auto_cluster::{Action, Empty, Newcomer, Start, Target};
+use client::page::WAITING;
+use config::AutoCluster;
+use disk::{Disk, Lock, Open};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use listener::{Listener, ListenerKind, ListenerSocket, Protocol, handshake};
+use logging::Log;
+use member::Join;
+use mutex::lock;
+use rafthttp::{Dialer, HttpResponse};
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::{LocalSet, spawn_local};
+use types::MemberId;
+
+use super::record::Record;
+use super::{ListWatcher, Reasons, directories, restore, wire};
+use crate::bootstrap::{self, StartError};
+
+/// The pause between two rounds of questions.
+const PAUSE: Duration = Duration::from_millis(250);
+/// The additional pause after a look at the backup target, which may be charged by the request.
+const TARGET_PAUSE: Duration = Duration::from_secs(1);
+/// The additional pause after a restore has failed.
+const RESTORE_PAUSE: Duration = Duration::from_secs(15);
+/// How far systemd's start timeout is extended after each round.
+const START_EXTENSION: Duration = Duration::from_secs(120);
+
+/// How long a connection to the stand-in server may last, and how many each listener may have.
+const CONNECTION_MAX: Duration = Duration::from_secs(5);
+const CONNECTIONS_MAX: usize = 128;
+const HEAD_BYTES_MAX: usize = 16 << 10;
+
+const METRICS: &str = "\
+# HELP etcd_server_has_leader Whether or not a leader exists. 1 is existence, 0 is not.
+# TYPE etcd_server_has_leader gauge
+etcd_server_has_leader 0
+# HELP mainstay_auto_cluster_waiting 1 while a member without data waits to join or form its cluster.
+# TYPE mainstay_auto_cluster_waiting gauge
+mainstay_auto_cluster_waiting 1
+";
+
+/// The parts of a starting server that the wait needs.
+pub struct Lobby<'a> {
+    pub given: &'a config::Config,
+    pub settings: &'a AutoCluster,
+    pub backups: Option<&'a backup::Settings>,
+    pub disk: &'a Arc<dyn Disk>,
+    pub dialer: &'a Dialer,
+    /// The server's listeners. They are already bound, but nothing else accepts connections on them yet.
+    pub listeners: &'a [Listener],
+    pub log: &'a Log,
+}
+
+/// The state that the stand-in server shares with the waiting thread.
+struct Waiting {
+    newcomer: Mutex<Newcomer>,
+    since: Instant,
+}
+
+impl Waiting {
+    fn reason(&self) -> String {
+        format!("{WAITING}: {}", lock(&self.newcomer).note())
+    }
+}
+
+impl Lobby<'_> {
+    /// Takes the place of [`bootstrap::before_opening`]. Returns at once if the member has a WAL. Otherwise it blocks
+    /// for as long as it takes, and then stores in `config` how the member has to start.
+    ///
+    /// # Errors
+    /// If the data directory is unusable, or a fixed list doesn't have this member.
+    pub fn before_opening(&self, config: &mut member::Config) -> Result<(), StartError> {
+        config.new_cluster = false;
+        let must_join = wal::awaits_join(&**self.disk, &config.wal_dir());
+        // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
+        if config.force_new_cluster
+            || !must_join && wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true)
+        {
+            return Ok(());
+        }
+        if self.settings.file.is_empty() && !self.settings.list.contains_key(&config.name) {
+            return Err(StartError::Settings(format!(
+                "--auto-cluster has no member called {:?}; add it to the list, or set --name to one of the listed names",
+                config.name
+            )));
+        }
+        member::check_empty(self.disk, config, self.log)?;
+        let own = Empty {
+            ticket: match Record::read(&**self.disk, &config.data_dir).ticket {
+                Some((name, ticket)) if name == config.name => ticket,
+                _ => self.draw_ticket()?,
+            },
+            must_join,
+            target: self.backups.map(|backups| Target {
+                url: backups.location.url.clone(),
+                backups: None,
+            }),
+        };
+        let (name, url) = (config.name.clone(), self.settings.url.clone());
+        let waiting = Arc::new(Waiting {
+            newcomer: Mutex::new(Newcomer::new(name, url, own, self.settings.restore)),
+            since: Instant::now(),
+        });
+        self.log
+            .info("this member has no data, and is asking the other members whether they have any")
+            .emit();
+        let (stop, stopped) = oneshot::channel();
+        let stand_in = self.start_stand_in(&waiting, stopped)?;
+        let start = self.wait(&waiting, config);
+        drop(stop);
+        let _ = stand_in.join();
+        config.assigned_id = Some(lock(&waiting.newcomer).ticket());
+        match start? {
+            Some(start) => self.configure(start, config),
+            None if self.given.emulated_is_given => {}
+            None => config.line = member::release_line(self.disk, &config.data_dir)?.unwrap_or(config.line),
+        }
+        Ok(())
+    }
+
+    /// Runs rounds until the member may start. Returns `None` if it has restored its files from a backup.
+    fn wait(&self, waiting: &Waiting, config: &member::Config) -> Result<Option<Start>, StartError> {
+        let (mut list, mut reasons) = (ListWatcher::new(self.settings), Reasons::new());
+        let newcomer = || lock(&waiting.newcomer);
+        let data_file = self.lock_data_file(config)?;
+        loop {
+            let list = list.poll(self.log);
+            if list
+                .get(&self.given.name)
+                .is_some_and(|url| *url != self.settings.url)
+            {
+                return Err(StartError::Changed("the list has a new peer URL for this member"));
+            }
+            // A volume may be mounted late, and then we must stop saying that we have no data.
+            if !data_file.is_at(&config.db_path()).unwrap_or(false) {
+                return Err(StartError::Changed("the data directory has been replaced"));
+            }
+            let round = newcomer().begin_round(list);
+            thread::scope(|scope| {
+                for (name, url) in &round.peers {
+                    let (number, question) = (round.number, wire::question(&round.report));
+                    // A question whose thread can't be started stays unanswered, which makes the newcomer wait.
+                    let _ = thread::Builder::new().spawn_scoped(scope, move || {
+                        let answer = wire::answer(bootstrap::send(self.dialer, url, question));
+                        newcomer().handle_answer(number, name, answer);
+                    });
+                }
+            });
+            let (mut action, mut pause) = (newcomer().end_round(waiting.since.elapsed()), PAUSE);
+            if let (Action::CheckBackups, Some(backups)) = (&action, self.backups) {
+                let found = restore::look(&backups.location);
+                action = newcomer().handle_backups(found);
+                pause += TARGET_PAUSE;
+            }
+            match (action, self.backups) {
+                (Action::Start(start), _) => return Ok(Some(start)),
+                (Action::DrawTicket, _) => {
+                    let ticket = self.draw_ticket()?;
+                    newcomer().set_ticket(ticket);
+                }
+                (Action::Restore, Some(backups)) => {
+                    if let Some(staged) = self.restore(waiting, backups) {
+                        drop(data_file);
+                        return staged
+                            .install(&directories(self.given, self.disk), self.log)
+                            .map(|()| None);
+                    }
+                    pause += RESTORE_PAUSE;
+                }
+                _ => {}
+            }
+            let reason = newcomer().note().to_owned();
+            logging::notify_systemd_status(&format!("waiting: {reason}"), Some(START_EXTENSION));
+            reasons.report(WAITING, &reason, self.log);
+            thread::sleep(pause);
+        }
+    }
+
+    /// Locks the empty data file, which tells `mainstay recover` and other servers that the directory is in use.
+    fn lock_data_file(&self, config: &member::Config) -> Result<Arc<dyn disk::File>, StartError> {
+        let path = config.db_path();
+        let file = self.disk.open(&path, Open::Write);
+        match file.and_then(|file| Ok(file.try_lock(Lock::Exclusive)?.then_some(file))) {
+            Ok(Some(file)) => Ok(file),
+            Ok(None) => Err(member::Error::Locked { path }.into()),
+            Err(error) => Err(StartError::Settings(format!(
+                "cannot lock {}: {error}",
+                path.display()
+            ))),
+        }
+    }
+
+    /// Restores the cluster to the staging directories. If that fails, it reports the reason and returns `None`.
+    fn restore(&self, waiting: &Waiting, backups: &backup::Settings) -> Option<restore::Staged> {
+        let newcomer = || lock(&waiting.newcomer);
+        let (reasons, step) = (RefCell::new(Reasons::new()), Cell::new(("", 0)));
+        let progress = |what: &'static str, bytes: u64, total: u64| {
+            let before = Some(step.get())
+                .filter(|(last, _)| *last == what)
+                .map(|(_, done)| done);
+            let done = before.unwrap_or(0) + bytes;
+            step.set((what, done));
+            let percent = |bytes: u64| (bytes * 100 / total.max(1)).min(100);
+            if before.map(percent) != Some(percent(done)) {
+                let note = format!("restoring the backups: {what}, {} %", percent(done));
+                logging::notify_systemd_status(&note, Some(START_EXTENSION));
+                reasons.borrow_mut().report(WAITING, &note, self.log);
+                newcomer().set_note(note);
+            }
+        };
+        let member = state_machine::Member {
+            id: newcomer().ticket(),
+            name: self.given.name.clone(),
+            peer_urls: vec![self.settings.url.clone()],
+            ..state_machine::Member::default()
+        };
+        let dirs = directories(self.given, self.disk);
+        match restore::stage(backups, self.settings, &dirs, &member, &progress) {
+            Ok(staged) => Some(staged),
+            Err(error) => {
+                let _ = dirs.discard();
+                self.log
+                    .error("cannot restore the cluster from its backups")
+                    .error(&error)
+                    .emit();
+                newcomer().set_note(format!(
+                    "the restore has failed, and will be tried again: {error}"
+                ));
+                None
+            }
+        }
+    }
+
+    /// Draws a ticket and stores it. If it weren't stored, members that all restarted right after the founder had
+    /// formed the cluster would no longer belong to it.
+    fn draw_ticket(&self) -> Result<MemberId, StartError> {
+        let ticket = MemberId(RandomState::new().hash_one(&self.given.name).max(1));
+        let mut record = Record::read(&**self.disk, &self.given.data_dir);
+        record.ticket = Some((self.given.name.clone(), ticket));
+        let written = record.write(&**self.disk, &self.given.data_dir);
+        written.map(|()| ticket).map_err(StartError::Settings)
+    }
+
+    fn configure(&self, start: Start, config: &mut member::Config) {
+        let stored = |member: &auto_cluster::Member| state_machine::Member {
+            id: member.id,
+            name: member.name.clone(),
+            peer_urls: member.peer_urls.clone(),
+            is_learner: member.is_learner,
+            ..state_machine::Member::default()
+        };
+        let (members, version, text) = match &start {
+            Start::Found { members, version } => (members, version.as_ref(), "forming a new cluster"),
+            Start::Join(cluster) => (&cluster.members, Some(&cluster.version), "joining the cluster"),
+        };
+        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+        self.log.info(text).list("members", names).emit();
+        if let Some(version) = version.and_then(|version| version.parse().ok()) {
+            bootstrap::adopt_release_line(config, self.given, version);
+        }
+        config.new_cluster = matches!(start, Start::Found { .. });
+        config.join = Some(Join {
+            cluster_id: match &start {
+                Start::Found { .. } => state_machine::cluster_id(members.iter().map(|member| member.id)),
+                Start::Join(cluster) => cluster.cluster_id,
+            },
+            members: members.iter().map(stored).collect(),
+        });
+    }
+
+    /// Starts the stand-in server, which runs until the sender of `stopped` is dropped.
+    fn start_stand_in(
+        &self,
+        waiting: &Arc<Waiting>,
+        stopped: oneshot::Receiver<()>,
+    ) -> io::Result<thread::JoinHandle<()>> {
+        let listeners: Vec<Listener> = self.listeners.iter().map(duplicate).collect::<io::Result<_>>()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let (waiting, log) = (waiting.clone(), self.log.clone());
+        thread::Builder::new().name("lobby".into()).spawn(move || {
+            LocalSet::new().block_on(&runtime, async {
+                for listener in listeners {
+                    spawn_local(accept(listener, waiting.clone(), log.clone()));
+                }
+                let _ = stopped.await;
+            });
+            runtime.shutdown_background();
+        })
+    }
+}
+
+fn duplicate(listener: &Listener) -> io::Result<Listener> {
+    Ok(Listener {
+        kind: listener.kind,
+        address: listener.address.clone(),
+        tls: listener.tls.clone(),
+        limit: listener.limit.clone(),
+        socket: match &listener.socket {
+            ListenerSocket::Tcp(socket) => ListenerSocket::Tcp(socket.try_clone()?),
+            ListenerSocket::Unix(socket) => ListenerSocket::Unix(socket.try_clone()?),
+        },
+    })
+}
+
+/// Serves one HTTP/1 request on each connection. A gRPC client is disconnected at once, so it tries another member.
+async fn accept(listener: Listener, waiting: Arc<Waiting>, log: Log) {
+    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    listener::accept_all(&log, listener, |incoming, acceptor| {
+        let Ok(permit) = room.clone().try_acquire_owned() else {
+            return;
+        };
+        let (waiting, log, kind, tls) = (waiting.clone(), log.clone(), acceptor.kind, acceptor.tls.clone());
+        spawn_local(tokio::time::timeout(CONNECTION_MAX, async move {
+            let _permit = permit;
+            let mut socket = handshake::admit(&log, incoming.register().ok()?, tls.as_deref()).await?;
+            if let Protocol::Http2 = socket.detect_protocol().await.ok()? {
+                socket.write_all(&go_away(&waiting.reason())).await.ok()?;
+                socket.shutdown().await.ok()?;
+                // Closing a socket with unread input would reset the connection, and the reason could get lost.
+                return tokio::io::copy(&mut socket, &mut tokio::io::sink())
+                    .await
+                    .ok()
+                    .map(drop);
+            }
+            let handler =
+                service_fn(async |request| Ok::<_, Infallible>(respond(&waiting, kind, request).await));
+            let mut server = http1::Builder::new();
+            server.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
+            server.serve_connection(TokioIo::new(socket), handler).await.ok()
+        }));
+    })
+    .await;
+}
+
+/// An HTTP/2 GOAWAY frame with the error code REFUSED_STREAM and `reason` as its debug data (RFC 9113, section 6.8).
+fn go_away(reason: &str) -> Vec<u8> {
+    let reason = &reason.as_bytes()[..reason.len().min(HEAD_BYTES_MAX / 2)];
+    let length = (8 + reason.len() as u32).to_be_bytes();
+    [&length[1..], &[7, 0], &[0; 8], &7u32.to_be_bytes(), reason].concat()
+}
+
+async fn respond(waiting: &Waiting, kind: ListenerKind, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    let reason = waiting.reason();
+    let answer = match (kind, request.uri().path()) {
+        (ListenerKind::Peer, wire::PATH) => {
+            let body = Limited::new(request.into_body(), wire::REPORT_BYTES_MAX)
+                .collect()
+                .await;
+            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
+            wire::respond(&body, |asker| {
+                lock(&waiting.newcomer).reply(asker, waiting.since.elapsed())
+            })
+        }
+        (ListenerKind::Peer, _) => HttpResponse::error(503, &reason),
+        // Restarting the process wouldn't end the wait, so a liveness probe must succeed.
+        (_, "/livez") => HttpResponse::error(200, "ok"),
+        (_, "/metrics") => HttpResponse::error(200, METRICS.trim_end()),
+        (_, "/health") => HttpResponse::error(
+            503,
+            &serde_json::json!({"health": "false", "reason": reason}).to_string(),
+        ),
+        _ => HttpResponse::error(503, &reason),
+    };
+    let mut response = Response::builder().status(answer.status);
+    for (name, value) in answer.headers {
+        response = response.header(name, value);
+    }
+    response
+        .body(Full::new(answer.body))
+        .expect("the status and the headers are constants")
+}

@@ -1,0 +1,195 @@
+//! Runs `--auto-cluster`: the sockets, files and threads around the state machines of the `auto-cluster` crate.
+//!
+//! A server without a WAL waits in the `lobby` until it may start, which can involve a `restore` from the backups. Once
+//! the member runs, `running` keeps the membership in line with the list. `record` is the little that has to survive a
+//! restart, and `wire` carries the questions.
+//!
+//! A member that was removed but is still listed has to join again with an empty disk. It gets there by executing its
+//! own program anew, which is the one certain way to release all of its files and threads.
+
+mod helm_hook;
+mod lobby;
+mod record;
+mod restore;
+mod running;
+mod wire;
+
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use auto_cluster::List;
+use config::{AutoCluster, Config};
+use disk::Disk;
+use logging::Log;
+use recovery::Directories;
+
+use crate::bootstrap::StartError;
+pub use helm_hook::HelmHook;
+pub use lobby::Lobby;
+pub use running::{Parts, Running};
+pub use wire::PATH;
+
+/// Tells the process after [`restart`] that its member was removed. The value is the process ID, which `exec` keeps.
+const REMOVED_VARIABLE: &str = "MAINSTAY_MEMBER_WAS_REMOVED";
+
+/// The directory in the data directory that receives the files of a removed member.
+const REMOVED: &str = "removed-member";
+
+/// The minimum time between two log lines about waiting, if the reason has changed and if it hasn't.
+const REPORT_PAUSE: Duration = Duration::from_secs(2);
+const REPEAT_PAUSE: Duration = Duration::from_secs(60);
+
+/// Gets the data directory ready, before anything else looks at it. This finishes a change of files that a crash has
+/// interrupted, and sets the files of a removed member aside.
+///
+/// # Errors
+/// If the files cannot be moved. Nothing is lost, and the next start tries again.
+pub fn prepare(config: &Config, disk: &Arc<dyn Disk>, log: &Log) -> Result<(), StartError> {
+    let dirs = directories(config, disk);
+    let run = || {
+        if dirs.is_committed_as(REMOVED)? || dirs.is_committed_as(restore::REPLACED)? {
+            dirs.finish()?;
+        } else if std::env::var(REMOVED_VARIABLE) == Ok(std::process::id().to_string()) {
+            // Keep only the newest copy, so that repeated removals can't fill the disk.
+            dirs.delete_old(REMOVED)?;
+            dirs.prepare()?;
+            dirs.stage_join()?;
+            dirs.commit(REMOVED)?;
+            let old = dirs.finish()?;
+            log.warn("this member was removed from the cluster, so it has set its data aside to join again")
+                .list(
+                    "old-data",
+                    old.iter()
+                        .map(|dir| dir.display().to_string())
+                        .collect::<Vec<_>>(),
+                )
+                .emit();
+        }
+        Ok(())
+    };
+    run().map_err(|error: recovery::Error| StartError::Settings(error.to_string()))
+}
+
+/// Whether the list currently has this member.
+pub fn is_listed(name: &str, settings: &AutoCluster) -> bool {
+    read_list(settings)
+        .as_ref()
+        .unwrap_or(&settings.list)
+        .contains_key(name)
+}
+
+/// Why the process starts again.
+pub enum Restart {
+    /// The member was removed, and the next process has to set its data aside.
+    Removed,
+    /// The address or the data directory of a server without data has changed.
+    Changed,
+}
+
+/// Replaces this process with a new one that has the same settings. Returns only if that fails.
+pub fn restart(why: Restart, log: &Log) -> ExitCode {
+    log.flush();
+    let mut args = std::env::args_os();
+    // The link in /proc still works after a package upgrade has replaced the file, but `ps` would show it as "exe".
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    command.arg0(args.next().unwrap_or_default()).args(args);
+    match why {
+        Restart::Removed => command.env(REMOVED_VARIABLE, std::process::id().to_string()),
+        Restart::Changed => command.env_remove(REMOVED_VARIABLE),
+    };
+    log.fatal("cannot restart this process")
+        .error(command.exec())
+        .emit();
+    ExitCode::FAILURE
+}
+
+fn directories(config: &Config, disk: &Arc<dyn Disk>) -> Directories {
+    Directories {
+        disk: disk.clone(),
+        data: config.data_dir.clone(),
+        wal: config.wal_dir.clone(),
+    }
+}
+
+fn read_list(settings: &AutoCluster) -> Result<List, String> {
+    match settings.file.as_str() {
+        "" => Ok(settings.list.clone()),
+        path => AutoCluster::parse_list(&std::fs::read_to_string(path).map_err(|error| error.to_string())?),
+    }
+}
+
+/// Follows the changes of `--auto-cluster-file`.
+struct ListWatcher {
+    settings: AutoCluster,
+    list: List,
+    /// What the previous look found.
+    last: Result<List, String>,
+}
+
+impl ListWatcher {
+    fn new(settings: &AutoCluster) -> ListWatcher {
+        ListWatcher {
+            settings: settings.clone(),
+            list: settings.list.clone(),
+            last: Ok(settings.list.clone()),
+        }
+    }
+
+    /// Returns the current list. A change only counts when two looks in a row have found it, because a file that is
+    /// half written would look like a shorter list. An invalid file leaves the previous list in force.
+    fn poll(&mut self, log: &Log) -> List {
+        let found = read_list(&self.settings);
+        match &found {
+            Ok(list) if found == self.last && *list != self.list => {
+                self.list = list.clone();
+                log.info("the list of members has changed")
+                    .list("members", list.keys().cloned().collect::<Vec<_>>())
+                    .emit();
+            }
+            Err(error) if found != self.last => {
+                log.warn("cannot use --auto-cluster-file, so the previous list stays in force")
+                    .text("path", &self.settings.file)
+                    .error(config::without_credentials(error))
+                    .emit();
+            }
+            _ => {}
+        }
+        self.last = found;
+        self.list.clone()
+    }
+}
+
+/// Logs why we are waiting, without repeating it too often.
+struct Reasons {
+    last: String,
+    at: Instant,
+}
+
+impl Reasons {
+    fn new() -> Reasons {
+        Reasons {
+            last: String::new(),
+            at: Instant::now(),
+        }
+    }
+
+    /// Call this when there is nothing to wait for. A wait that ends within [`REPORT_PAUSE`] is never logged.
+    fn clear(&mut self) {
+        *self = Reasons::new();
+    }
+
+    fn report(&mut self, text: &str, reason: &str, log: &Log) {
+        let pause = if reason == self.last {
+            REPEAT_PAUSE
+        } else {
+            REPORT_PAUSE
+        };
+        if self.at.elapsed() >= pause {
+            log.warn(text).text("reason", reason).emit();
+            (self.last, self.at) = (reason.to_owned(), Instant::now());
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Follows clusters that run with `--auto-cluster` through their life, without a single membership command.
+
+use std::fs;
+
+use conformance::cluster::Cluster;
+use conformance::{Harness, Program, Stop, eventually, page};
+use serde_json::Value;
+
+/// Makes the cluster read its list from a file, and elect its leaders quickly.
+fn configure(cluster: &mut Cluster<'_>, listed: &[usize]) {
+    let file = cluster.members[0].dir.join("list");
+    cluster
+        .flags
+        .push(format!("--auto-cluster-file={}", file.display()));
+    cluster
+        .flags
+        .extend(["--heartbeat-interval=50", "--election-timeout=500"].map(str::to_owned));
+    set_list(cluster, listed);
+}
+
+fn set_list(cluster: &Cluster<'_>, listed: &[usize]) {
+    let list = cluster.initial(listed).replace("--initial-cluster=", "");
+    fs::write(cluster.members[0].dir.join("list"), list).unwrap();
+}
+
+/// Waits until exactly the listed members vote, at their current addresses and under the IDs that they now have.
+fn wait_for_voters(cluster: &Cluster<'_>, listed: &[usize]) {
+    eventually(&format!("the voters are {listed:?}"), || {
+        let (_, text) = cluster.try_ctl(listed[0], &["member", "list"], "");
+        let is_voter = |&at: &usize| {
+            let id = cluster
+                .status(at)
+                .and_then(|status| status["header"]["member_id"].as_u64());
+            let (peer, client) = (cluster.peer(at), cluster.endpoint(at));
+            id.is_some_and(|id| text.contains(&format!("{id:x}, started, m{at}, {peer}, {client}, false")))
+        };
+        (text.lines().count() == listed.len() && listed.iter().all(is_voter)).then_some(())
+    });
+}
+
+fn wait_for_reason(cluster: &Cluster<'_>, at: usize, words: &str) {
+    let health = || page(cluster.members[at].client_port(), "/health");
+    eventually(&format!("m{at} says {words:?}"), || {
+        health().contains(words).then_some(())
+    });
+}
+
+fn lose_disk(cluster: &mut Cluster<'_>, at: usize) {
+    cluster.stop(at, Stop::Kill);
+    fs::remove_dir_all(cluster.members[at].data()).unwrap();
+}
+
+fn get(cluster: &Cluster<'_>, at: usize, key: &str) -> Value {
+    let output = cluster.ctl_until_success(at, &["get", key, "-w", "json"]);
+    serde_json::from_str(output.lines().next().unwrap()).unwrap()
+}
+
+#[test]
+fn one_list_forms_repairs_shrinks_grows_and_moves_a_cluster() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "auto-life", 3);
+    configure(&mut cluster, &[0, 1, 2]);
+    cluster.spawn(0, &[]);
+    cluster.spawn(1, &[]);
+    wait_for_reason(&cluster, 0, "m2 at");
+    assert!(page(cluster.members[0].client_port(), "/livez").contains("ok"));
+    cluster.spawn(2, &[]);
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    cluster.put(0, "kept");
+
+    let lost = cluster.id(0);
+    lose_disk(&mut cluster, 0);
+    cluster.spawn(0, &[]);
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    assert_ne!(cluster.id(0), lost);
+
+    set_list(&cluster, &[0, 1]);
+    assert!(cluster.server(2).wait().success());
+    set_list(&cluster, &[0, 1, 2]);
+    cluster.spawn(2, &[]);
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    assert!(
+        cluster.members[2]
+            .data()
+            .join("removed-member/member/snap/db")
+            .exists()
+    );
+
+    // With all addresses changed, no quorum is left at the addresses that the membership has.
+    let mut old_members = Vec::new();
+    for at in cluster.all() {
+        cluster.stop(at, Stop::Kill);
+        let moved = cluster.members[at].with_other_ports();
+        old_members.push(std::mem::replace(&mut cluster.members[at], moved));
+    }
+    set_list(&cluster, &[0, 1, 2]);
+    cluster.start_all();
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    let kept = get(&cluster, 2, "kept");
+    assert_eq!(kept["count"], 1);
+    let cluster_id = kept["header"]["cluster_id"].as_u64();
+
+    for at in [0, 1] {
+        lose_disk(&mut cluster, at);
+    }
+    for at in [0, 1] {
+        cluster.spawn(at, &[]);
+    }
+    wait_for_reason(&cluster, 0, "run 'mainstay recover' on m2");
+    assert!(
+        cluster
+            .try_ctl(0, &["doctor"], "")
+            .1
+            .contains("is waiting for its cluster: m2 has data")
+    );
+
+    // The members without data keep running during the recovery.
+    let cluster_id = format!("{:x}", cluster_id.unwrap());
+    cluster.stop(2, Stop::Kill);
+    let (data, confirm) = (cluster.members[2].data(), format!("--confirm={cluster_id}"));
+    let data = format!("--data-dir={}", data.display());
+    let args = [
+        "recover",
+        &confirm,
+        "--gone=m0,m1",
+        "--",
+        "--name=m2",
+        &data,
+        &cluster.flags[0],
+    ];
+    let (is_recovered, text) = conformance::run(&harness.mainstay, &args);
+    assert!(is_recovered, "{text}");
+    cluster.spawn(2, &[]);
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    assert_eq!(get(&cluster, 0, "kept")["count"], 1);
+}
+
+#[test]
+fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "auto-restore", 2);
+    configure(&mut cluster, &[0, 1]);
+    let target = cluster.members[0].dir.join("backups");
+    let target_flag = format!("--backup-target={}", target.display());
+    cluster
+        .flags
+        .extend([target_flag.clone(), "--backup-log-interval=1s".to_owned()]);
+    let spawn_all =
+        |cluster: &mut Cluster<'_>| cluster.all().into_iter().for_each(|at| cluster.spawn(at, &[]));
+    spawn_all(&mut cluster);
+    wait_for_reason(&cluster, 0, "is not a directory");
+    fs::create_dir(&target).unwrap();
+
+    // The second restore has to choose between the backups of two clusters.
+    for key in ["first", "second"] {
+        wait_for_voters(&cluster, &[0, 1]);
+        cluster.put(0, key);
+        let before = get(&cluster, 0, key)["header"]["revision"].as_i64().unwrap();
+        let endpoints = format!("--endpoints={}", cluster.endpoint(0));
+        let (is_saved, text) =
+            conformance::run(&harness.mainstay, &["backup", "now", &target_flag, &endpoints]);
+        assert!(is_saved, "{text}");
+        for at in cluster.all() {
+            lose_disk(&mut cluster, at);
+        }
+        if key == "first" {
+            spawn_all(&mut cluster);
+            wait_for_reason(&cluster, 0, "set --auto-restore");
+            cluster
+                .all()
+                .into_iter()
+                .for_each(|at| cluster.stop(at, Stop::Kill));
+            cluster.flags.push("--auto-restore".to_owned());
+        }
+        spawn_all(&mut cluster);
+        let found = get(&cluster, 0, key);
+        assert_eq!(found["count"], 1);
+        assert!(found["header"]["revision"].as_i64().unwrap() > before);
+        let log = cluster.server(0).log();
+        let place = |text| log.find(text).unwrap_or_else(|| panic!("no {text:?} in {log}"));
+        assert!(place("writes-may-be-lost-until") < place("promote member"));
+        assert!(place("promote member") < place("serving client traffic"));
+    }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn an_etcd_cluster_takes_up_the_mode_and_leaves_it_again() {
+    let harness = Harness::find();
+    for &(etcd, _) in harness.pairs().iter().filter(|(etcd, _)| etcd.line() != "3.8") {
+        let mut cluster = Cluster::start(&harness, "auto-swap", &[etcd; 3], &[]);
+        cluster.put(0, "kept");
+        let version =
+            |cluster: &Cluster<'_>| cluster.status(0).unwrap()["version"].as_str().unwrap()[..3].to_owned();
+        let before = version(&cluster);
+        configure(&mut cluster, &[0, 1, 2]);
+        lose_disk(&mut cluster, 0);
+        cluster.programs = vec![Program::Mainstay(""); 3];
+        cluster.spawn(0, &[]);
+        wait_for_reason(&cluster, 0, "runs without --auto-cluster");
+        for at in [1, 2] {
+            cluster.restart(at, Stop::Term);
+        }
+        wait_for_voters(&cluster, &[0, 1, 2]);
+        assert_eq!(version(&cluster), before);
+        (cluster.programs, cluster.flags) = (vec![etcd; 3], Vec::new());
+        for at in cluster.all() {
+            cluster.restart(at, Stop::Term);
+        }
+        cluster.put(0, "after");
+        assert_eq!(cluster.agree(&[0, 1, 2]), 3);
+    }
+}

@@ -71,6 +71,11 @@ pub(crate) fn repair_membership(machine: &mut Machine, repair: &MembershipRepair
             log.log(LogLine::warn(msg).with_id("member", *id));
         }
     }
+    for member in &repair.outdated {
+        log.log(
+            LogLine::info("updating a member's name and URLs in the data file").with_id("member", member.id),
+        );
+    }
     machine.repair_membership(repair);
 }
 
@@ -83,6 +88,16 @@ pub(crate) fn repair_received_membership(machine: &mut Machine, snapshot: &raft:
     let members = machine.membership().members.values();
     let members = members.map(|member| (member.id, member.is_learner));
     let of = |ids: &[MemberId]| ids.iter().copied().collect();
-    let repair = MembershipRepair::find(members, &of(&conf_state.voters), &of(&conf_state.learners));
+    let mut repair = MembershipRepair::find(members, &of(&conf_state.voters), &of(&conf_state.learners));
+    if let Ok(recorded) = state_machine::v2store::parse(&snapshot.data) {
+        let stored = machine.membership();
+        repair.outdated = MembershipRepair::find_outdated(
+            stored.members.values(),
+            stored.version,
+            recorded.membership,
+            [],
+            0,
+        );
+    }
     repair_membership(machine, &repair, log);
 }

@@ -135,6 +135,38 @@ fn etcd_19557_a_promoted_learner_is_a_voter_even_if_the_data_file_says_otherwise
     }
 }
 
+/// etcd before 3.5.20 never updated a member in the data file, so the file lacks the names and client URLs that were
+/// published later, and has the old peer URLs of a member that has moved.
+#[test]
+fn names_and_urls_are_taken_from_the_snapshot_and_the_wal_in_a_3_5_cluster() {
+    let rows = |disk: &Arc<dyn Disk>| {
+        let db = Db::open(disk, Path::new(DB), bbolt::Options::default()).unwrap();
+        schema::members(&db.snapshot()).unwrap()
+    };
+    let disk = load("3.5-promoted-a", &[]);
+    let expected = rows(&disk);
+    let mut batch = Batch::new();
+    for id in [A, B, C] {
+        let member = schema::Member {
+            id,
+            peer_urls: Some(vec![format!("http://old:{}", id.0 % 1000)]),
+            ..schema::Member::default()
+        };
+        batch.put(
+            schema::MEMBERS.as_bytes(),
+            format!("{id:x}").into(),
+            member.to_json().into(),
+        );
+    }
+    let db = Db::open(&disk, Path::new(DB), bbolt::Options::default()).unwrap();
+    db.commit(&batch).unwrap();
+    drop(db);
+    Driver::open(&disk, &config_of(ReleaseLine::V3_5), 1)
+        .unwrap()
+        .stop();
+    assert_eq!(rows(&disk), expected);
+}
+
 /// Without a snapshot, the promotions are found by reading the WAL from its first entry.
 #[test]
 fn promotions_are_found_without_a_snapshot() {

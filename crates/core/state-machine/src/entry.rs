@@ -52,6 +52,11 @@ pub fn request_id(data: &Bytes) -> Option<u64> {
 
 /// The member ID, name and client URLs that an entry publishes, if it publishes any.
 pub fn published_attributes(data: &Bytes) -> Option<(MemberId, membershippb::Attributes)> {
+    // Don't decode other requests. A deeply nested transaction needs a larger stack than the caller may have.
+    let mut fields = Fields::of(data.clone()).map_while(Result::ok);
+    if !fields.any(|(number, _)| number == 1301) {
+        v2_request::find(data)?;
+    }
     match decode(LogIndex::ZERO, data).ok()?.request {
         Request::ClusterMemberAttrSet(set) => Some((MemberId(set.member_id), set.member_attributes?)),
         _ => None,

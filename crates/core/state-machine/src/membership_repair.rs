@@ -8,7 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::raftpb;
+use api::version::{ReleaseLine, Version};
+use prost::Message;
 use types::MemberId;
+
+use crate::entry::{Committed, EntryKind, published_attributes};
+use crate::membership::{Change, Member, Membership};
 
 /// The changes that bring a data file's members in line with raft's members at the same entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +25,9 @@ pub struct MembershipRepair {
     /// Members that the data file lists but raft doesn't know. Some etcd 3.5 releases left them behind when removing a
     /// member or restoring a backup (etcd: membership/cluster.go, CleanupZombieMembersIfNeeded).
     pub zombies: Vec<MemberId>,
+    /// Members whose name or URLs are outdated in the data file, with the right values. etcd before 3.5.20 wrote each
+    /// member to the data file only once, when it was added (etcd: membership/store.go, unsafeSaveMemberToBackend).
+    pub outdated: Vec<Member>,
 }
 
 impl MembershipRepair {
@@ -47,8 +56,47 @@ impl MembershipRepair {
         repair
     }
 
+    /// Finds the `stored` members of a data file whose name or URLs are outdated. etcd 3.5 never reads those from the
+    /// data file. It takes them from the v2 store in a snapshot, `recorded`, and from the `entries` between that
+    /// snapshot and the data file's consistent index, so we do the same.
+    ///
+    /// Finds nothing if the cluster `version` is above 3.5, because later releases keep the data file up to date.
+    pub fn find_outdated<'a>(
+        stored: impl IntoIterator<Item = &'a Member>,
+        version: Option<Version>,
+        mut recorded: Membership,
+        entries: impl IntoIterator<Item = Committed>,
+        learners_max: usize,
+    ) -> Vec<Member> {
+        if version > Some(ReleaseLine::V3_5.version()) {
+            return Vec::new();
+        }
+        for entry in entries {
+            if entry.kind == EntryKind::ConfChange {
+                let change = raftpb::ConfChange::decode(entry.data).ok();
+                if let Some(change) = change.and_then(|change| Change::decode(&change).ok())
+                    && recorded.validate(&change, learners_max).is_ok()
+                {
+                    recorded.make(&change);
+                }
+            } else if let Some((id, attributes)) = published_attributes(&entry.data)
+                && let Some(member) = recorded.members.get_mut(&id)
+            {
+                (member.name, member.client_urls) = (attributes.name, attributes.client_urls);
+            }
+        }
+        let corrected = stored.into_iter().filter_map(|old| {
+            let new = Member {
+                is_learner: old.is_learner,
+                ..recorded.members.remove(&old.id)?
+            };
+            (new != *old).then_some(new)
+        });
+        corrected.collect()
+    }
+
     /// Whether there is nothing to repair.
     pub fn is_empty(&self) -> bool {
-        self.promoted.is_empty() && self.zombies.is_empty()
+        self.promoted.is_empty() && self.zombies.is_empty() && self.outdated.is_empty()
     }
 }

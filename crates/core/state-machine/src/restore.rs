@@ -64,6 +64,10 @@ impl Machine {
         if repair.is_empty() {
             return;
         }
+        for member in &repair.outdated {
+            self.cluster_mut().members.insert(member.id, member.clone());
+            storage::put_member(self.store.backend(), member);
+        }
         for id in &repair.promoted {
             let Some(member) = self.cluster_mut().members.get_mut(id) else {
                 continue;

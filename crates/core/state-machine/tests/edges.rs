@@ -190,7 +190,7 @@ fn one_promoted_member_needs_a_repair() {
     assert!(
         !MembershipRepair {
             promoted: vec![MemberId(1)],
-            zombies: Vec::new()
+            ..MembershipRepair::default()
         }
         .is_empty()
     );

@@ -240,6 +240,7 @@ fn a_membership_repair_is_stored_in_the_data_file() {
     let repair = |promoted: &[u64], zombies: &[u64]| MembershipRepair {
         promoted: promoted.iter().copied().map(MemberId).collect(),
         zombies: zombies.iter().copied().map(MemberId).collect(),
+        outdated: Vec::new(),
     };
     assert!(find(&rig, &[MEMBER.0, 11], &[10]).is_empty());
     // If a member is a learner according to raft but a voter according to the data file, we leave it alone. No etcd

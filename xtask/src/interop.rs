@@ -42,9 +42,10 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     ]);
     if options.quick {
         let peers = peers::build(&[CURRENT_LINE])?;
+        tests.args(["--skip", "of_kubeadm"]);
         return run_selected(tests.arg("--ignored").env("MAINSTAY_PEERS", peers), QUICK);
     }
-    let peers = peers::build(&LINES)?;
+    let peers = peers::build(&[&LINES[..], &peers::OF_KUBEADM].concat())?;
     peers::build_h2spec(&peers)?;
     tests.arg("--include-ignored").env("MAINSTAY_PEERS", &peers);
     if options.all {
@@ -53,6 +54,10 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         tests.env("MAINSTAY_INTEROP", "all");
     } else {
         tests.args(["--skip", NEXT_RELEASE]);
+    }
+    // Building our first release would take longer than all these tests, so its tests run only if it is provided.
+    if std::env::var_os("MAINSTAY_1_0_0").is_none() {
+        tests.args(["--skip", "1_0_0"]);
     }
     run_selected(&mut tests, &options.tests)?;
     if !options.tests.is_empty() {

@@ -12,6 +12,8 @@ pub const LINES: [&str; 3] = ["3.5", "3.6", CURRENT_LINE];
 pub const CURRENT_LINE: &str = "3.7";
 /// The next release line, of which only pre-releases exist. The long form of the interop tests needs it.
 pub const NEXT_LINE: &str = "3.8";
+/// Old patch releases that kubeadm 1.30 and 1.34 install. Only their servers are built.
+pub const OF_KUBEADM: [&str; 2] = ["3.5.12", "3.6.5"];
 const SERVER: &str = "go.etcd.io/etcd/server/v3";
 const PROGRAMS: [(&str, &str); 3] = [
     ("etcd", SERVER),
@@ -46,7 +48,12 @@ fn build_line(line: &str, peers: &Path) -> Result<(), String> {
     }
     eprintln!("building etcd {line} ...");
     fs::create_dir_all(peers.join(line)).map_err(|error| error.to_string())?;
-    for (program, package) in PROGRAMS {
+    let count = if OF_KUBEADM.contains(&line) {
+        1
+    } else {
+        PROGRAMS.len()
+    };
+    for (program, package) in PROGRAMS.into_iter().take(count) {
         go(&module, &peers.join(line).join(program), &[package])?;
     }
     fs::write(&stamp, wanted).map_err(|error| format!("{}: {error}", stamp.display()))

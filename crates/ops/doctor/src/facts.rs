@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
+use api::version::Version;
 use installation::Kind;
 use types::{LogIndex, MemberId, Revision};
 
@@ -13,6 +14,7 @@ use crate::clock::ClockOffset;
 use crate::finding::Finding;
 use crate::host::{Files, Host, Preflight, Space};
 use crate::metrics::Window;
+use crate::migration::Migration;
 
 /// A cluster, as its members describe it.
 #[derive(Debug, Clone, Default)]
@@ -45,6 +47,8 @@ pub struct Cluster {
     pub preflight: Option<Preflight>,
     /// The results of reading the member's files for `--offline` or `--preflight`.
     pub files: Option<Files>,
+    /// The facts that only `migrate check` collects.
+    pub migration: Option<Migration>,
 }
 
 /// An entry of the member list, with everything that is known about that member.
@@ -58,6 +62,8 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     /// The URLs for clients.
     pub client_urls: Vec<String>,
+    /// The URLs at which this member, and no other, has responded.
+    pub reached_at: Vec<String>,
     /// Whether it is a learner, which has no vote.
     pub is_learner: bool,
     /// Its status. `None` if it did not respond.
@@ -80,7 +86,7 @@ pub struct Member {
     pub is_connected: bool,
     /// The offset of its clock. `None` if it is not known.
     pub clock: Option<ClockOffset>,
-    /// The member's machine and settings. `None` for a member that runs etcd.
+    /// The member's machine and settings. `None` for a member that runs etcd, unless we are on its machine.
     pub host: Option<Host>,
     /// For a member that runs etcd, the boolean flags on its command line, by name without leading dashes. Settings
     /// from its environment or configuration file are not known.
@@ -133,6 +139,17 @@ impl Member {
         !self.name.is_empty()
     }
 
+    /// The etcd release that the member reports, without a suffix such as `-rc.1`. `None` if it does not respond.
+    pub fn release(&self) -> Option<Version> {
+        self.status
+            .as_ref()?
+            .version
+            .split(['-', '+'])
+            .next()?
+            .parse()
+            .ok()
+    }
+
     /// Whether the member runs Mainstay. `None` if its metrics are not known.
     pub fn is_mainstay(&self) -> Option<bool> {
         let metrics = self.metrics.as_ref()?;
@@ -183,6 +200,13 @@ impl Cluster {
                 unit: "etcd".to_owned(),
             },
         }
+    }
+
+    /// The members that run etcd, or may run it because their program is unknown.
+    pub fn etcd_members(&self) -> impl Iterator<Item = &Member> {
+        self.members
+            .iter()
+            .filter(|member| member.is_mainstay() != Some(true))
     }
 
     /// The members with a vote.

@@ -10,6 +10,7 @@
 //! - `facts`, `host`, `metrics` and `clock` define the input. The crate `doctor-host` collects the part that needs
 //!   access to a member's machine.
 //! - `finding` defines the output.
+//! - `migration` turns a report into the verdict of `migrate check`.
 //! - `page` defines the format in which a member sends its facts to the command.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -20,9 +21,10 @@ mod facts;
 mod finding;
 mod host;
 mod metrics;
+mod migration;
 mod page;
 
-pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, quoted, seconds_until_full};
+pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, quoted, seconds_until_full, volatile};
 pub use clock::ClockOffset;
 pub use facts::{Certificate, Cluster, Hash, Member};
 pub use finding::{Finding, Severity, Step, split_ctl};
@@ -30,6 +32,7 @@ pub use host::{
     CertificateFile, EarlierData, FileSystem, Files, Host, OtherCluster, Preflight, Share, Space,
 };
 pub use metrics::{Buckets, Metrics, Window};
+pub use migration::{Assessment, LocalSettings, Migration, Verdict, assess};
 pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts};
 
 /// The result of all checks.

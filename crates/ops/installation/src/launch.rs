@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use config::{Config, ConfigError, Loaded, Sources};
+use yaml_rust2::{Yaml, YamlLoader};
 
 use crate::error::Error;
 use crate::kind::{self, Kind, Step, variable};
@@ -258,6 +259,29 @@ impl Launch {
 }
 
 impl Installation {
+    /// The member's configuration file, if it has one.
+    pub fn config_file(&self) -> Option<&Path> {
+        self.config_file.as_deref()
+    }
+
+    /// Lists the settings that are written where etcd silently ignores names it doesn't know. Those are the keys of the
+    /// configuration file, with nested keys as `map.key`, or else the flag names of the `ETCD_` variables. Settings
+    /// without a value are left out.
+    pub fn setting_names(&self) -> Vec<String> {
+        let Some(file) = &self.config_file else {
+            let set = self.launch.env.iter().filter(|(_, value)| !value.is_empty());
+            let names = set.filter_map(|(name, _)| name.strip_prefix("ETCD_"));
+            return names.map(|name| name.to_lowercase().replace('_', "-")).collect();
+        };
+        let text = fs::read_to_string(file).unwrap_or_default();
+        let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
+        let mut names = Vec::new();
+        if let Some(document) = documents.first() {
+            add_keys(document, "", &mut names);
+        }
+        names
+    }
+
     /// Builds a command line for a `mainstay` subcommand such as `recover --plan`. It includes the arguments that the
     /// command needs to find this member again, even after the member has been stopped.
     pub fn command(&self, words: &str) -> String {
@@ -386,6 +410,21 @@ impl Installation {
         ];
         let given = flags.into_iter().filter(|(_, value)| !value.is_empty());
         given.map(|(flag, value)| format!("--{flag}={value}")).collect()
+    }
+}
+
+/// Adds the keys of a YAML map to `names`, in lower case as etcd reads them.
+fn add_keys(map: &Yaml, prefix: &str, names: &mut Vec<String>) {
+    for (key, value) in map.as_hash().into_iter().flatten() {
+        let name = format!("{prefix}{}", key.as_str().unwrap_or_default().to_lowercase());
+        match value {
+            Yaml::Hash(_) if name.ends_with("<<") => add_keys(value, prefix, names),
+            Yaml::Hash(_) => add_keys(value, &format!("{name}."), names),
+            Yaml::Null => {}
+            Yaml::String(text) if text.is_empty() => {}
+            Yaml::Array(items) if items.is_empty() => {}
+            _ => names.push(name),
+        }
     }
 }
 

@@ -9,7 +9,7 @@ const HEAD: &str = "\
 
 Mainstay is a single binary with four names. Called `etcd`, `etcdctl` or `etcdutl`, usually through a link, it acts as
 that program, so your scripts keep working. Called `mainstay`, it offers the same programs as `mainstay server`,
-`mainstay ctl` and `mainstay utl`. You can leave out `ctl` before `backup`, `doctor`, `member` and `recover`.
+`mainstay ctl` and `mainstay utl`. You can leave out `ctl` before `backup`, `doctor`, `member`, `migrate` and `recover`.
 
 The server's flags have [their own page](flags.md). This page is generated from the source code.
 ";

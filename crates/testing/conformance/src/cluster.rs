@@ -149,7 +149,10 @@ impl<'a> Cluster<'a> {
                 _ => "experimental-snapshot-catchup-entries",
             };
             own.push(format!("--snapshot-count={}", snapshots.count));
-            own.push(format!("--{catchup_entries}={}", snapshots.catchup_entries));
+            // etcd 3.5.12 doesn't have this flag yet, and always keeps 5,000 entries.
+            if self.programs[at] != Program::Etcd("3.5.12") {
+                own.push(format!("--{catchup_entries}={}", snapshots.catchup_entries));
+            }
         }
         if self.client_scheme == "https" {
             // The same port also serves plain HTTP, so that health checks need no certificate.
@@ -193,7 +196,9 @@ impl<'a> Cluster<'a> {
             );
             let args: Vec<&str> = line.split(' ').collect();
             let (is_done, text) = match self.programs[at] {
-                Program::Etcd(line) => run(&self.harness.etcd_program(line, "etcdutl"), &args[1..]),
+                etcd @ Program::Etcd(_) => {
+                    run(&self.harness.etcd_program(etcd.line(), "etcdutl"), &args[1..])
+                }
                 Program::Mainstay(_) => run(&self.harness.mainstay, &args),
             };
             assert!(is_done, "{text}");

@@ -297,7 +297,8 @@ impl BackgroundTool {
 /// A server program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
-    /// etcd of a release line: "3.5", "3.6", "3.7", or "3.8" in the long form.
+    /// etcd of a release line: "3.5", "3.6", "3.7", or "3.8" in the long form. It can also be one of the old patch releases
+    /// "3.5.12" and "3.6.5", which come without their tools.
     Etcd(&'static str),
     /// Mainstay with this `--emulated-version`. With an empty string, it follows its cluster's version.
     Mainstay(&'static str),
@@ -307,7 +308,8 @@ impl Program {
     /// The release line.
     pub fn line(self) -> &'static str {
         match self {
-            Program::Etcd(line) | Program::Mainstay(line) => line,
+            Program::Etcd(release) => &release[..3],
+            Program::Mainstay(line) => line,
         }
     }
 }

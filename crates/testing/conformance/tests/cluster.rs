@@ -51,7 +51,9 @@ fn catch_up(harness: &Harness, name: &str, leader: Program, lagging: Program, th
     cluster.stop(1, Stop::Kill);
     let member = &cluster.members[0];
     let mut load = harness.start_load(&member.endpoint(), &member.journal(), &["-seed", "7"]);
-    load.wait_for_lines(&member.journal(), 2500);
+    // etcd 3.5.12 always keeps 5,000 entries for a follower that lags behind.
+    let rounds = if leader == Program::Etcd("3.5.12") { 3 } else { 1 };
+    (0..rounds).for_each(|_| load.wait_for_lines(&member.journal(), 2500));
     load.end();
     cluster.make_leader(0);
     cluster.spawn(1, &[]);
@@ -107,6 +109,18 @@ fn a_follower_that_lags_behind_installs_a_snapshot() {
         let line = etcd.line();
         catch_up(&harness, &format!("cluster-to-ours-{line}"), etcd, ours, ours);
         catch_up(&harness, &format!("cluster-to-go-{line}"), ours, etcd, ours);
+    }
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_releases_of_kubeadm_exchange_snapshots_with_mainstay() {
+    let harness = Harness::find();
+    for release in ["3.5.12", "3.6.5"] {
+        let etcd = Program::Etcd(release);
+        let ours = Program::Mainstay(etcd.line());
+        catch_up(&harness, &format!("cluster-to-ours-{release}"), etcd, ours, ours);
+        catch_up(&harness, &format!("cluster-to-go-{release}"), ours, etcd, ours);
     }
 }
 

@@ -57,7 +57,7 @@ impl Machine {
     }
 
     /// The machine of the first member.
-    fn of(cluster: &Cluster<'_>) -> Machine {
+    pub(crate) fn of(cluster: &Cluster<'_>) -> Machine {
         let member = &cluster.members[0];
         let mut flags = vec![
             "--name=m0".to_owned(),
@@ -107,7 +107,7 @@ impl Machine {
     /// Runs the commands in order, skipping duplicates. All must succeed, and each text in `expected` must occur in one
     /// of the command lines.
     #[track_caller]
-    fn paste<'a>(&self, commands: impl Iterator<Item = &'a str>, expected: &[&str]) {
+    pub(crate) fn paste<'a>(&self, commands: impl Iterator<Item = &'a str>, expected: &[&str]) {
         let mut done = BTreeSet::new();
         for command in commands.filter(|command| !command.is_empty() && done.insert(*command)) {
             let (code, output, errors) = self.run(command);
@@ -122,7 +122,7 @@ impl Machine {
     }
 }
 
-fn commands_in(report: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn commands_in(report: &str) -> impl Iterator<Item = &str> {
     report
         .lines()
         .filter_map(|line| line.trim_start().strip_prefix("$ "))

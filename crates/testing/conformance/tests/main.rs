@@ -1,6 +1,7 @@
 //! All black-box tests, in one program: it is linked once, and tests of different files run at the same time.
 
 mod attacks;
+mod auto_cluster;
 mod backup;
 mod backup_formats;
 mod browser;

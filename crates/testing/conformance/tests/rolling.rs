@@ -81,11 +81,12 @@ fn roll_with_each_signal(harness: &Harness, programs: [Program; 3], steps: &[(us
     });
 }
 
-/// Runs the rolling migration for one release line. A long run replaces all three members, once using SIGTERM and once
+/// Runs the rolling migration for one etcd release. A long run replaces all three members, once using SIGTERM and once
 /// using SIGKILL. A normal run replaces all three only for 3.6, and a single member for the other releases.
-fn check(line: &'static str) {
+fn check(release: &'static str) {
     let harness = Harness::find();
-    let etcd = Program::Etcd(line);
+    let etcd = Program::Etcd(release);
+    let line = etcd.line();
     let steps = there_and_back(3, etcd, Program::Mainstay(line));
     if harness.is_long {
         return roll_with_each_signal(&harness, [etcd; 3], &steps);
@@ -117,6 +118,13 @@ fn clients_do_not_notice_replaced_members_of_3_6() {
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn clients_do_not_notice_replaced_members_of_3_7() {
     check("3.7");
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn clients_do_not_notice_replaced_members_of_the_releases_of_kubeadm() {
+    check("3.5.12");
+    check("3.6.5");
 }
 
 /// The last member runs Mainstay throughout. If all members ran etcd 3.8, the cluster version would rise to 3.8, which

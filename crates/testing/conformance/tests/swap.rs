@@ -73,9 +73,10 @@ fn check_same(before: &Value, after: &Value, leg: &str) {
     }
 }
 
-fn alternate(line: &'static str) -> Vec<(Program, Stop)> {
+fn alternate(release: &'static str) -> Vec<(Program, Stop)> {
     let legs = if Harness::find().is_long { 10 } else { 5 };
-    let programs = [Program::Etcd(line), Program::Mainstay(line)];
+    let etcd = Program::Etcd(release);
+    let programs = [etcd, Program::Mainstay(etcd.line())];
     // The programs alternate on every run and the signals on every second run, so that each program is stopped with
     // both signals.
     (0..legs)
@@ -104,6 +105,13 @@ fn etcd_3_6_and_mainstay_take_turns_on_one_directory() {
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcd_3_7_and_mainstay_take_turns_on_one_directory() {
     check("swap-3.7", &alternate("3.7"));
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_releases_of_kubeadm_and_mainstay_take_turns_on_one_directory() {
+    check("swap-3.5.12", &alternate("3.5.12"));
+    check("swap-3.6.5", &alternate("3.6.5"));
 }
 
 /// Runs `programs` in order on one data directory. The whole sequence runs twice, once stopping them with SIGTERM and

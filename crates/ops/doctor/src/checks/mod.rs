@@ -12,6 +12,7 @@ mod certificates;
 mod disk;
 mod machine;
 mod members;
+mod migration;
 mod network;
 mod safety;
 mod settings;
@@ -28,6 +29,7 @@ use crate::facts::{Cluster, Member};
 use crate::finding::Finding;
 use crate::host::Host;
 
+pub use machine::volatile;
 pub use members::{DATA_DIFFERS_NAME, UNCHECKED_NAME};
 pub use space::seconds_until_full;
 
@@ -50,7 +52,6 @@ pub const CHECKS: &[Check] = &[
     stopped::NAMES,
     stopped::DIRECTORY,
     stopped::PEERS,
-    stopped::RELEASE,
     members::NO_LEADER,
     members::DATA_LOST,
     backup::STARTED_EMPTY,
@@ -112,6 +113,15 @@ pub const CHECKS: &[Check] = &[
     members::SINGLE,
     members::EVEN,
     members::MANY,
+    migration::RELEASE,
+    migration::CLUSTER_VERSION,
+    migration::V2_API,
+    migration::SETTINGS,
+    migration::PERMISSIONS,
+    migration::NO_SPACE,
+    migration::LEARNER,
+    migration::ANONYMOUS,
+    migration::DOWNTIME,
 ];
 
 /// The checks that compare members or send requests to them. A member can't run these on its own, so `GET /doctor`
@@ -138,7 +148,52 @@ const ONLY_PREFLIGHT: &[Check] = &[
     stopped::NAMES,
     stopped::DIRECTORY,
     stopped::PEERS,
-    stopped::RELEASE,
+];
+
+const ONLY_MIGRATION: &[Check] = &[
+    migration::RELEASE,
+    migration::CLUSTER_VERSION,
+    migration::V2_API,
+    migration::SETTINGS,
+    migration::PERMISSIONS,
+    migration::NO_SPACE,
+    migration::LEARNER,
+    migration::ANONYMOUS,
+    migration::DOWNTIME,
+];
+
+/// The checks of the cluster as a whole that a migration depends on. There is no verdict unless all of them could run.
+pub(crate) const MIGRATION_OF_CLUSTER: &[Check] = &[
+    members::NO_LEADER,
+    members::DOWN,
+    members::UNSTARTED,
+    members::BEHIND,
+    members::UNCHECKED,
+    space::ALARM,
+    space::QUOTA,
+    migration::RELEASE,
+    migration::CLUSTER_VERSION,
+    migration::PERMISSIONS,
+    migration::NO_SPACE,
+];
+
+/// The other general checks that `migrate check` runs if it has the facts, most of which come from a member's machine.
+const ALSO_MIGRATION: &[Check] = &[
+    stopped::FILES,
+    members::DATA_LOST,
+    members::DATA_DIFFERS,
+    machine::FREE,
+    settings::FORCE_NEW,
+    certificates::EXPIRY,
+    certificates::FILE,
+];
+
+/// The checks whose findings always count as errors in a migration.
+pub(crate) const MIGRATION_BLOCKERS: &[Check] = &[
+    members::DOWN,
+    members::UNSTARTED,
+    members::BEHIND,
+    certificates::FILE,
 ];
 
 /// The checks whose findings mean that something could not be checked.
@@ -175,6 +230,8 @@ pub enum Scope {
     Preflight,
     /// The directories of a stopped member.
     Offline,
+    /// A cluster whose etcd members are about to be replaced.
+    Migration,
 }
 
 impl Scope {
@@ -193,10 +250,11 @@ impl Scope {
                 .any(|other| other.name == check.name)
         };
         match self {
-            Scope::Cluster => !is_in(&[ONLY_PREFLIGHT, OF_FILES]),
-            Scope::Member => !is_in(&[ONLY_PREFLIGHT, OF_FILES, ONLY_CLUSTER]),
+            Scope::Cluster => !is_in(&[ONLY_PREFLIGHT, ONLY_MIGRATION, OF_FILES]),
+            Scope::Member => !is_in(&[ONLY_PREFLIGHT, ONLY_MIGRATION, OF_FILES, ONLY_CLUSTER]),
             Scope::Preflight => is_in(&[ONLY_PREFLIGHT, OF_FILES, OF_DIRECTORIES, ALSO_PREFLIGHT]),
             Scope::Offline => is_in(&[OF_FILES, OF_DIRECTORIES]),
+            Scope::Migration => is_in(&[ONLY_MIGRATION, MIGRATION_OF_CLUSTER, ALSO_MIGRATION]),
         }
     }
 }

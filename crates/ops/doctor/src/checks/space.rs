@@ -180,7 +180,7 @@ fn quota(member: &Member, status: &StatusResponse) -> Option<f64> {
 }
 
 /// The share of its quota that a member uses. `None` if it has no limit or does not respond.
-fn used_share(member: &Member) -> Option<f64> {
+pub(super) fn used_share(member: &Member) -> Option<f64> {
     let status = member.status.as_ref()?;
     // etcd applies the quota to the size of the data file, while Mainstay applies it to the part of the file that is in
     // use.

@@ -91,36 +91,12 @@ pub(super) const DIRECTORY: Check = Check {
             );
             Finding::new(Severity::Note, "", text)
                 .advise("Mainstay can only take over once that process has stopped.")
+                .run(
+                    "mainstay migrate check",
+                    "if that process is etcd, to check its release and its cluster",
+                )
         });
         Some(findings.chain(running).collect())
-    },
-};
-
-pub(super) const RELEASE: Check = Check {
-    name: "etcd-release",
-    about: "Reports an error if the etcd that runs this member is too old to share a cluster with Mainstay.",
-    run: |cluster| {
-        let findings = cluster
-            .preflight
-            .as_ref()?
-            .outdated_release
-            .iter()
-            .map(|release| {
-                let text = format!(
-                    "The member runs etcd {release}, which applies some requests differently from \
-                Mainstay, so the data in a mixed cluster could diverge."
-                );
-                Finding::new(Severity::Error, "", text)
-                    .run(
-                        "etcdctl endpoint status --cluster -w table",
-                        "shows the version of each member",
-                    )
-                    .advise(
-                        "Upgrade all members to at least etcd 3.5.36, 3.6.14 or 3.7.1 first. See \
-                    docs/tutorials/migrate-from-etcd.md.",
-                    )
-            });
-        Some(findings.collect())
     },
 };
 

@@ -8,9 +8,16 @@ use super::CHECKS;
 use crate::facts::{Certificate, Cluster, Hash, Member};
 use crate::finding::Severity;
 use crate::metrics::{Metrics, Window};
+use crate::migration::{LocalSettings, Migration, Verdict, assess};
 use crate::{CertificateFile, ClockOffset, FileSystem, Files, Host, Preflight, Report, Scope, Share, facts};
 
-const SCOPES: [Scope; 4] = [Scope::Cluster, Scope::Member, Scope::Preflight, Scope::Offline];
+const SCOPES: [Scope; 5] = [
+    Scope::Cluster,
+    Scope::Member,
+    Scope::Preflight,
+    Scope::Offline,
+    Scope::Migration,
+];
 
 fn examine(cluster: &Cluster) -> Report {
     crate::examine(cluster, Scope::Cluster)
@@ -92,6 +99,11 @@ fn healthy() -> Cluster {
             ..Preflight::default()
         }),
         files: Some(Files::default()),
+        migration: Some(Migration {
+            cluster_version: Some("3.7.0".into()),
+            local: [(MemberId(1), LocalSettings::default())].into(),
+            ..Migration::default()
+        }),
         ..Cluster::default()
     }
 }
@@ -344,7 +356,63 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members[2].switches = [pair("unsafe-no-fsync", "true")].into();
     }),
     ("etcd-release", Severity::Error, "3.5.9", |c| {
-        preflight(c).outdated_release = Some("3.5.9".into())
+        with_release(c, "3.5.9")
+    }),
+    ("etcd-release", Severity::Error, "could not go back", |c| {
+        with_release(c, "3.4.40")
+    }),
+    (
+        "etcd-release",
+        Severity::Error,
+        "only replace etcd 3.5 to 3.7",
+        |c| with_release(c, "3.8.0-alpha.0"),
+    ),
+    ("cluster-version", Severity::Error, "undecided", |c| {
+        migration(c).cluster_version = Some("not_decided".into())
+    }),
+    ("cluster-version", Severity::Error, "undecided", |c| {
+        migration(c).cluster_version = Some("3.0.0".into())
+    }),
+    (
+        "cluster-version",
+        Severity::Error,
+        "cluster version is 3.6",
+        |c| migration(c).cluster_version = Some("3.6.0".into()),
+    ),
+    ("cluster-version", Severity::Error, "other than 3.7", |c| {
+        local(c).emulated = Some(api::version::ReleaseLine::V3_6)
+    }),
+    ("v2-api", Severity::Error, "m2 serves", |c| {
+        migration(c).serves_v2 = [(MemberId(2), true)].into()
+    }),
+    (
+        "etcd-settings",
+        Severity::Warning,
+        "ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME",
+        |c| local(c).names = vec!["experimental-corrupt-check-time".into()],
+    ),
+    ("etcd-settings", Severity::Error, "discard old revisions", |c| {
+        with_release(c, "3.5.37");
+        (local(c).file, local(c).names) = (Some("/e.yaml".into()), vec!["auto-compaction-retention".into()]);
+    }),
+    ("release-auth", Severity::Error, "m1 runs etcd 3.6.5 with", |c| {
+        with_release(c, "3.6.5");
+        c.needs_login = Some(true);
+    }),
+    ("anonymous-calls", Severity::Warning, "etcd 3.6.5 lets", |c| {
+        with_release(c, "3.6.5");
+        c.needs_login = Some(true);
+    }),
+    ("release-nospace", Severity::Error, "at 76% of", |c| {
+        with_release(c, "3.6.5");
+        status(c, 1).db_size = (2 << 30) / 100 * 76;
+    }),
+    ("release-learner", Severity::Warning, "m3 is a learner", |c| {
+        with_release(c, "3.6.11");
+        c.members[2].is_learner = true;
+    }),
+    ("downtime", Severity::Warning, "fewer than three", |c| {
+        c.members.truncate(2)
     }),
     ("data-lost", Severity::Error, "m3 has stopped", |c| {
         (c.members[2].status, c.members[2].has_met_other_history) = (None, true)
@@ -688,7 +756,7 @@ fn a_healthy_cluster_has_no_findings_and_no_check_lacks_facts() {
 
 /// The programs that findings may ask the operator to run.
 const PROGRAMS: &str = "cat chmod df dmesg etcdctl findmnt iostat ip journalctl kubeadm mainstay namei openssl \
-    ping rm ss systemctl timedatectl";
+    ping rm sed ss systemctl timedatectl";
 
 #[test]
 fn each_problem_is_found() {
@@ -855,4 +923,105 @@ fn only_the_metrics_of_a_leader_have_its_commit_index() {
         assert_eq!(Metrics::parse(&page).leader_commit(), expected);
     }
     assert_eq!(Metrics::parse("etcd_server_is_leader 1").leader_commit(), None);
+}
+
+fn migration(cluster: &mut Cluster) -> &mut Migration {
+    cluster.migration.as_mut().unwrap()
+}
+
+fn local(cluster: &mut Cluster) -> &mut LocalSettings {
+    migration(cluster).local.get_mut(&MemberId(1)).unwrap()
+}
+
+fn with_release(cluster: &mut Cluster, release: &str) {
+    (0..cluster.members.len()).for_each(|at| status(cluster, at).version = release.into());
+    migration(cluster).cluster_version = Some(format!("{}.0", &release[..3]));
+}
+
+#[test]
+fn an_old_patch_release_is_only_reported_where_its_difference_can_matter() {
+    let kubernetes: Change = |c| migration(c).is_kubernetes_only = true;
+    let other: Change = |_| {};
+    let login: Change = |c| (migration(c).is_kubernetes_only, c.needs_login) = (true, Some(true));
+    let learner: Change = |c| {
+        migration(c).is_kubernetes_only = true;
+        c.members.push(Member {
+            is_learner: true,
+            ..member(4)
+        });
+    };
+    let single: Change = |c| {
+        c.members.truncate(1);
+        c.needs_login = Some(true);
+    };
+    let migrated: Change = |c| {
+        c.needs_login = Some(true);
+        c.members
+            .iter_mut()
+            .for_each(|it| it.metrics = window("mainstay_build_info 1"));
+    };
+    for (change, releases, expected) in [
+        (
+            kubernetes,
+            "3.5.12 3.5.15 3.5.16 3.5.21 3.5.24 3.6.0 3.6.4 3.6.5 3.6.8 3.7.0",
+            "",
+        ),
+        (kubernetes, "3.4.40 3.5.11", "etcd-release"),
+        (other, "3.5.32 3.6.13 3.7.0", "release-nospace"),
+        (other, "3.5.33 3.6.14 3.7.1", ""),
+        (login, "3.5.27", "release-auth anonymous-calls release-nospace"),
+        (login, "3.5.28 3.5.29", "release-auth release-nospace"),
+        (login, "3.5.30 3.5.35", "release-nospace"),
+        (login, "3.6.8", "release-auth anonymous-calls"),
+        (login, "3.6.9 3.6.10", "release-auth"),
+        (login, "3.5.36 3.6.11 3.7.0", ""),
+        (learner, "3.5.30 3.6.11", "release-learner"),
+        (learner, "3.5.31 3.6.12", ""),
+        (single, "3.6.9", "downtime"),
+        (migrated, "3.6.5", ""),
+    ] {
+        for release in releases.split(' ') {
+            let mut cluster = healthy();
+            change(&mut cluster);
+            with_release(&mut cluster, release);
+            let findings = assess(&cluster).report.findings;
+            let checks: Vec<&str> = findings.iter().map(|finding| finding.check).collect();
+            assert_eq!(checks.join(" "), expected, "{release}");
+        }
+    }
+}
+
+#[test]
+fn a_migration_is_only_ready_if_the_facts_that_matter_are_known() {
+    let cases: [(Change, Verdict); 8] = [
+        (|_| {}, Verdict::Ready),
+        (
+            |c| c.members.iter_mut().for_each(|it| it.host = None),
+            Verdict::Ready,
+        ),
+        (|c| c.alarms = None, Verdict::Incomplete),
+        (|c| migration(c).cluster_version = None, Verdict::Incomplete),
+        (|c| status(c, 1).version = "?".into(), Verdict::Incomplete),
+        (|c| c.members[1].obstacle = Some("x".into()), Verdict::Incomplete),
+        (
+            |c| {
+                with_release(c, "3.6.5");
+                c.needs_login = None;
+            },
+            Verdict::Incomplete,
+        ),
+        // `doctor` only warns about this, because five members can lose another one.
+        (
+            |c| {
+                c.members.extend([member(4), member(5)]);
+                c.members[4].status = None;
+            },
+            Verdict::NotReady,
+        ),
+    ];
+    for (at, (change, verdict)) in cases.into_iter().enumerate() {
+        let mut cluster = healthy();
+        change(&mut cluster);
+        assert_eq!(assess(&cluster).verdict, verdict, "case {at}");
+    }
 }

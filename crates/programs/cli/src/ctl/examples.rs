@@ -110,6 +110,12 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
   etcdctl doctor --preflight -- --config-file=/etc/etcd/etcd.yaml",
     ),
     (
+        "migrate check",
+        "  etcdctl migrate check                      # as root on a member's machine
+  etcdctl migrate check --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --user=root
+  etcdctl migrate check -- --config-file=/etc/etcd/etcd.yaml",
+    ),
+    (
         "recover",
         "  etcdctl recover --plan -- --config-file=/etc/etcd/etcd.yaml
   etcdctl recover --gone=m2,m3 --confirm=4f1c2a9be07d3311

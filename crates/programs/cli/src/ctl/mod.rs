@@ -212,6 +212,7 @@ pub(crate) static TOOL: Tool = Tool {
         check::DATASCALE,
         console::CONSOLE,
         doctor::DOCTOR,
+        doctor::migrate::CHECK,
         top::TOP,
         recover::RECOVER,
         COMPLETION,
@@ -335,6 +336,7 @@ async fn dispatch(context: &Context) -> Result<(), Failure> {
         ["check", "datascale"] => check::datascale(context).await,
         ["console"] => console::console(context).await,
         ["doctor"] => doctor::doctor(context).await,
+        ["migrate", "check"] => doctor::migrate::check(context).await,
         ["top"] => top::top(context).await,
         path => Err(Failure::new(EXIT_ERROR, format!("no command {path:?}"))),
     }

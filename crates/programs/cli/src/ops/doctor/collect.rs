@@ -49,15 +49,37 @@ struct Sweep {
     failures: BTreeMap<String, Failure>,
 }
 
-/// Collects the facts about the cluster. Also returns the connection settings with which we reached it.
-pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Failure> {
-    let patience = match context.parsed.given("command-timeout") {
-        true => context.timeout(),
-        false => PATIENCE,
-    };
+/// How much time the collection may take.
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    /// How long to observe the load on a healthy cluster.
+    pub window: Duration,
+    /// How long a member may take to respond.
+    pub patience: Duration,
+}
+
+impl Pace {
+    pub(super) fn of_doctor(context: &Context) -> Pace {
+        Pace {
+            window: context.parsed.duration("window"),
+            patience: match context.parsed.given("command-timeout") {
+                true => context.timeout(),
+                false => PATIENCE,
+            },
+        }
+    }
+}
+
+/// Collects the facts about the cluster. Also returns the connection settings with which we reached it. `member` is the
+/// member installed on this machine, if the endpoints in `context` were taken from its settings.
+pub(super) async fn cluster(
+    context: Context,
+    member: Option<Installation>,
+    pace: Pace,
+) -> Result<(Context, Cluster), Failure> {
     let start = Instant::now();
-    let (context, sweep, silent) = find_cluster(context, start, patience).await?;
-    let mut cluster = examine(&context, sweep, start, patience).await?;
+    let (context, sweep, silent) = find_cluster(context, member, start, pace.patience).await?;
+    let mut cluster = examine(&context, sweep, start, pace).await?;
     if let Some(member) = silent {
         installed::note_if_unlisted(&mut cluster, &member);
     }
@@ -68,11 +90,11 @@ pub(super) async fn cluster(context: &Context) -> Result<(Context, Cluster), Fai
 /// Contacts the endpoints that the operator gave, or else the member installed on this machine. If the installed member
 /// is down, contacts its peers instead. In that case, the result also includes the installed member's `Installation`.
 async fn find_cluster(
-    context: &Context,
+    context: Context,
+    member: Option<Installation>,
     start: Instant,
     patience: Duration,
 ) -> Result<(Context, Sweep, Option<Installation>), Failure> {
-    let (context, member) = installed::connection(context);
     let own = Sweep::run(&context, start, patience);
     let Some(member) = member else {
         return Ok((context.clone(), own.await, None));
@@ -112,7 +134,7 @@ async fn examine(
     context: &Context,
     mut sweep: Sweep,
     start: Instant,
-    patience: Duration,
+    Pace { window, patience }: Pace,
 ) -> Result<Cluster, Failure> {
     let cluster_id = sweep.cluster_id(context)?;
     let (mut contacts, foreign): (Vec<_>, Vec<_>) = std::mem::take(&mut sweep.contacts)
@@ -124,6 +146,11 @@ async fn examine(
         member.status = own.clone().find_map(|contact| contact.status.clone());
         member.is_learner |= member.status.as_ref().is_some_and(|status| status.is_learner);
         member.error = sweep.error_of(member, &foreign);
+        let only_its = sweep
+            .responders
+            .iter()
+            .filter(|(_, ids)| ids.iter().eq([&member.id]));
+        member.reached_at = only_its.map(|(url, _)| url.clone()).collect();
         let mut responders = member
             .client_urls
             .iter()
@@ -176,7 +203,7 @@ async fn examine(
         }
     }
     let window = match has_leader && is_whole && !has_alarm && !cluster.may_lack_members {
-        true => context.parsed.duration("window"),
+        true => window,
         false => SHORT_WINDOW,
     };
     // All remaining requests share one deadline, so that the timeouts of hanging members don't add up.
@@ -220,7 +247,7 @@ async fn examine(
         .members
         .iter_mut()
         .filter(|member| member.host.is_none() && !sweep.has_timed_out(member));
-    join_all(without_host.map(|member| ask_pages(context, member, &sweep, limited(patience / 4)))).await;
+    join_all(without_host.map(|member| ask_pages(context, member, limited(patience / 4)))).await;
 
     let usable = contacts
         .iter_mut()
@@ -228,13 +255,16 @@ async fn examine(
         .find(|(contact, seen)| seen.has_quorum && contact.client.is_some());
     if let Some((contact, _)) = usable {
         let asked = within(limited(patience), ask_cluster(context, contact, &mut cluster)).await;
+        if asked.as_ref().is_err_and(reach::is_refusal) {
+            cluster.needs_login = Some(true);
+        }
         // If `contact.obstacle` is set, it already explains the failure (such as a failed login), so don't report it a
         // second time.
         if let Some(failure) = asked.err().filter(|_| contact.obstacle.is_none()) {
-            cluster.obstacles.push(format!(
-                "The alarms or leases were not checked: {}.",
-                failure.text
-            ));
+            cluster.obstacles.push(match reach::is_refusal(&failure) {
+                true => format!("The cluster was not fully checked, because {}.", reach::LOGIN),
+                false => format!("The alarms or leases were not checked: {}.", failure.text),
+            });
         }
     } else if has_leader && !has_quorum && !cluster.has_lost_quorum {
         cluster.obstacles.push(
@@ -264,16 +294,16 @@ async fn examine(
 
 /// Reads when a member's certificate expires. If the member runs etcd, also reads which unsafe flags it was started
 /// with. Both work without Mainstay's own API.
-async fn ask_pages(context: &Context, member: &mut Member, sweep: &Sweep, limit: Duration) {
+async fn ask_pages(context: &Context, member: &mut Member, limit: Duration) {
     let advertised = context.config(member.client_urls.clone());
     let switches = async {
         // `/debug/vars` doesn't say which member served it, so we only read it at URLs where this member, and no other,
         // has answered.
-        let own = sweep
-            .responders
+        for url in member
+            .reached_at
             .iter()
-            .filter(|(_, ids)| ids.iter().eq([&member.id]));
-        for (url, _) in own.filter(|_| member.is_mainstay() == Some(false)) {
+            .filter(|_| member.is_mainstay() == Some(false))
+        {
             if let Some(switches) = pages::switches(context, &context.config(vec![url.clone()])).await {
                 return switches;
             }

@@ -19,8 +19,12 @@ pub(super) fn find() -> Result<Option<Installation>, Failure> {
             Ok(Some(member))
         }
         Err(Error::NotFound) => Ok(None),
-        Err(error) => Err(Failure::new(EXIT_ERROR, error.to_string()).with_tip(error.advice())),
+        Err(error) => Err(failure(&error)),
     }
+}
+
+pub(super) fn failure(error: &Error) -> Failure {
+    Failure::new(EXIT_ERROR, error.to_string()).with_tip(error.advice())
 }
 
 /// Returns a context for reaching the cluster. If the operator gave no endpoints, it uses the client URLs and
@@ -39,7 +43,7 @@ pub(crate) fn connection(context: &Context) -> (Context, Option<Installation>) {
     }
 }
 
-fn has_endpoints(context: &Context) -> bool {
+pub(super) fn has_endpoints(context: &Context) -> bool {
     ["endpoints", "discovery-srv"]
         .iter()
         .any(|flag| context.parsed.given(flag))

@@ -3,24 +3,28 @@
 //! The checks themselves are in the `doctor` crate. This module gathers the facts that they examine, and prints the
 //! findings. `collect` gathers facts from a running cluster with the help of `reach` and `pages`, `preflight` tries out
 //! a member's settings before it starts, and `--offline` uses `utl::check` on a stopped member's files.
+//! `migrate` is the command `migrate check`, which builds on all of these.
 
 mod bundle;
 mod collect;
 mod commands;
 pub(crate) mod installed;
+pub(crate) mod migrate;
 pub(crate) mod pages;
 pub(crate) mod preflight;
 mod reach;
 
 use std::collections::BTreeSet;
+use std::io::IsTerminal;
 use std::path::Path;
 
-use doctor::{Check, Cluster, Member, Report, Scope, Severity};
+use clap::builder::styling::{AnsiColor, Style};
+use doctor::{Check, Cluster, Finding, Member, Report, Scope, Severity, Step};
 use serde_json::json;
 
 use crate::ctl::Context;
 use crate::ctl::print::Format;
-use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
+use crate::flags::{Command, Flag, Kind, Parsed, command, flag, switch, text_flag};
 use crate::{EXIT_ERROR, Failure, json, utl};
 
 pub(crate) const DOCTOR: Command = command(
@@ -35,10 +39,7 @@ pub(crate) const DOCTOR: Command = command(
         "error",
         "Exit with code 7 if a finding has at least this severity: note, warning or error",
     ),
-    switch(
-        "compare-data",
-        "Also check that all members have the same data. Members that run etcd accept no writes during this check",
-    ),
+    COMPARE_DATA,
     text_flag(
         "explain",
         "Describe the check with this name and exit. Use --explain=all to list all checks",
@@ -49,7 +50,7 @@ pub(crate) const DOCTOR: Command = command(
         "10s",
         "How long to observe the load on a healthy cluster",
     ),
-    flag("ignore", Kind::List, "", "Ignore the findings of these checks, separated by commas"),
+    IGNORE,
     text_flag(
         "bundle",
         "Also write the findings, settings and metrics to this new file, for a bug report. The file contains \
@@ -64,15 +65,27 @@ pub(crate) const DOCTOR: Command = command(
     text_flag("wal-dir", "With --offline, the member's WAL directory if it has a separate one"),
 ]);
 
+const COMPARE_DATA: Flag = switch(
+    "compare-data",
+    "Also check that all members have the same data. Members that run etcd accept no writes during this check",
+);
+const IGNORE: Flag = flag(
+    "ignore",
+    Kind::List,
+    "",
+    "Ignore the findings of these checks, separated by commas",
+);
+
 /// The exit code when a finding is at least as severe as `--fail-on`.
 const EXIT_FINDINGS: u8 = 7;
 
 /// The command line that selects each `Scope` of checks.
-const SCOPES: [(Scope, &str); 4] = [
+const SCOPES: [(Scope, &str); 5] = [
     (Scope::Cluster, "doctor"),
     (Scope::Preflight, "doctor --preflight"),
     (Scope::Offline, "doctor --offline"),
     (Scope::Member, "GET /doctor"),
+    (Scope::Migration, "migrate check"),
 ];
 
 pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
@@ -85,10 +98,7 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
     }
     let fail_on = Severity::parse(parsed.text("fail-on"))
         .ok_or_else(|| Failure::bad_args("--fail-on is note, warning or error"))?;
-    let ignored = parsed.list("ignore");
-    for name in ignored.iter().filter(|name| !name.is_empty()) {
-        find_check(name)?;
-    }
+    let ignored = ignored(parsed)?;
     let scope = scope(parsed)?;
     let (context, mut cluster) = match scope {
         Scope::Preflight => preflight::collect(context).await?,
@@ -96,7 +106,10 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
             context.clone(),
             offline(parsed.text("offline"), parsed.text("wal-dir"))?,
         ),
-        Scope::Cluster | Scope::Member => collect::cluster(context).await?,
+        Scope::Cluster | Scope::Member | Scope::Migration => {
+            let (reaching, member) = installed::connection(context);
+            collect::cluster(reaching, member, collect::Pace::of_doctor(context)).await?
+        }
     };
     cluster.ignored = ignored;
     let mut report = doctor::examine(&cluster, scope).merged();
@@ -129,6 +142,15 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
         )),
         false => Ok(()),
     }
+}
+
+/// The names of the checks in `--ignore`.
+fn ignored(parsed: &Parsed) -> Result<Vec<String>, Failure> {
+    let ignored = parsed.list("ignore");
+    for name in ignored.iter().filter(|name| !name.is_empty()) {
+        find_check(name)?;
+    }
+    Ok(ignored)
 }
 
 fn scope(parsed: &Parsed) -> Result<Scope, Failure> {
@@ -168,7 +190,8 @@ fn offline(dir: &str, wal_dir: &str) -> Result<Cluster, Failure> {
 fn find_check(name: &str) -> Result<&'static Check, Failure> {
     let found = doctor::CHECKS.iter().find(|check| check.name == name);
     found.ok_or_else(|| {
-        Failure::bad_args(format!("there is no check {name:?}")).with_tip("--explain=all lists all checks")
+        Failure::bad_args(format!("there is no check {name:?}"))
+            .with_tip("'doctor --explain=all' lists all checks")
     })
 }
 
@@ -213,36 +236,8 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
         let names: Vec<String> = cluster.members.iter().map(Member::label).collect();
         say!("Members: {}\n", names.join(", "));
     }
-    for finding in &report.findings {
-        say!(
-            "{:<9}{} [{}]",
-            finding.severity.name().to_uppercase(),
-            finding.text,
-            finding.check
-        );
-        for step in &finding.steps {
-            match step.command.is_empty() {
-                true => say!("         {}", step.text),
-                // Print the explanation as a shell comment after the command, so that the operator can paste both
-                // together.
-                false => say!("         $ {}    # {}", step.command, step.text),
-            }
-        }
-        say!("");
-    }
-    let skipped = match report.skipped.len() {
-        0 => String::new(),
-        count => format!(", {count} could not be made: {}", report.skipped.join(", ")),
-    };
-    say!("{} checks found nothing{skipped}.", report.passed);
-    if !report.ignored.is_empty() {
-        let checks: BTreeSet<&str> = report.ignored.iter().map(|finding| finding.check).collect();
-        say!(
-            "Ignored findings: {} ({}).",
-            report.ignored.len(),
-            Vec::from_iter(checks).join(", ")
-        );
-    }
+    print_findings(&report.findings);
+    print_totals(report);
     // Always list the members that weren't fully checked, even if the operator has chosen to ignore that finding.
     let unchecked = cluster
         .members
@@ -263,5 +258,51 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
                     .join(", ")
             );
         }
+    }
+}
+
+fn print_findings(findings: &[Finding]) {
+    let has_colour =
+        std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
+    for finding in findings {
+        let style = match finding.severity {
+            Severity::Error if has_colour => AnsiColor::Red.on_default().bold(),
+            Severity::Warning if has_colour => AnsiColor::Yellow.on_default().bold(),
+            _ => Style::new(),
+        };
+        let severity = finding.severity.name().to_uppercase();
+        say!(
+            "{style}{severity:<9}{style:#}{} [{}]",
+            finding.text,
+            finding.check
+        );
+        print_steps(&finding.steps);
+    }
+}
+
+fn print_steps(steps: &[Step]) {
+    for step in steps {
+        match step.command.is_empty() {
+            true => say!("         {}", step.text),
+            // Print the explanation as a shell comment after the command, so that the operator can paste both together.
+            false => say!("         $ {}    # {}", step.command, step.text),
+        }
+    }
+    say!("");
+}
+
+fn print_totals(report: &Report) {
+    let skipped = match report.skipped.len() {
+        0 => String::new(),
+        count => format!(", {count} could not be made: {}", report.skipped.join(", ")),
+    };
+    say!("{} checks found nothing{skipped}.", report.passed);
+    if !report.ignored.is_empty() {
+        let checks: BTreeSet<&str> = report.ignored.iter().map(|finding| finding.check).collect();
+        say!(
+            "Ignored findings: {} ({}).",
+            report.ignored.len(),
+            Vec::from_iter(checks).join(", ")
+        );
     }
 }

@@ -127,7 +127,7 @@ pub(super) async fn switches(context: &Context, config: &Config) -> Option<BTree
     Some(switches.collect())
 }
 
-async fn fetch(context: &Context, config: &Config, path: &str) -> Result<Page, Failure> {
+pub(super) async fn fetch(context: &Context, config: &Config, path: &str) -> Result<Page, Failure> {
     within(context.timeout(), async { Ok(page::fetch(config, path).await?) }).await
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
@@ -42,10 +42,7 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
         Some(member) => (member.config, Some(member.kind)),
         None => (load(context.args())?, None),
     };
-    let wal_dir = config
-        .wal_dir
-        .clone()
-        .unwrap_or_else(|| config.data_dir.join("member/wal"));
+    let wal_dir = wal_dir(&config);
     // A member with a WAL or with `--join` ignores `--initial-cluster`.
     let is_new = !wal::exists(&*disk::RealDisk::shared(), &wal_dir).unwrap_or(false);
     let process = predecessor(&config);
@@ -56,12 +53,9 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
     // A process may already be running this member, such as the etcd that Mainstay is about to replace. We only accept
     // it as such a predecessor if it tells us its version. Otherwise we report its ports and files as being in use.
     let predecessor = process.filter(|_| running.is_some());
-    let (release, cluster_version) = match running {
-        Some((release, cluster_version)) => (Some(release), cluster_version),
-        None => (
-            None,
-            data_file(&config).and_then(|db| mvcc::schema::cluster_version(&db.snapshot()).ok()?),
-        ),
+    let cluster_version = match running {
+        Some((_, cluster_version)) => cluster_version,
+        None => data_file(&config).and_then(|db| mvcc::schema::cluster_version(&db.snapshot()).ok()?),
     };
     let line = match cluster_version {
         Some(version) if !config.emulated_is_given && version > MIN_CLUSTER_VERSION => {
@@ -76,9 +70,6 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
         joins: config.initial_cluster_state != "new" || config.join.is_asked_for(),
         contradictions: contradictions(&config, &listed),
         unusable_urls: try_listeners(&config, predecessor.is_some()),
-        outdated_release: release
-            .filter(|release| is_outdated(*release))
-            .map(|release| release.to_string()),
         predecessor,
         ..Preflight::default()
     };
@@ -142,6 +133,11 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
     Ok((super::installed::reaching(context, &config), cluster))
 }
 
+pub(super) fn wal_dir(config: &Config) -> PathBuf {
+    let default = || config.data_dir.join("member/wal");
+    config.wal_dir.clone().unwrap_or_else(default)
+}
+
 /// Reads the settings as the server does.
 pub(crate) fn load(args: &[String]) -> Result<Config, Failure> {
     let env =
@@ -186,7 +182,10 @@ fn predecessor(config: &Config) -> Option<String> {
 }
 
 /// The release of the running member, and the version of its cluster.
-async fn running_versions(context: &Context, config: &Config) -> Option<(Version, Option<Version>)> {
+pub(super) async fn running_versions(
+    context: &Context,
+    config: &Config,
+) -> Option<(Version, Option<Version>)> {
     for url in config
         .initial_advertise_peer_urls
         .iter()
@@ -202,20 +201,6 @@ async fn running_versions(context: &Context, config: &Config) -> Option<(Version
         }
     }
     None
-}
-
-/// Whether this etcd release is too old to share a cluster with Mainstay, because it applies some requests differently.
-/// See docs/tutorials/migrate-from-etcd.md for the reasons.
-fn is_outdated(release: Version) -> bool {
-    let oldest = [
-        Version::new(3, 5, 36),
-        Version::new(3, 6, 14),
-        Version::new(3, 7, 1),
-    ];
-    release < oldest[0]
-        || oldest
-            .iter()
-            .any(|oldest| release.minor_only() == oldest.minor_only() && release < *oldest)
 }
 
 fn refused(reason: String) -> Failure {
@@ -436,23 +421,4 @@ pub(crate) fn as_peer(context: &Context, config: &Config, url: &str) -> client::
     peer.security.info = config.peer_tls.clone();
     peer.security.info.insecure_skip_verify = config.peer_auto_tls && config.peer_tls.is_empty();
     peer
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_release_line_has_its_own_oldest_patch() {
-        let releases = [
-            "3.4.40", "3.5.35", "3.5.36", "3.6.13", "3.6.14", "3.7.0", "3.7.1", "3.8.0",
-        ];
-        let outdated = releases
-            .into_iter()
-            .filter(|release| is_outdated(release.parse().unwrap()));
-        assert_eq!(
-            outdated.collect::<Vec<_>>(),
-            ["3.4.40", "3.5.35", "3.6.13", "3.7.0"]
-        );
-    }
 }

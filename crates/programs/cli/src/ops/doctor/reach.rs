@@ -22,7 +22,7 @@ use crate::{Cause, EXIT_BAD_CONNECTION, EXIT_ERROR, Failure};
 /// the one we want, which can happen behind a load balancer.
 const PAGE_TRIES: usize = 12;
 
-const LOGIN: &str =
+pub(super) const LOGIN: &str =
     "it needs a login. Give --user=root, or a client certificate of a user with the role root";
 
 /// A member that has responded.

@@ -27,13 +27,13 @@ fn members_that_start_together_serve_no_client_before_authentication_is_on() {
         let address = cluster.endpoint(at).replace("http://", "");
         let mut socket = eventually("a listener", || TcpStream::connect(&address).ok());
         let request = "POST /v3/kv/put HTTP/1.0\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}";
-        socket.write_all(request.as_bytes()).unwrap();
+        socket.write_all(request.as_bytes()).expect("a sent request");
         early.push(socket);
     }
     for (at, mut socket) in early.into_iter().enumerate() {
         cluster.wait(at);
         let mut response = String::new();
-        socket.read_to_string(&mut response).unwrap();
+        socket.read_to_string(&mut response).expect("a response");
         assert!(response.contains("user name is empty"), "{response}");
     }
     let roles = cluster.ctl(0, &["--user=root:first line", "role", "list"]);

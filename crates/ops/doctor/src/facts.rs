@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
-use api::version::Version;
+use api::version::{ReleaseLine, Version};
 use installation::Kind;
 use types::{LogIndex, MemberId, Revision};
 
@@ -14,7 +14,6 @@ use crate::clock::ClockOffset;
 use crate::finding::Finding;
 use crate::host::{Files, Host, Preflight, Space};
 use crate::metrics::Window;
-use crate::migration::Migration;
 
 /// A cluster, as its members describe it.
 #[derive(Debug, Clone, Default)]
@@ -94,6 +93,33 @@ pub struct Member {
     /// Whether it has stopped because the leader's history differs from its own. This is only known on the member's own
     /// machine.
     pub has_met_other_history: bool,
+}
+
+/// The facts that are only collected for a migration.
+#[derive(Debug, Clone, Default)]
+pub struct Migration {
+    /// The `etcdcluster` field of `/version`, such as `3.6.0` or `not_decided`. `None` if no member showed that page.
+    pub cluster_version: Option<String>,
+    /// Whether each member serves the v2 API. Members whose HTTP pages we couldn't reach are missing.
+    pub serves_v2: BTreeMap<MemberId, bool>,
+    /// Whether we know that all keys in the store belong to a Kubernetes API server.
+    pub is_kubernetes_only: bool,
+    /// The settings of those etcd members that run on this machine.
+    pub local: BTreeMap<MemberId, LocalSettings>,
+    /// The reasons why Mainstay would refuse to start with the settings on this machine.
+    pub refusals: Vec<String>,
+}
+
+/// How the settings of an etcd member are written.
+#[derive(Debug, Clone, Default)]
+pub struct LocalSettings {
+    /// The path of its configuration file, if it has one.
+    pub file: Option<String>,
+    /// The keys in that file, with nested keys written as `map.key`. Without a file, the flags that are set by
+    /// environment variables.
+    pub names: Vec<String>,
+    /// `--emulated-version`, if it is set.
+    pub emulated: Option<ReleaseLine>,
 }
 
 /// The hash of all keys.

@@ -26,13 +26,13 @@ mod page;
 
 pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, quoted, seconds_until_full, volatile};
 pub use clock::ClockOffset;
-pub use facts::{Certificate, Cluster, Hash, Member};
+pub use facts::{Certificate, Cluster, Hash, LocalSettings, Member, Migration};
 pub use finding::{Finding, Severity, Step, split_ctl};
 pub use host::{
     CertificateFile, EarlierData, FileSystem, Files, Host, OtherCluster, Preflight, Share, Space,
 };
 pub use metrics::{Buckets, Metrics, Window};
-pub use migration::{Assessment, LocalSettings, Migration, Verdict, assess};
+pub use migration::{Assessment, Verdict, assess};
 pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts};
 
 /// The result of all checks.

@@ -1,45 +1,15 @@
-//! The facts and the verdict of `migrate check`, which decides whether Mainstay can replace a cluster's etcd members.
+//! The verdict of `migrate check`, which decides whether Mainstay can replace a cluster's etcd members.
 //!
 //! The rules are ordinary checks in [`Scope::Migration`]. This module adds what a health report doesn't need: a single
 //! verdict, and a list of the things that the operator still has to check, so that none of them appears to have passed.
 
-use std::collections::BTreeMap;
-
-use api::version::{ReleaseLine, Version};
+use api::version::Version;
 use serde::Serialize;
-use types::MemberId;
 
 use crate::checks::{self, Scope};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
 use crate::{Report, examine};
-
-/// The facts that are only collected for a migration.
-#[derive(Debug, Clone, Default)]
-pub struct Migration {
-    /// The `etcdcluster` field of `/version`, such as `3.6.0` or `not_decided`. `None` if no member showed that page.
-    pub cluster_version: Option<String>,
-    /// Whether each member serves the v2 API. Members whose HTTP pages we couldn't reach are missing.
-    pub serves_v2: BTreeMap<MemberId, bool>,
-    /// Whether we know that all keys in the store belong to a Kubernetes API server.
-    pub is_kubernetes_only: bool,
-    /// The settings of those etcd members that run on this machine.
-    pub local: BTreeMap<MemberId, LocalSettings>,
-    /// The reasons why Mainstay would refuse to start with the settings on this machine.
-    pub refusals: Vec<String>,
-}
-
-/// How the settings of an etcd member are written.
-#[derive(Debug, Clone, Default)]
-pub struct LocalSettings {
-    /// The path of its configuration file, if it has one.
-    pub file: Option<String>,
-    /// The keys in that file, with nested keys written as `map.key`. Without a file, the flags that are set by
-    /// environment variables.
-    pub names: Vec<String>,
-    /// `--emulated-version`, if it is set.
-    pub emulated: Option<ReleaseLine>,
-}
 
 /// Whether the next member can be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

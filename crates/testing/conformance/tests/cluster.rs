@@ -52,7 +52,7 @@ fn catch_up(harness: &Harness, name: &str, leader: Program, lagging: Program, th
     let member = &cluster.members[0];
     let mut load = harness.start_load(&member.endpoint(), &member.journal(), &["-seed", "7"]);
     // etcd 3.5.12 always keeps 5,000 entries for a follower that lags behind.
-    let rounds = if leader == Program::Etcd("3.5.12") { 3 } else { 1 };
+    let rounds = if leader == Program::Etcd("3.5.12") { 7 } else { 1 };
     (0..rounds).for_each(|_| load.wait_for_lines(&member.journal(), 2500));
     load.end();
     cluster.make_leader(0);

@@ -9,9 +9,8 @@ use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 
 use super::space::used_share;
 use super::{Check, quoted};
-use crate::facts::{Cluster, Member};
+use crate::facts::{Cluster, LocalSettings, Member};
 use crate::finding::{Action, Finding, Severity};
-use crate::migration::LocalSettings;
 
 /// The first patch release of each release line that has a certain fix. Lines that aren't listed always had it.
 type Fix = &'static [Version];

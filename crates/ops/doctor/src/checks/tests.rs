@@ -8,8 +8,8 @@ use super::CHECKS;
 use crate::facts::{Certificate, Cluster, Hash, Member};
 use crate::finding::Severity;
 use crate::metrics::{Metrics, Window};
-use crate::migration::{LocalSettings, Migration, Verdict, assess};
 use crate::{CertificateFile, ClockOffset, FileSystem, Files, Host, Preflight, Report, Scope, Share, facts};
+use crate::{LocalSettings, Migration, Verdict, assess};
 
 const SCOPES: [Scope; 5] = [
     Scope::Cluster,

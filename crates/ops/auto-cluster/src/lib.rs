@@ -18,6 +18,6 @@ mod newcomer;
 mod reconciler;
 mod report;
 
-pub use newcomer::{Action, Newcomer, Round, Start};
+pub use newcomer::{Action, LISTEN, Newcomer, Round, Start};
 pub use reconciler::{Change, Reconciler, Step, Survey};
 pub use report::{Answer, Backups, Empty, List, Member, Reply, Report, Running, State, Target};

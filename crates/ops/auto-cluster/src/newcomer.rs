@@ -20,7 +20,7 @@ use crate::report::{Answer, Backups, Empty, List, Member, Reply, Report, Running
 
 /// How long the founder listens before it may act. A member that has data but is missing from the founder's list can
 /// only be discovered through its own questions, which it repeats more often than this.
-const LISTEN: Duration = Duration::from_millis(1500);
+pub const LISTEN: Duration = Duration::from_secs(4);
 
 /// How long a question from a member with data keeps a new cluster from forming.
 const REMEMBER: Duration = Duration::from_secs(10);

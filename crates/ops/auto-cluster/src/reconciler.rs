@@ -138,6 +138,7 @@ impl Reconciler {
         let members = || cluster.own.members.iter();
         let newcomers = || cluster.newcomers.iter();
         let steps = (members().filter_map(|member| cluster.follow(member)))
+            .chain(members().filter_map(|member| cluster.vacate(member)))
             .chain(newcomers().filter_map(|newcomer| cluster.make_way(newcomer)))
             .chain(
                 members()
@@ -313,6 +314,22 @@ impl<'a> Cluster<'a> {
         }
     }
 
+    /// Breaks the deadlock of members that have swapped their addresses. No two members may have the same URL, so one
+    /// of them gets a placeholder first. Raft isn't affected, because it uses [`Reconciler::moved`].
+    fn vacate(&self, member: &Member) -> Option<Step> {
+        let has_moved = !member.peer_urls.contains(&self.reports.get(&member.id)?.url);
+        let is_wanted = self
+            .reports
+            .values()
+            .any(|report| member.peer_urls.contains(&report.url));
+        (has_moved && is_wanted).then(|| {
+            Step::Change(
+                Change::Move(member.id, format!("http://moving-{:x}.invalid:2380", member.id)),
+                format!("released the old peer URL of {}", label(member)),
+            )
+        })
+    }
+
     /// Why a newcomer isn't wanted. It is wanted if a member lists it. It is also wanted if its own list merely extends
     /// ours, so that growing the cluster doesn't have to wait until the old members have been given the new list.
     fn refusal(&self, newcomer: &Report) -> Option<String> {
@@ -331,8 +348,9 @@ impl<'a> Cluster<'a> {
 
     /// The member whose name or address the newcomer has.
     fn predecessor(&self, newcomer: &Report) -> Option<&'a Member> {
-        let mut members = self.own.members.iter();
-        members.find(|member| member.name == newcomer.name || member.peer_urls.contains(&newcomer.url))
+        let members = || self.own.members.iter();
+        let namesake = members().find(|member| member.name == newcomer.name);
+        namesake.or_else(|| members().find(|member| member.peer_urls.contains(&newcomer.url)))
     }
 
     /// Removes the member whose place an empty disk has taken.
@@ -460,16 +478,19 @@ impl<'a> Cluster<'a> {
             .map(label)
             .collect();
         let silent = (!silent.is_empty()).then(|| format!("{} can't be reached", silent.join(" and ")));
-        let strangers = self.strangers().filter_map(|step| match step {
-            Step::Wait(reason) => Some(reason),
-            _ => None,
-        });
-        let all: Vec<String> = ["there is no leader".to_owned()]
-            .into_iter()
-            .chain(silent)
-            .chain(strangers)
-            .collect();
-        all.join("; ")
+        let others = self.survey.answers.values().filter_map(Answer::report);
+        let mut others = others.filter_map(|report| Some((&report.name, report.running()?)));
+        let stranger = others
+            .find(|(_, other)| other.cluster_id != self.own.cluster_id && other.leader != MemberId::NONE);
+        match (stranger, silent) {
+            (Some((name, other)), _) => format!(
+                "{} has the data of the cluster {:x}, but {name} works as a member of {:x}; to join that cluster, move \
+                 the data of {0} away",
+                self.survey.own.name, self.own.cluster_id, other.cluster_id
+            ),
+            (None, Some(silent)) => format!("there is no leader, and {silent}"),
+            (None, None) => "there is no leader".to_owned(),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Records which clusters were recovered from this one, in `<cluster ID>/successors/` in the target. Each recovery
 //! writes its own file before listing the folder, so if two recoveries run at once, at least one notices the other.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 
 use serde::{Deserialize, Serialize};
@@ -34,24 +35,28 @@ impl Location {
             location: self.clone(),
             cluster_id,
         };
-        let mut with_backups = Vec::new();
+        // The times of each cluster's first backup and of its newest state.
+        let mut lives = BTreeMap::new();
         for id in self.clusters()? {
             // A damaged backup counts, because skipping its cluster would silently select older data.
-            let entries = archive(id).inventory()?.catalog.entries;
-            if entries
-                .iter()
-                .any(|entry| !matches!(entry.state, State::Unfinished))
-            {
-                with_backups.push(id);
+            let inventory = archive(id).inventory()?;
+            let mut entries = inventory.catalog.entries.iter();
+            if let Some(first) = entries.find(|entry| !matches!(entry.state, State::Unfinished)) {
+                lives.insert(
+                    id,
+                    (first.id.time, inventory.newest().map_or(0, |newest| newest.time)),
+                );
             }
         }
         let mut latest = Vec::new();
-        for &id in &with_backups {
-            let successors = archive(id).successors()?;
-            if !successors
-                .iter()
-                .any(|successor| with_backups.contains(&successor.cluster_id))
-            {
+        for (&id, &(_, end)) in &lives {
+            // If the cluster went on after its successor had begun, each of them has writes that the other lacks.
+            let has_taken_over = |other: &Successor| {
+                lives
+                    .get(&other.cluster_id)
+                    .is_some_and(|(begin, _)| end <= *begin)
+            };
+            if !archive(id).successors()?.iter().any(has_taken_over) {
                 latest.push(id);
             }
         }

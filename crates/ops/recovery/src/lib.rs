@@ -28,7 +28,7 @@ mod remains;
 
 pub use decision::{Answers, Plan, Probe, Refusal, Response, Situation, Source};
 pub use error::Error;
-pub use exchange::Directories;
+pub use exchange::{Directories, REMOVED_MEMBER};
 pub use local::{Files, Local, Survivor};
 pub use members::{Members, label};
 pub use remains::Remains;

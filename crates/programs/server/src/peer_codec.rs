@@ -16,6 +16,9 @@ use rafthttp::{Call, HttpResponse, Purpose};
 use serde_json::{Value, json};
 use types::{MemberId, Revision};
 
+/// The path at which members with `--auto-cluster` question each other. etcd responds to it with 404.
+pub const AUTO_CLUSTER_PATH: &str = "/mainstay/auto-cluster";
+
 /// The path of a request to the leader.
 pub fn leader_request_path(request: LeaderRequest) -> String {
     match request {

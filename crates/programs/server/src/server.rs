@@ -200,6 +200,10 @@ impl Server {
         let front_parts = std::mem::take(&mut opened.fronts);
         let shared = opened.shared.clone();
         let auto_cluster = config.auto_cluster.as_ref();
+        if let (Some(settings), Some(backups)) = (auto_cluster.filter(|settings| settings.restore), &backups)
+        {
+            auto_cluster::check_history(&backups.location, settings, shared.cluster_id, &log)?;
+        }
         let auto_cluster =
             auto_cluster.map(|settings| auto_cluster::Running::open(&config, settings, &disk, &shared));
         let auto_cluster = auto_cluster.transpose()?;
@@ -267,7 +271,8 @@ impl Server {
             console: Default::default(),
             console_pools: Default::default(),
             dialer: dialer.clone(),
-            auto_cluster: auto_cluster.clone(),
+            auto_cluster: (auto_cluster.clone())
+                .map(|running| Box::new(move |body: &[u8]| running.respond(body)) as _),
             config,
             shared,
             views,

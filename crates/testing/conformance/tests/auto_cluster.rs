@@ -20,7 +20,7 @@ fn configure(cluster: &mut Cluster<'_>, listed: &[usize]) {
 
 fn set_list(cluster: &Cluster<'_>, listed: &[usize]) {
     let list = cluster.initial(listed).replace("--initial-cluster=", "");
-    fs::write(cluster.members[0].dir.join("list"), list).unwrap();
+    fs::write(cluster.members[0].dir.join("list"), list).expect("the test's own files");
 }
 
 /// Waits until exactly the listed members vote, at their current addresses and under the IDs that they now have.
@@ -47,12 +47,12 @@ fn wait_for_reason(cluster: &Cluster<'_>, at: usize, words: &str) {
 
 fn lose_disk(cluster: &mut Cluster<'_>, at: usize) {
     cluster.stop(at, Stop::Kill);
-    fs::remove_dir_all(cluster.members[at].data()).unwrap();
+    fs::remove_dir_all(cluster.members[at].data()).expect("the test's own files");
 }
 
 fn get(cluster: &Cluster<'_>, at: usize, key: &str) -> Value {
     let output = cluster.ctl_until_success(at, &["get", key, "-w", "json"]);
-    serde_json::from_str(output.lines().next().unwrap()).unwrap()
+    serde_json::from_str(output.lines().next().unwrap_or_default()).expect("JSON")
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn one_list_forms_repairs_shrinks_grows_and_moves_a_cluster() {
     );
 
     // The members without data keep running during the recovery.
-    let cluster_id = format!("{:x}", cluster_id.unwrap());
+    let cluster_id = format!("{:x}", cluster_id.expect("a cluster ID"));
     cluster.stop(2, Stop::Kill);
     let (data, confirm) = (cluster.members[2].data(), format!("--confirm={cluster_id}"));
     let data = format!("--data-dir={}", data.display());
@@ -149,20 +149,23 @@ fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
         |cluster: &mut Cluster<'_>| cluster.all().into_iter().for_each(|at| cluster.spawn(at, &[]));
     spawn_all(&mut cluster);
     wait_for_reason(&cluster, 0, "is not a directory");
-    fs::create_dir(&target).unwrap();
+    fs::create_dir(&target).expect("the test's own files");
 
     // The second restore has to choose between the backups of two clusters.
     for key in ["first", "second"] {
         wait_for_voters(&cluster, &[0, 1]);
         cluster.put(0, key);
-        let before = get(&cluster, 0, key)["header"]["revision"].as_i64().unwrap();
+        let before = get(&cluster, 0, key)["header"]["revision"]
+            .as_i64()
+            .expect("a revision");
         let endpoints = format!("--endpoints={}", cluster.endpoint(0));
         let (is_saved, text) =
             conformance::run(&harness.mainstay, &["backup", "now", &target_flag, &endpoints]);
         assert!(is_saved, "{text}");
-        for at in cluster.all() {
-            lose_disk(&mut cluster, at);
-        }
+        lose_disk(&mut cluster, 0);
+        cluster.stop(1, Stop::Kill);
+        fs::rename(cluster.members[1].data(), cluster.members[1].dir.join(key))
+            .expect("the test's own files");
         if key == "first" {
             spawn_all(&mut cluster);
             wait_for_reason(&cluster, 0, "set --auto-restore");
@@ -175,12 +178,25 @@ fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
         spawn_all(&mut cluster);
         let found = get(&cluster, 0, key);
         assert_eq!(found["count"], 1);
-        assert!(found["header"]["revision"].as_i64().unwrap() > before);
+        assert!(found["header"]["revision"].as_i64().expect("a revision") > before);
         let log = cluster.server(0).log();
         let place = |text| log.find(text).unwrap_or_else(|| panic!("no {text:?} in {log}"));
         assert!(place("writes-may-be-lost-until") < place("promote member"));
         assert!(place("promote member") < place("serving client traffic"));
     }
+
+    // A disk of the first cluster comes back, and must not revive that cluster.
+    lose_disk(&mut cluster, 1);
+    fs::rename(cluster.members[1].dir.join("first"), cluster.members[1].data())
+        .expect("the test's own files");
+    cluster.spawn(1, &[]);
+    assert!(!cluster.server(1).wait().success());
+    assert!(
+        cluster
+            .server(1)
+            .log()
+            .contains("a restore has replaced that cluster")
+    );
 }
 
 #[test]
@@ -190,8 +206,12 @@ fn an_etcd_cluster_takes_up_the_mode_and_leaves_it_again() {
     for &(etcd, _) in harness.pairs().iter().filter(|(etcd, _)| etcd.line() != "3.8") {
         let mut cluster = Cluster::start(&harness, "auto-swap", &[etcd; 3], &[]);
         cluster.put(0, "kept");
-        let version =
-            |cluster: &Cluster<'_>| cluster.status(0).unwrap()["version"].as_str().unwrap()[..3].to_owned();
+        let version = |cluster: &Cluster<'_>| {
+            cluster.status(0).expect("a status")["version"]
+                .as_str()
+                .expect("a version")[..3]
+                .to_owned()
+        };
         let before = version(&cluster);
         configure(&mut cluster, &[0, 1, 2]);
         lose_disk(&mut cluster, 0);

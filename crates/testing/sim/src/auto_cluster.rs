@@ -74,6 +74,8 @@ struct World {
     /// The operator's newest list, and the names that the operator has ever dropped.
     list: List,
     dropped: BTreeSet<String>,
+    /// A swap is the last edit, because dropping a member halfway through it would leave two machines at one address.
+    has_swapped: bool,
     /// The committed state of the newest cluster.
     cluster: Log,
     leader: Option<usize>,
@@ -273,14 +275,19 @@ impl World {
             7 => self.crash(at, 500),
             8 => self.lose_disk(at),
             _ if self.is_disaster => (0..MACHINES).for_each(|at| self.within(2_000, Event::LoseDisk(at))),
-            _ if self.leader.is_some() => self.edit_list(),
+            _ if self.leader.is_some() && !self.has_swapped => self.edit_list(),
             _ => {}
         }
     }
 
-    /// Makes the operator add, drop or move some of the members.
+    /// Makes the operator add, drop or move some of the members, or swap two addresses.
     fn edit_list(&mut self) {
-        let (kind, address) = (self.rng.u8(..3), self.number());
+        let (kind, address) = (self.rng.u8(..4), self.number());
+        let mut urls = self.list.values_mut().filter(|_| kind == 3);
+        if let (Some(one), Some(other)) = (urls.next(), urls.next()) {
+            std::mem::swap(one, other);
+            self.has_swapped = true;
+        }
         for at in 0..MACHINES {
             let (name, url) = (name_of(at), format!("{at}.{address}"));
             match (kind, self.list.contains_key(&name)) {
@@ -845,8 +852,7 @@ mod tests {
     /// Races around the formation of a cluster are rare, so this runs more seeds than the full simulator can afford.
     #[test]
     fn no_seed_forms_a_second_cluster_or_gets_stuck() {
-        let seeds =
-            std::env::var("MAINSTAY_AUTO_CLUSTER_SEEDS").map_or(300, |count| count.parse().unwrap());
+        let seeds = std::env::var("MAINSTAY_AUTO_CLUSTER_SEEDS").map_or(300, |count| count.parse().unwrap());
         for seed in 0..seeds {
             let mut trace = Trace::default();
             if let Err(violation) = run(&Plan::new(seed, Duration::ZERO), &mut trace) {

@@ -455,8 +455,10 @@ mod tests {
             repair: MembershipRepair::default(),
             at_start: at_start.then(|| ([1, 2].map(MemberId).into(), [MemberId(3)].into())),
             removed: BTreeSet::new(),
+            stored: Default::default(),
+            recorded: None,
         };
-        known.repair(&entries);
+        known.repair(&entries, &Config::default());
         (known.repair.promoted, known.repair.zombies, known.conf_state)
     }
 

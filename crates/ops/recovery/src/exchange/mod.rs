@@ -19,6 +19,9 @@ use wal::EXCHANGE_MARKER;
 
 use crate::error::Error;
 
+/// The directory in the data directory to which `--auto-cluster` moves the files of a removed member.
+pub const REMOVED_MEMBER: &str = "removed-member";
+
 const STAGING: &str = "recovery.tmp";
 
 /// The directories of a member. Only one process at a time may change them.

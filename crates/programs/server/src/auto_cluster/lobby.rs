@@ -34,6 +34,7 @@ use types::MemberId;
 use super::record::Record;
 use super::{ListWatcher, Reasons, directories, restore, wire};
 use crate::bootstrap::{self, StartError};
+use crate::peer_codec::AUTO_CLUSTER_PATH;
 
 /// The pause between two rounds of questions.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -49,14 +50,19 @@ const CONNECTION_MAX: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 128;
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-const METRICS: &str = "\
-# HELP etcd_server_has_leader Whether or not a leader exists. 1 is existence, 0 is not.
-# TYPE etcd_server_has_leader gauge
-etcd_server_has_leader 0
-# HELP mainstay_auto_cluster_waiting 1 while a member without data waits to join or form its cluster.
-# TYPE mainstay_auto_cluster_waiting gauge
-mainstay_auto_cluster_waiting 1
-";
+/// The gauges of a waiting server, with their help texts and values.
+const GAUGES: [(&str, &str, u8); 2] = [
+    (
+        "etcd_server_has_leader",
+        "Whether this member knows of a leader.",
+        0,
+    ),
+    (
+        "mainstay_auto_cluster_waiting",
+        "1 while a member without data waits for its cluster.",
+        1,
+    ),
+];
 
 /// The parts of a starting server that the wait needs.
 pub struct Lobby<'a> {
@@ -89,6 +95,9 @@ impl Lobby<'_> {
     /// # Errors
     /// If the data directory is unusable, or a fixed list doesn't have this member.
     pub fn before_opening(&self, config: &mut member::Config) -> Result<(), StartError> {
+        if let Some(backups) = self.backups.filter(|_| self.settings.restore) {
+            restore::identities(backups, self.settings).map_err(StartError::Settings)?;
+        }
         config.new_cluster = false;
         let must_join = wal::awaits_join(&**self.disk, &config.wal_dir());
         // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
@@ -363,7 +372,7 @@ fn go_away(reason: &str) -> Vec<u8> {
 async fn respond(waiting: &Waiting, kind: ListenerKind, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let reason = waiting.reason();
     let answer = match (kind, request.uri().path()) {
-        (ListenerKind::Peer, wire::PATH) => {
+        (ListenerKind::Peer, AUTO_CLUSTER_PATH) => {
             let body = Limited::new(request.into_body(), wire::REPORT_BYTES_MAX)
                 .collect()
                 .await;
@@ -375,7 +384,11 @@ async fn respond(waiting: &Waiting, kind: ListenerKind, request: Request<Incomin
         (ListenerKind::Peer, _) => HttpResponse::error(503, &reason),
         // Restarting the process wouldn't end the wait, so a liveness probe must succeed.
         (_, "/livez") => HttpResponse::error(200, "ok"),
-        (_, "/metrics") => HttpResponse::error(200, METRICS.trim_end()),
+        (_, "/metrics") => {
+            let gauge =
+                |(name, help, value)| format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
+            HttpResponse::error(200, &GAUGES.map(gauge).join("\n"))
+        }
         (_, "/health") => HttpResponse::error(
             503,
             &serde_json::json!({"health": "false", "reason": reason}).to_string(),

@@ -23,19 +23,16 @@ use auto_cluster::List;
 use config::{AutoCluster, Config};
 use disk::Disk;
 use logging::Log;
-use recovery::Directories;
+use recovery::{Directories, REMOVED_MEMBER};
 
 use crate::bootstrap::StartError;
 pub use helm_hook::HelmHook;
 pub use lobby::Lobby;
+pub use restore::check_history;
 pub use running::{Parts, Running};
-pub use wire::PATH;
 
 /// Tells the process after [`restart`] that its member was removed. The value is the process ID, which `exec` keeps.
 const REMOVED_VARIABLE: &str = "MAINSTAY_MEMBER_WAS_REMOVED";
-
-/// The directory in the data directory that receives the files of a removed member.
-const REMOVED: &str = "removed-member";
 
 /// The minimum time between two log lines about waiting, if the reason has changed and if it hasn't.
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
@@ -49,14 +46,14 @@ const REPEAT_PAUSE: Duration = Duration::from_secs(60);
 pub fn prepare(config: &Config, disk: &Arc<dyn Disk>, log: &Log) -> Result<(), StartError> {
     let dirs = directories(config, disk);
     let run = || {
-        if dirs.is_committed_as(REMOVED)? || dirs.is_committed_as(restore::REPLACED)? {
+        if dirs.is_committed_as(REMOVED_MEMBER)? || dirs.is_committed_as(restore::REPLACED)? {
             dirs.finish()?;
         } else if std::env::var(REMOVED_VARIABLE) == Ok(std::process::id().to_string()) {
             // Keep only the newest copy, so that repeated removals can't fill the disk.
-            dirs.delete_old(REMOVED)?;
+            dirs.delete_old(REMOVED_MEMBER)?;
             dirs.prepare()?;
             dirs.stage_join()?;
-            dirs.commit(REMOVED)?;
+            dirs.commit(REMOVED_MEMBER)?;
             let old = dirs.finish()?;
             log.warn("this member was removed from the cluster, so it has set its data aside to join again")
                 .list(

@@ -5,6 +5,9 @@
 
 use std::error::Error;
 use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use auto_cluster::Backups;
 use backup::age::Identity;
@@ -20,6 +23,9 @@ use crate::bootstrap::StartError;
 
 /// The directory that receives the empty files which the restored ones replace. It is deleted afterwards.
 pub const REPLACED: &str = "replaced-by-restore";
+
+/// How long a starting member waits for the backup target to say whether its cluster was replaced.
+const HISTORY_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Restored files that are ready to be installed.
 pub struct Staged {
@@ -47,6 +53,85 @@ pub fn look(location: &Location) -> Backups {
     }
 }
 
+/// Reads the private keys for encrypted backups. A server also calls this when it starts, because a mistake in these
+/// settings shouldn't stay hidden until the day they are needed.
+pub fn identities(backups: &backup::Settings, settings: &AutoCluster) -> Result<Vec<Identity>, String> {
+    let recipients = &backups.options.recipients;
+    let identities = match settings.restore_key_file.as_str() {
+        "" if recipients.is_empty() => Vec::new(),
+        "" => {
+            return Err("--auto-restore needs --auto-restore-key-file to read encrypted backups".to_owned());
+        }
+        path => {
+            Identity::read_file(path).map_err(|error| format!("invalid --auto-restore-key-file: {error}"))?
+        }
+    };
+    let is_recipient = |identity: &Identity| {
+        recipients
+            .iter()
+            .any(|key| key.to_string() == identity.recipient().to_string())
+    };
+    match recipients.is_empty() || identities.iter().any(is_recipient) {
+        true => Ok(identities),
+        false => Err("--auto-restore-key-file has no private key for --backup-encrypt-to".to_owned()),
+    }
+}
+
+/// Looks up a starting member's cluster in the backup target, and warns if a restore would find several clusters.
+///
+/// # Errors
+/// If a restore has replaced the cluster. That happens when all disks were missing for a while and have come back, and
+/// the old cluster would then serve revisions that clients have already left behind. If the target doesn't respond in
+/// time, the member starts anyway, because an outage of the target must not keep a cluster down.
+pub fn check_history(
+    location: &Location,
+    settings: &AutoCluster,
+    cluster_id: u64,
+    log: &Log,
+) -> Result<(), StartError> {
+    let archive = Archive {
+        location: location.clone(),
+        cluster_id,
+    };
+    let ((sender, found), log) = (mpsc::channel(), log.clone());
+    thread::Builder::new().name("history".into()).spawn(move || {
+        let _ = sender.send(archive.successors().unwrap_or_default());
+        let is_ours = |id: &u64| {
+            let earlier = Archive { cluster_id: *id, location: archive.location.clone(), };
+            let successors = || earlier.successors().unwrap_or_default();
+            *id == cluster_id || successors().iter().any(|successor| successor.cluster_id == cluster_id)
+        };
+        let latest = archive.location.latest_clusters().unwrap_or_default();
+        if let Some(other) = latest.iter().find(|id| !is_ours(id)) {
+            log.warn("--auto-restore will not work until you move another cluster's folder out of the backup target")
+                .text("folder", format!("{}/{other:016x}", archive.location.url))
+                .emit();
+        }
+    })?;
+    // A successor at another address is a copy, for example from a restore drill, and not a replacement.
+    let is_here = |successor: &Successor| {
+        settings
+            .list
+            .values()
+            .any(|url| successor.peer_urls.contains(url))
+    };
+    match found
+        .recv_timeout(HISTORY_PATIENCE)
+        .unwrap_or_default()
+        .into_iter()
+        .find(is_here)
+    {
+        None => Ok(()),
+        Some(Successor { cluster_id: new, .. }) => Err(StartError::Settings(format!(
+            "this member has the data of the cluster {cluster_id:x}, but a restore has replaced that cluster with {new:x}. \
+             To join the new cluster, move this member's data away, and start it with an empty directory. To return to \
+             the old cluster instead, and give up all writes since the restore, stop all members, and move the folders \
+             {cluster_id:016x}/successors and {new:016x} out of {}",
+            location.url
+        ))),
+    }
+}
+
 /// Writes the files of a new cluster, whose only member is `member`, to the staging directories.
 pub fn stage(
     backups: &backup::Settings,
@@ -56,13 +141,7 @@ pub fn stage(
     progress: OnProgress<'_>,
 ) -> Result<Staged, Box<dyn Error>> {
     let archive = newest_cluster(&backups.location)?;
-    let identities = match settings.restore_key_file.as_str() {
-        "" if !backups.options.recipients.is_empty() => {
-            return Err("the backups are encrypted, so set --auto-restore-key-file".into());
-        }
-        "" => Vec::new(),
-        path => Identity::read_file(path)?,
-    };
+    let identities = identities(backups, settings)?;
     let restorer = Restorer {
         archive: &archive,
         inventory: &archive.inventory()?,
@@ -143,7 +222,7 @@ fn newest_cluster(location: &Location) -> Result<Archive, Box<dyn Error>> {
         [cluster_id] => Ok(Archive { location: location.clone(), cluster_id }),
         [] => Err(format!("{url} has files of a cluster, but no complete backup; move them away to start an empty cluster").into()),
         _ => Err(format!(
-            "{url} has backups of the unrelated clusters {newest:016x?}; move the folders of the others away, or choose \
+            "{url} has backups of separate clusters, {newest:016x?}; move the folders of the others away, or choose \
              one with 'mainstay recover --cluster-id'"
         )
         .into()),

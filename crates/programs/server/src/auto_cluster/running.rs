@@ -27,6 +27,9 @@ use crate::driver::{Driver, Event};
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
 
+// A founder must listen for long enough to hear from a member whose rounds are slowed by a peer that doesn't respond.
+const _: () = assert!(wire::TIMEOUT.as_millis() + IDLE_PAUSE.as_millis() < auto_cluster::LISTEN.as_millis());
+
 type ResultSender = Sender<Result<(), Status>>;
 
 /// What the thread needs from the running server.
@@ -235,10 +238,15 @@ impl Running {
         let known = info
             .cluster_version
             .filter(|version| *version > api::version::MIN_CLUSTER_VERSION);
+        // If the process was started with a list that doesn't have it, its settings only have a guess of its URL.
+        let own = info.members.iter().find(|member| member.id == shared.member_id);
+        let stored_url = own
+            .and_then(|own| own.peer_urls.first())
+            .filter(|_| !self.settings.list.contains_key(&self.name));
         let latest = lock(&self.latest);
         Report {
             name: self.name.clone(),
-            url: self.settings.url.clone(),
+            url: stored_url.unwrap_or(&self.settings.url).clone(),
             list: latest.list.clone(),
             note: latest.note.clone(),
             state: State::Running(auto_cluster::Running {

@@ -5,8 +5,7 @@ use std::time::Duration;
 use auto_cluster::{Answer, Reply, Report};
 use rafthttp::{Call, HttpResponse};
 
-/// The path of a question. etcd responds to it with 404.
-pub const PATH: &str = "/mainstay/auto-cluster";
+use crate::peer_codec::AUTO_CLUSTER_PATH;
 
 /// The size limit for a report, which is far above that of the longest list.
 pub const REPORT_BYTES_MAX: usize = 256 << 10;
@@ -18,7 +17,7 @@ pub fn question(report: &Report) -> Call {
     Call {
         method: "POST",
         body: serde_json::json!(report).to_string().into(),
-        ..Call::get(PATH, TIMEOUT)
+        ..Call::get(AUTO_CLUSTER_PATH, TIMEOUT)
     }
 }
 

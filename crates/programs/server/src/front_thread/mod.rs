@@ -92,9 +92,12 @@ pub struct Common {
     pub console_pools: [LazyPool; 4],
     /// Connects to the peer URLs of other members.
     pub dialer: rafthttp::Dialer,
-    /// `None` unless `--auto-cluster` is given.
-    pub auto_cluster: Option<Arc<crate::auto_cluster::Running>>,
+    /// Responds to the questions of other members. `None` unless `--auto-cluster` is given.
+    pub auto_cluster: Option<PeerHandler>,
 }
+
+/// Turns the body of a request to the peer port into its response.
+pub type PeerHandler = Box<dyn Fn(&[u8]) -> rafthttp::HttpResponse + Send + Sync>;
 
 struct OpenCall {
     owner: Rc<dyn Owner>,

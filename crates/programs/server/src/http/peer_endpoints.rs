@@ -60,8 +60,8 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
             Some(response) => response,
             None => return,
         },
-        crate::auto_cluster::PATH => match &front.common.auto_cluster {
-            Some(running) => running.respond(&request.body),
+        peer_codec::AUTO_CLUSTER_PATH => match &front.common.auto_cluster {
+            Some(respond) => respond(&request.body),
             None => HttpResponse::error(404, "404 page not found"),
         },
         _ if path.starts_with(PROMOTE) => promote(&front, &request).await.with_cluster(&front),

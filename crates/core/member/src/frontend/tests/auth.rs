@@ -1006,7 +1006,7 @@ fn other_members_need_no_user() {
     ];
     let context = Context::default();
     for (token, call) in (11..).map(Token).zip(calls) {
-        let outcome = rig.front.peer_call(token, call, &context, rig.now);
+        let outcome = rig.front.peer_call(token, call.clone(), &context, rig.now);
         assert_eq!(outcome, Outcome::Pending, "{call:?}");
     }
     let outcome = rig

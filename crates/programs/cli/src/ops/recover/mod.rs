@@ -448,7 +448,12 @@ impl Recovery<'_> {
     /// overlooked WAL would have writes that the data file lacks, and could later bring the old member back.
     fn check_wal_dir(&self) -> Result<(), Failure> {
         let wal_dir = self.dirs.wal_dir();
-        if self.seen.local.files != Files::InUse && self.dirs.data_file().exists() && !wal_dir.exists() {
+        let local = &self.seen.local;
+        // A server that was waiting to join its cluster leaves a data file without any data.
+        let is_blank = local.db.is_some()
+            && local.applied() == types::LogIndex::ZERO
+            && self.config.auto_cluster.is_some();
+        if local.files != Files::InUse && self.dirs.data_file().exists() && !is_blank && !wal_dir.exists() {
             let text = format!("{} does not exist; nothing was changed", wal_dir.display());
             return Err(failed(text).with_tip(format!(
                 "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
@@ -475,6 +480,7 @@ impl Recovery<'_> {
         for entry in self.dirs.data.read_dir().into_iter().flatten().flatten() {
             let path = entry.path();
             let is_own = entry.file_name().to_string_lossy().starts_with("before-")
+                || entry.file_name() == recovery::REMOVED_MEMBER
                 || self.dirs.staged_snap_dir().starts_with(&path);
             if !is_own && path.join("member").exists() {
                 let path = path.display();

@@ -44,7 +44,10 @@ const SHORTCUTS: [(&str, &str); 5] = [
         "recover",
         "Recovers from quorum loss, restores a backup, or repairs this machine's member",
     ),
-    ("migrate", "Checks whether a cluster of etcd is ready for Mainstay"),
+    (
+        "migrate",
+        "Checks whether a cluster of etcd is ready for Mainstay",
+    ),
     ("member", "Lists, adds, removes and replaces members"),
 ];
 

@@ -65,7 +65,8 @@ mod tests {
         for tool in crate::commands() {
             for shell in Shell::value_variants() {
                 let script = script(tool.clone(), *shell);
-                assert!(script.contains("snapshot"), "{shell}: {script}");
+                let last = tool.get_subcommands().last().unwrap().get_name();
+                assert!(script.contains(last), "{shell}: {script}");
             }
         }
     }

@@ -86,10 +86,15 @@ impl MembershipRepair {
             }
         }
         let corrected = stored.into_iter().filter_map(|old| {
-            let new = Member {
+            let mut new = Member {
                 is_learner: old.is_learner,
                 ..recorded.members.remove(&old.id)?
             };
+            // The v2 store only has the name of a member that has published it, whereas the data file has it from the
+            // moment the member was added.
+            if new.name.is_empty() {
+                (new.name, new.client_urls) = (old.name.clone(), old.client_urls.clone());
+            }
             (new != *old).then_some(new)
         });
         corrected.collect()

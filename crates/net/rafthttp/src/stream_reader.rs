@@ -190,7 +190,10 @@ async fn read(shared: &Shared, peer: &Peer, kind: StreamKind, body: &mut Incomin
                 Ok(Some(Received::Message(message))) if accepts(shared, &message) => messages.push(message),
                 // As in etcd, link heartbeats are counted under sender ID 0, since they name no sender.
                 Ok(Some(Received::LinkHeartbeat)) => {
-                    shared.count(Count::Received(MemberId::NONE, LINK_HEARTBEAT_BYTES))
+                    shared.count(Count::Received(MemberId::NONE, LINK_HEARTBEAT_BYTES));
+                    // An older connection attempt may have failed after this stream was opened. Followers exchange no
+                    // messages, so nothing else would ever mark the peer as active again.
+                    peer.activate();
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => break None,

@@ -98,3 +98,12 @@ securityContext:
   capabilities:
     drop: [ALL]
 {{- end }}
+
+{{- /* The server flags from "settings", as list items. toJson writes a large number without an exponent. */}}
+{{- define "mainstay.flags" -}}
+{{- range $flag, $value := .Values.settings }}
+{{- if not (kindIs "invalid" $value) -}}
+- {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
+{{ end }}
+{{- end }}
+{{- end }}

@@ -40,6 +40,18 @@ spec:
     spec:
       {{- include "mainstay.pod" . | nindent 6 }}
       restartPolicy: Never
+      # With --version, the server parses its flags and exits, so a mistyped setting stops the upgrade here.
+      initContainers:
+        - name: settings
+          {{- include "mainstay.container" . | nindent 10 }}
+          command:
+            - /usr/local/bin/mainstay
+            - server
+            - --version
+            {{- include "mainstay.flags" . | nindent 12 }}
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+            limits: {cpu: 500m, memory: 128Mi}
       containers:
         - name: check
           {{- include "mainstay.container" . | nindent 10 }}

@@ -74,12 +74,7 @@ spec:
           command:
             - /usr/local/bin/mainstay
             - server
-            {{- range $flag, $value := .Values.settings }}
-            {{- if not (kindIs "invalid" $value) }}
-            {{- /* toJson writes a large number without an exponent. */}}
-            - {{ printf "--%s=%s" $flag (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
-            {{- end }}
-            {{- end }}
+            {{- include "mainstay.flags" . | nindent 12 }}
           {{- end }}
           # The settings are variables so that commands such as "mainstay recover" inherit them.
           env:

@@ -95,7 +95,13 @@ pub fn check_history(
     };
     let ((sender, found), log) = (mpsc::channel(), log.clone());
     thread::Builder::new().name("history".into()).spawn(move || {
-        let _ = sender.send(archive.successors().unwrap_or_default());
+        let successors = archive.successors().unwrap_or_default();
+        let has_successors = !successors.is_empty();
+        let _ = sender.send(successors);
+        // The other folder would be a successor's, which may have the only copy of newer writes.
+        if has_successors {
+            return;
+        }
         let is_ours = |id: &u64| {
             let earlier = Archive { cluster_id: *id, location: archive.location.clone(), };
             let successors = || earlier.successors().unwrap_or_default();

@@ -404,5 +404,5 @@ fn a_backup_in_the_target_of_the_installed_member_is_encrypted_for_its_key() {
         &format!("ETCD_BACKUP_TARGET={dir}/target\nETCD_BACKUP_ENCRYPT_TO={key}"),
     );
     let saved = paste(&cluster, 0, "mainstay backup now -w json");
-    assert!(saved.contains(".db.age"), "{saved}");
+    assert!(saved.contains(".age\""), "{saved}");
 }

@@ -190,7 +190,8 @@ pub fn stage(
     Ok(Staged {
         old_cluster_id: archive.cluster_id,
         old_revision,
-        old_time: restored.time,
+        // The archive rounds times up, so writes from earlier in that second may be missing too.
+        old_time: restored.time - 1,
         revision,
         notes: restored.notes,
     })

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use disk::{Disk, File, Open};
-use failpoint::failpoint;
 use gocompat::human_bytes;
 use gocompat::log::{Log, LogLine};
 use journal_protocol::{CHUNK_BYTES, Download, Engine, ErrorKind, Located, Position, Snapshot, Upload};
@@ -30,6 +29,7 @@ enum Storing {
     Verifying(Download),
     Committing(Snapshot),
     Trimming(Position),
+    Done(Position),
 }
 
 struct Store {
@@ -51,22 +51,14 @@ pub(crate) fn store(id: u64, confirmed: Position, index: LogIndex, file: bbolt::
     };
     let mut state = Some(Storing::Locating);
     Transfer::new(false, move |engine, router| {
-        let result = match state.take() {
-            None => return false,
-            Some(Storing::Trimming(position)) => {
-                failpoint!("journalBeforeTrim");
-                engine.trim().map_err(Failure::from).map(|has_more| {
-                    state = has_more.then_some(Storing::Trimming(position));
-                    (!has_more).then_some(position)
-                })
-            }
-            Some(before) => store.step(before, engine).map(|next| {
+        let Some(before) = state.take() else { return false };
+        let result = match store.step(before, engine) {
+            Ok(Storing::Done(position)) => Ok(position),
+            Ok(next) => {
                 state = Some(next);
-                None
-            }),
-        };
-        let Some(result) = result.map_err(|error| error.to_string()).transpose() else {
-            return true;
+                return true;
+            }
+            Err(error) => Err(error.to_string()),
         };
         router.to_raft(ToRaft::ForJournal(JournalTask(Task::Stored(result))));
         false
@@ -86,7 +78,6 @@ impl Store {
             Storing::Sending(mut upload) => {
                 let chunk = self.next_chunk()?;
                 upload.put(engine, &chunk)?;
-                failpoint!("journalAfterSnapshotChunk");
                 match self.file {
                     Some(_) => Storing::Sending(upload),
                     None => Storing::Verifying(Download::new(upload.snapshot())),
@@ -96,14 +87,12 @@ impl Store {
                 Some(_) => Storing::Verifying(download),
                 None => Storing::Committing(*download.snapshot()),
             },
-            Storing::Committing(snapshot) => {
-                failpoint!("journalBeforeSnapshotCommit");
-                match engine.commit_snapshot(&snapshot)? {
-                    true => Storing::Trimming(snapshot.position),
-                    false => Err("another member has begun to store a snapshot, or the server has changed")?,
-                }
-            }
-            Storing::Trimming(position) => Storing::Trimming(position),
+            Storing::Committing(snapshot) => match engine.commit_snapshot(&snapshot)? {
+                true => Storing::Trimming(snapshot.position),
+                false => Err("another member has begun to store a snapshot, or the server has changed")?,
+            },
+            Storing::Trimming(position) if engine.trim()? => Storing::Trimming(position),
+            Storing::Trimming(position) | Storing::Done(position) => Storing::Done(position),
         })
     }
 
@@ -197,7 +186,6 @@ impl Loader {
         if let Some(chunk) = download.next_chunk(engine).map_err(Error::Journal)? {
             file.write_at(&chunk, *offset).map_err(failed)?;
             *offset += chunk.len() as u64;
-            failpoint!("journalAfterLoadedChunk");
             return Ok(None);
         }
         file.sync_all().map_err(failed)?;

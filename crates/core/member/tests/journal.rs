@@ -320,6 +320,7 @@ fn a_cache_is_kept_unless_it_is_damaged_corrupt_or_too_old() {
         cluster.join(disk);
         cluster.wait(2);
         assert_eq!(cluster.revision(0), cluster.revision(1));
+        assert!(!cluster.has_logged(1, "contradicts"));
         cluster.has_logged(1, "loading a snapshot")
     };
     assert!(!restart(&mut cluster, &|_, _| {}));
@@ -381,6 +382,33 @@ fn lost_rows_halt_the_journal_and_stay_readable_after_a_restart() {
     assert_eq!(cluster.revision(0), 2);
     assert_eq!(cluster.call(0, put("k", "w")), Err(error::CORRUPT));
     assert!(cluster.has_logged(0, "journal import --replace"));
+}
+
+#[test]
+fn lost_rows_that_are_noticed_after_a_trim_are_kept() {
+    for later_writes in [0, 20] {
+        let mut cluster = Cluster::of(1);
+        cluster.wait(3);
+        let standby = cluster.tables.clone();
+        (0..10).for_each(|_| cluster.call(0, put("k", "lost")).unwrap());
+        cluster.wait(1);
+        let disk = cluster.kill(0);
+        cluster.tables = standby;
+        cluster.join(MemDisk::new().shared());
+        cluster.call(0, grant(1, 100)).unwrap();
+        // Renewals take rows but no indexes.
+        for _ in 0..10 {
+            cluster.nodes[0].driver.ask_renewal(1);
+            cluster.wait(1);
+        }
+        (0..later_writes).for_each(|_| cluster.call(0, put("k", "new")).unwrap());
+        cluster.fill_log();
+        cluster.join(disk.clone());
+        assert!(cluster.has_logged(1, "The old data file has been kept"));
+        let files = disk.list(&settings().snap_dir()).unwrap();
+        assert!(files.iter().any(|file| file.name.starts_with("db.lost-")));
+        assert_eq!(cluster.revision(0), cluster.revision(1));
+    }
 }
 
 #[test]

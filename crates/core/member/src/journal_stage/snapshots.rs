@@ -106,8 +106,8 @@ impl JournalStage {
             Ok(position) => position,
             Err(Error::ForeignSnapshot) => {
                 let reason = "the journal's snapshot contradicts this member's data, so the database must have lost \
-                              writes while the member was away. If you need them, copy the data directory now: the next \
-                              start replaces it";
+                              writes while the member was away. Start it again, and it will keep its data file under \
+                              another name and load the journal's data";
                 return self.fail(reason, router);
             }
             Err(error) => {

@@ -2,17 +2,17 @@
 //! it, and loads a snapshot otherwise.
 //!
 //! Two things are never overwritten, because they may be the only copy of something: the directory of a member with a
-//! WAL or of another cluster, and a cache with rows that the journal has lost. We can only recognize the latter until
-//! the log has been trimmed past it.
+//! WAL or of another cluster, and a cache with rows that the journal has lost. Once the log has been trimmed past such a
+//! cache, it is too late to halt the journal, so we only move its data file aside.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use api::clock::Instant;
 use api::etcdserverpb::AlarmType;
 use api::version::ReleaseLine;
 use disk::Disk;
-use failpoint::failpoint;
-use gocompat::log::{Log, LogLine};
+use gocompat::log::{Level, Log, LogLine};
 use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
 use mvcc::schema;
 use types::{LogIndex, MemberId};
@@ -20,6 +20,7 @@ use types::{LogIndex, MemberId};
 use super::{Identity, Loaded, Member, Startup, dirs, start_file};
 use crate::apply::{VersionWindow, defrag};
 use crate::config::Config;
+use crate::data_file_opening::store_options;
 use crate::error::Error;
 use crate::ids::scatter;
 use crate::journal_marker::{Marker, Record, is_cache};
@@ -44,6 +45,14 @@ enum Origin {
     Loaded,
     /// It has rows that the journal doesn't.
     Lost,
+}
+
+/// What a start finds in the data directory.
+enum Found {
+    Usable(Position, Origin),
+    /// An intact data file that is too old for the log, with the last position that its member has confirmed.
+    Trimmed(Position),
+    Nothing,
 }
 
 impl Cache {
@@ -75,7 +84,7 @@ pub fn prepare(
     let record = marker
         .read()
         .filter(|record| !journal.replaced.contains(&record.cluster_id));
-    let mut kept = None;
+    let mut found = Found::Nothing;
     if let Some(record) = &record {
         if record.cluster_id != journal.cluster_id {
             return Err(Error::Refused(format!(
@@ -86,27 +95,33 @@ pub fn prepare(
                 journal.cluster_id
             )));
         }
-        kept = examine(disk, config, engine, &record.position, log)?;
+        found = examine(disk, config, engine, &record.position, log)?;
     }
     let predecessor = record
         .map(|record| record.member)
         .filter(|id| *id != MemberId::NONE);
-    let (position, origin) = match kept {
-        Some(kept) => kept,
-        None => {
+    let (position, origin) = match found {
+        Found::Usable(position, origin) => (position, origin),
+        Found::Nothing | Found::Trimmed(_) => {
             let mut loader = Loader::new(disk, config, std::mem::take(&mut journal.snapshots));
             let position = loop {
                 if let Some(position) = loader.step(engine, None, log)? {
                     break position;
                 }
             };
-            marker.clear()?;
             let path = config.db_path();
+            if let Found::Trimmed(confirmed) = found
+                && confirmed.row < position.row
+                && (position.index < confirmed.index
+                    || contradicts(disk, config, &loader.path, position.index) == Some(true))
+            {
+                set_aside(&**disk, &path, confirmed.index, log)?;
+            }
+            marker.clear()?;
             let renamed = disk
                 .rename(&loader.path, &path)
                 .and_then(|()| disk::sync_parent(&**disk, &path));
             renamed.map_err(|error| Error::io(&path, error))?;
-            failpoint!("journalAfterCacheReplaced");
             let record = Record {
                 cluster_id: journal.cluster_id,
                 member: predecessor.unwrap_or(MemberId::NONE),
@@ -142,28 +157,59 @@ fn refuse_other_data(disk: &dyn Disk, config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Finds where the data file continues in the log. Returns `None` if it has to be replaced.
+/// Finds where the data file continues in the log.
 fn examine(
     disk: &Arc<dyn Disk>,
     config: &Config,
     engine: &mut dyn Engine,
     confirmed: &Position,
     log: &dyn Log,
-) -> Result<Option<(Position, Origin)>, Error> {
+) -> Result<Found, Error> {
     let index = match index_of_intact_file(disk, config) {
         Ok(index) => index,
         Err(Error::Damaged { reason, .. }) => {
             log.log(LogLine::warn("the cached data file is damaged; replacing it").with("error", reason));
-            return Ok(None);
+            return Ok(Found::Nothing);
         }
         Err(error) => return Err(error),
     };
     Ok(match engine.locate(confirmed, index).map_err(Error::Journal)? {
-        Located::At(position) => Some((position, Origin::Kept)),
+        Located::At(position) => Found::Usable(position, Origin::Kept),
         // The row is our evidence, but the index must say how much of the lost data we can actually give back.
-        Located::Missing => Some((Position { index, ..*confirmed }, Origin::Lost)),
-        Located::Trimmed => None,
+        Located::Missing => Found::Usable(Position { index, ..*confirmed }, Origin::Lost),
+        Located::Trimmed => Found::Trimmed(*confirmed),
     })
+}
+
+/// Whether the snapshot at `loaded`, which ends at `index`, can't be a later state of our data file. Returns `None` if
+/// one of them can't be read.
+fn contradicts(disk: &Arc<dyn Disk>, config: &Config, loaded: &Path, index: LogIndex) -> Option<bool> {
+    let own = open_read_only(disk, &config.db_path()).ok()?;
+    let (_store, views) = mvcc::Store::open(own, store_options(config)).ok()?;
+    let loaded = open_read_only(disk, loaded).ok()?;
+    crate::history::contradicts(&loaded.snapshot(), index, &views.load()).ok()
+}
+
+/// Keeps a data file with writes that the journal has lost under another name.
+fn set_aside(disk: &dyn Disk, path: &Path, index: LogIndex, log: &dyn Log) -> Result<(), Error> {
+    let aside = path.with_file_name(format!("db.lost-{index}"));
+    let renamed = disk
+        .rename(path, &aside)
+        .and_then(|()| disk::sync_parent(disk, path));
+    renamed.map_err(|error| Error::io(path, error))?;
+    let message = "the journal contradicts this member's data, so the database has lost writes while the member was \
+                   away, and their revisions have been used again. The old data file has been kept: to read it, run \
+                   `mainstay snapshot restore --skip-hash-check` on it. Restart the clients that cache data";
+    log.log(LogLine::new(Level::Error, message).with("path", aside.display().to_string()));
+    Ok(())
+}
+
+fn open_read_only(disk: &Arc<dyn Disk>, path: &Path) -> Result<bbolt::Db, Error> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    bbolt::Db::open(disk, path, options).map_err(|error| start_file::open_error(path, error))
 }
 
 fn index_of_intact_file(disk: &Arc<dyn Disk>, config: &Config) -> Result<LogIndex, Error> {
@@ -172,11 +218,7 @@ fn index_of_intact_file(disk: &Arc<dyn Disk>, config: &Config) -> Result<LogInde
     if file.is_none_or(|file| file.len == 0) {
         return Err(Error::damaged(&path, "it is missing or empty"));
     }
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    let db = bbolt::Db::open(disk, &path, options).map_err(|error| start_file::open_error(&path, error))?;
+    let db = open_read_only(disk, &path)?;
     if let Some(violation) = db.check().first() {
         return Err(Error::damaged(&path, violation));
     }

@@ -1,9 +1,11 @@
 //! The options and repairs that apply whenever the data file is opened, both at startup and when a snapshot is
 //! installed.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use api::version::{ReleaseLine, Version};
+use disk::Disk;
 use gocompat::log::{Log, LogLine};
 use mvcc::{StoreOptions, schema};
 use state_machine::{Machine, MembershipRepair};
@@ -21,6 +23,15 @@ pub(crate) fn db_options(config: &Config) -> bbolt::Options {
         find_free_pages_later: true,
         ..bbolt::Options::default()
     }
+}
+
+/// Opens a data file in order to inspect it, without changing it.
+pub(crate) fn open_read_only(disk: &Arc<dyn Disk>, path: &Path) -> Result<bbolt::Db, bbolt::Error> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    bbolt::Db::open(disk, path, options)
 }
 
 pub(crate) fn store_options(config: &Config) -> StoreOptions {

@@ -9,6 +9,7 @@ use mvcc::schema;
 use types::LogIndex;
 use wal::snapfile;
 
+use crate::data_file_opening::open_read_only;
 use crate::error::Error;
 use crate::message::{ToApply, ToPeer};
 use crate::router::Router;
@@ -89,11 +90,7 @@ pub(crate) fn look_at(
     index: LogIndex,
     own: Option<&mvcc::ViewSource>,
 ) -> Result<(), Error> {
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    let db = bbolt::Db::open(disk, received, options).map_err(|error| Error::damaged(received, error))?;
+    let db = open_read_only(disk, received).map_err(|error| Error::damaged(received, error))?;
     // Check the whole file, so that damage the sender has not noticed does not spread to this member.
     if let Some(violation) = db.check().first() {
         return Err(Error::damaged(

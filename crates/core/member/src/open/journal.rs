@@ -20,7 +20,7 @@ use types::{LogIndex, MemberId};
 use super::{Identity, Loaded, Member, Startup, dirs, start_file};
 use crate::apply::{VersionWindow, defrag};
 use crate::config::Config;
-use crate::data_file_opening::store_options;
+use crate::data_file_opening::{open_read_only, store_options};
 use crate::error::Error;
 use crate::ids::scatter;
 use crate::journal_marker::{Marker, Record, is_cache};
@@ -50,7 +50,8 @@ enum Origin {
 /// What a start finds in the data directory.
 enum Found {
     Usable(Position, Origin),
-    /// An intact data file that is too old for the log, with the last position that its member has confirmed.
+    /// The data file is intact, but the log has been trimmed past it, so it must be replaced by a snapshot. The position
+    /// is the last one that the previous process confirmed.
     Trimmed(Position),
     Nothing,
 }
@@ -181,8 +182,8 @@ fn examine(
     })
 }
 
-/// Whether the snapshot at `loaded`, which ends at `index`, can't be a later state of our data file. Returns `None` if
-/// one of them can't be read.
+/// Checks whether our data file has writes that are missing from the snapshot that we have just downloaded to `loaded`.
+/// `index` is the snapshot's last log index. Returns `None` if either file can't be read.
 fn contradicts(disk: &Arc<dyn Disk>, config: &Config, loaded: &Path, index: LogIndex) -> Option<bool> {
     let own = open_read_only(disk, &config.db_path()).ok()?;
     let (_store, views) = mvcc::Store::open(own, store_options(config)).ok()?;
@@ -190,7 +191,7 @@ fn contradicts(disk: &Arc<dyn Disk>, config: &Config, loaded: &Path, index: LogI
     crate::history::contradicts(&loaded.snapshot(), index, &views.load()).ok()
 }
 
-/// Keeps a data file with writes that the journal has lost under another name.
+/// Renames the data file, so that the operator can still get at the writes that the journal has lost.
 fn set_aside(disk: &dyn Disk, path: &Path, index: LogIndex, log: &dyn Log) -> Result<(), Error> {
     let aside = path.with_file_name(format!("db.lost-{index}"));
     let renamed = disk
@@ -204,21 +205,13 @@ fn set_aside(disk: &dyn Disk, path: &Path, index: LogIndex, log: &dyn Log) -> Re
     Ok(())
 }
 
-fn open_read_only(disk: &Arc<dyn Disk>, path: &Path) -> Result<bbolt::Db, Error> {
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    bbolt::Db::open(disk, path, options).map_err(|error| start_file::open_error(path, error))
-}
-
 fn index_of_intact_file(disk: &Arc<dyn Disk>, config: &Config) -> Result<LogIndex, Error> {
     let path = config.db_path();
     let file = disk.metadata(&path).map_err(|error| Error::io(&path, error))?;
     if file.is_none_or(|file| file.len == 0) {
         return Err(Error::damaged(&path, "it is missing or empty"));
     }
-    let db = open_read_only(disk, &path)?;
+    let db = open_read_only(disk, &path).map_err(|error| start_file::open_error(&path, error))?;
     if let Some(violation) = db.check().first() {
         return Err(Error::damaged(&path, violation));
     }

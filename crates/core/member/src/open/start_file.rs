@@ -16,7 +16,7 @@ use wal::{SnapshotRecord, snapfile};
 
 use super::snapshot_records::{earlier_snapshot_record, newest_snapshot_record};
 use crate::config::Config;
-use crate::data_file_opening::db_options;
+use crate::data_file_opening::{db_options, open_read_only};
 use crate::error::{Error, REPAIR};
 
 /// Opens the data file in a directory without a WAL, and refuses it unless it is empty.
@@ -131,11 +131,7 @@ fn open_checked(
 /// the file replaces anything. Replay starts at the record, so the entries between the file's index and the record's
 /// would be silently lost (etcd: `server/etcdserver/bootstrap.go`, `recoverSnapshot`).
 fn check_received(disk: &Arc<dyn Disk>, received: &Path, start_index: LogIndex) -> Result<(), Error> {
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    let db = Db::open(disk, received, options).map_err(|error| open_error(received, error))?;
+    let db = open_read_only(disk, received).map_err(|error| open_error(received, error))?;
     let (index, _) =
         schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(received, error))?;
     if index < start_index {
@@ -178,11 +174,7 @@ pub fn release_line(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<Option<Rele
     if found.is_none_or(|file| file.len == 0) {
         return Ok(None);
     }
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    let db = match Db::open(disk, &path, options) {
+    let db = match open_read_only(disk, &path) {
         Ok(db) => db,
         Err(bbolt::Error::Locked { .. }) => return Err(Error::Locked { path }),
         // Ignore other errors here. Opening the member later either repairs the file or reports what is wrong with it.

@@ -247,7 +247,8 @@ impl Admin {
         probes: &mut Probes,
     ) -> Result<(u64, pb::StatusResponse, Vec<pb::Member>), Error> {
         let cluster_id = self.identify(probes)?;
-        let (url, status) = best_voter(probes, cluster_id)?;
+        let (url, status) =
+            best_voter(probes, cluster_id).or_else(|error| a_replica(probes, cluster_id).ok_or(error))?;
         if self.listed_urls.is_empty() || !leads(&status) {
             self.list(&url, false).await?;
             self.probe(probes).await;
@@ -480,6 +481,14 @@ fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusRes
         .max_by_key(|(_, status)| (leads(status), status.raft_term))
         .map(|(url, status)| (url.clone(), status.clone()))
         .ok_or_else(|| Error::Temporary(format!("no voter of the cluster {cluster_id:x} responds")))
+}
+
+/// The URL and status of a read replica, which unlike other learners can tell us where the voters are.
+fn a_replica(probes: &Probes, cluster_id: u64) -> Option<(String, pb::StatusResponse)> {
+    probes.iter().find_map(|(url, probe)| {
+        let status = probe.as_ref().ok()?;
+        (ids(status).0 == cluster_id && ids(status).1.is_replica()).then(|| (url.clone(), status.clone()))
+    })
 }
 
 /// Explains why a member reported no status at any of its client URLs.

@@ -19,7 +19,9 @@ fn join(cluster: &mut Cluster<'_>, program: Program, flags: &[&str]) -> usize {
 
 fn rejoin(cluster: &mut Cluster<'_>, at: usize, flags: &[&str]) {
     let join = format!("--join={}", cluster.endpoint(0));
-    cluster.spawn(at, &[&[join.as_str()], flags].concat());
+    let is_given = flags.iter().any(|flag| flag.starts_with("--join="));
+    let default = (!is_given).then_some(join.as_str());
+    cluster.spawn(at, &[default.as_slice(), flags].concat());
 }
 
 fn add_replica(cluster: &mut Cluster<'_>, program: Program) -> usize {
@@ -53,7 +55,11 @@ fn replicas_serve_clients_and_never_count_for_the_quorum() {
     cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
     cluster.start_all();
     let program = cluster.programs[0];
-    let [first, second] = [(); 2].map(|()| add_replica(&mut cluster, program));
+    let first = add_replica(&mut cluster, program);
+    // The second replica is only told about the first one, from which it has to learn where the voter is.
+    let through_first = format!("--join={}", cluster.endpoint(first));
+    let second = join(&mut cluster, program, &["--replica", &through_first]);
+    cluster.wait(second);
     assert!(page(cluster.members[first].client_port(), "/readyz").contains("200 OK"));
 
     let mut watch = Command::new(&harness.mainstay)
@@ -109,6 +115,7 @@ fn replicas_serve_clients_and_never_count_for_the_quorum() {
     eventually("the replica notices that it has no leader", || {
         (cluster.members[second].metric("etcd_server_has_leader") == 0).then_some(())
     });
+    assert_refused(&cluster, second, &["doctor"], "quorum-loss");
 }
 
 #[test]

@@ -190,18 +190,24 @@ fn start_settings(cluster: &Observation, new: &Member) -> String {
         .flat_map(|voter| &voter.client_urls)
         .map(String::as_str)
         .collect();
+    let settings = format!(
+        "start the new member now, with an empty data directory and these settings:\n  \
+         ETCD_INITIAL_ADVERTISE_PEER_URLS={}\n  ETCD_JOIN={}",
+        new.peer_urls.join(","),
+        join.join(",")
+    );
+    // etcd can't be a member of a cluster with read replicas.
+    if cluster.members.iter().any(|member| member.id.is_replica()) {
+        return settings;
+    }
     let mut initial = Vec::new();
     for member in &cluster.members {
         let name = if member.id == new.id { "NAME" } else { &member.name };
         initial.extend(member.peer_urls.iter().map(|url| format!("{name}={url}")));
     }
     format!(
-        "start the new member now, with an empty data directory and these settings:\n  \
-         ETCD_INITIAL_ADVERTISE_PEER_URLS={}\n  ETCD_JOIN={}\n\
-         if it runs etcd, use these in place of ETCD_JOIN, with a NAME that no other member has:\n  \
+        "{settings}\nif it runs etcd, use these in place of ETCD_JOIN, with a NAME that no other member has:\n  \
          ETCD_INITIAL_CLUSTER={}\n  ETCD_INITIAL_CLUSTER_STATE=existing",
-        new.peer_urls.join(","),
-        join.join(","),
         initial.join(",")
     )
 }

@@ -20,10 +20,10 @@ pub(super) const NO_LEADER: Check = Check {
     about: "Reports an error if the cluster has no leader, because writes and linearizable reads need one.",
     run: |cluster| {
         // Ignore learners. A learner never starts an election, so it keeps reporting the old leader even after that
-        // leader has died.
+        // leader has died. A read replica forgets it.
         let mut running = cluster
             .running()
-            .filter(|(member, _)| !member.is_learner)
+            .filter(|(member, _)| !member.is_learner || member.id.is_replica())
             .peekable();
         running.peek()?;
         if running.any(|(_, status)| status.leader != 0) && !cluster.has_lost_quorum {
@@ -183,6 +183,7 @@ pub(super) const DOWN: Check = Check {
                 .running()
                 .any(|(member, status)| !member.is_learner && status.leader != 0);
         let cost = match up {
+            0 if cluster.running().next().is_some() => "No voter can be reached from here.",
             0 => "No member can be reached from here.",
             _ if up < quorum && has_leader => {
                 "The other members have a leader, so it may only be unreachable from here."

@@ -43,7 +43,7 @@ pub(super) const PRESENT: Check = Check {
             names.join(", ")
         );
         let finding = Finding::new(Severity::Note, "", text)
-            .advise("If you want to go back, remove all replicas first. Otherwise there is nothing to do.");
+            .advise("Keep the replicas unless you want to go back. In that case, remove them all first.");
         Some(Vec::from_iter(
             (!names.is_empty()).then(|| with_removals(finding, cluster)),
         ))

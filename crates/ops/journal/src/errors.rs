@@ -66,7 +66,10 @@ pub(crate) fn explain(error: &tokio_postgres::Error, host: &dyn std::fmt::Displa
         "" if text.contains("received fatal alert") => tls_failed(host, &text),
         "28000" => refusal("Check the user and sslmode in --journal, and the server's pg_hba.conf"),
         "3D000" => refusal("Check the database in --journal, or create it"),
-        "42501" => refusal("The role must own the journal's schema, or be allowed to create it"),
+        "42501" => refusal(&format!(
+            "The role must own the schema {schema:?}. Check --journal-schema, or have an administrator create the schema \
+             with CREATE SCHEMA ... AUTHORIZATION ..."
+        )),
         "42P07" | "42723" | "42710" => {
             refusal("The schema is used for something else, so choose another --journal-schema")
         }

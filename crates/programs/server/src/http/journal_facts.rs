@@ -10,6 +10,8 @@ use crate::front_thread::Common;
 
 /// How long we keep the facts about the database. Fetching them takes a connection of its own.
 const DATABASE_AGE_MAX: Duration = Duration::from_secs(30);
+/// The same for facts that show a standby to be missing, since the operator is probably fixing that right now.
+const OUTAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// How long the checks wait for new facts about the database, before they go on with the old ones.
 const DATABASE_WAIT_MAX: Duration = Duration::from_millis(300);
 
@@ -56,7 +58,12 @@ fn database(common: &Common, settings: &config::Journal) -> Option<Database> {
     let findings = &common.metrics.findings;
     let known = findings.database.borrow().clone();
     let (at, known) = known.unzip();
-    if at.is_some_and(|at| at.elapsed() < DATABASE_AGE_MAX) {
+    let lacks_standby = |it: &Database| it.standbys.is_empty() && !it.synchronous_standby_names.is_empty();
+    let age_max = match known.as_ref().and_then(Option::as_ref).is_some_and(lacks_standby) {
+        true => OUTAGE_AGE_MAX,
+        false => DATABASE_AGE_MAX,
+    };
+    if at.is_some_and(|at| at.elapsed() < age_max) {
         return known.flatten();
     }
     let (settings, (reply, answer)) = (settings.clone(), mpsc::channel());

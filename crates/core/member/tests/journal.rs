@@ -87,7 +87,8 @@ impl Cluster {
     }
 
     fn start(&mut self, disk: Arc<dyn Disk>) -> Result<(), Error> {
-        let (queues, config) = (Queues::default(), settings());
+        let name = format!("m{}", self.nodes.len());
+        let (queues, config) = (Queues::default(), Config { name, ..settings() });
         self.starts += 1;
         let cache = member::journal::prepare(&disk, &config, &mut self.tables, &queues)?;
         let member = member::journal::open(
@@ -266,6 +267,18 @@ fn a_silent_leader_is_replaced_without_extending_leases_and_then_removed() {
             .fatal(0)
             .is_some_and(|fatal| fatal.contains("has been removed"))
     });
+}
+
+#[test]
+fn a_member_that_comes_back_without_its_disk_soon_replaces_its_old_entry() {
+    for size in [1, 2] {
+        let mut cluster = Cluster::of(size);
+        cluster.wait(3);
+        cluster.kill(size - 1);
+        cluster.join(MemDisk::new().shared());
+        cluster.wait(8);
+        assert_eq!(cluster.members(0), size);
+    }
 }
 
 #[test]

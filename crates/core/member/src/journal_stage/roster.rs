@@ -30,6 +30,9 @@ struct Seen {
     silence: Duration,
     /// Whether we have ever seen a sign of life: a heartbeat that moved, or the member's arrival.
     has_moved: bool,
+    /// Whether a member with the same name and URLs has appeared since the last heartbeat. That is most likely a new
+    /// process that has lost its data directory, and so couldn't remove this one itself.
+    has_successor: bool,
     up_since: Instant,
     applied: LogIndex,
     version: Version,
@@ -46,10 +49,19 @@ impl Roster {
         let is_first = self.updated_at.is_none();
         let since = self.updated_at.replace(now).unwrap_or(now);
         let watched = now.saturating_since(since).min(HEARTBEAT + HEARTBEAT / 5);
+        let is_new = |row: &&MemberRow| !self.members.contains_key(&row.id) && (row.id != own || is_first);
+        let arrivals: Vec<&MemberRow> = rows.iter().filter(is_new).collect();
         let others = rows.iter().filter(|row| row.id != own).map(|row| {
             let before = self.members.get(&row.id);
             let still = before.filter(|seen| seen.heartbeat == row.heartbeat);
+            let succeeds = |new: &&MemberRow| {
+                let (ours, theirs) = (&row.profile, &new.profile);
+                // Of two members that we see for the first time, only the one that we are is known to be the later one.
+                let is_later = before.is_some() || new.id == own;
+                is_later && ours.name == theirs.name && ours.client_urls == theirs.client_urls
+            };
             let seen = Seen {
+                has_successor: still.is_some_and(|seen| seen.has_successor) || arrivals.iter().any(succeeds),
                 heartbeat: row.heartbeat,
                 silence: still.map_or(Duration::ZERO, |seen| seen.silence + watched),
                 has_moved: still.map_or(!is_first, |seen| seen.has_moved),
@@ -91,12 +103,12 @@ impl Roster {
             .collect()
     }
 
-    /// The members that have been silent for too long.
+    /// The members that have been silent for too long, or are down and have been succeeded.
     pub(super) fn overdue(&self) -> Vec<MemberId> {
         let overdue = self
             .members
             .iter()
-            .filter(|(_, seen)| seen.silence >= EVICT_AFTER);
+            .filter(|(_, seen)| seen.silence >= EVICT_AFTER || (seen.has_successor && !seen.is_up()));
         overdue.map(|(id, _)| *id).collect()
     }
 

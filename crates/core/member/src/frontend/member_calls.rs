@@ -442,8 +442,11 @@ fn new_member_id(
 ) -> MemberId {
     const LOW: u64 = (1 << 15) - 1;
     const LATER_MAX: i64 = 64;
+    // Replicas hash a token of their own. Otherwise a replica and the ordinary member that replaces it within the same
+    // second would have different IDs with the same low bits, and so could generate the same request IDs.
+    let token = if is_replica { "replica" } else { "" };
     let at = |later| {
-        let id = state_machine::member_id(peer_urls, "", Some(seconds.saturating_add(later)));
+        let id = state_machine::member_id(peer_urls, token, Some(seconds.saturating_add(later)));
         if is_replica { id.to_replica() } else { id }
     };
     // A member with exactly this ID doesn't count as a collision. It means that the same member is being added twice
@@ -556,6 +559,8 @@ mod tests {
         // The same member is added twice within a second.
         members[1].id = id_at(7);
         assert_eq!(new_member_id(&urls, 7, &members, false), id_at(7));
+        // A replica and its successor are never members at the same time.
+        assert_ne!(new_member_id(&urls, 5, &[], true).0 as u16, id_at(5).0 as u16);
     }
 
     #[test]

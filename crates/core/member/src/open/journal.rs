@@ -114,7 +114,7 @@ pub fn prepare(
             if let Found::Trimmed(confirmed) = found
                 && confirmed.row < position.row
                 && (position.index < confirmed.index
-                    || contradicts(disk, config, &loader.path, position.index) == Some(true))
+                    || contradicts(disk, config, &loader.path, position.index)?)
             {
                 set_aside(&**disk, &path, confirmed.index, log)?;
             }
@@ -183,12 +183,21 @@ fn examine(
 }
 
 /// Checks whether our data file has writes that are missing from the snapshot that we have just downloaded to `loaded`.
-/// `index` is the snapshot's last log index. Returns `None` if either file can't be read.
-fn contradicts(disk: &Arc<dyn Disk>, config: &Config, loaded: &Path, index: LogIndex) -> Option<bool> {
-    let own = open_read_only(disk, &config.db_path()).ok()?;
-    let (_store, views) = mvcc::Store::open(own, store_options(config)).ok()?;
-    let loaded = open_read_only(disk, loaded).ok()?;
-    crate::history::contradicts(&loaded.snapshot(), index, &views.load()).ok()
+/// `index` is the snapshot's last log index.
+///
+/// A data file with damaged rows proves nothing. Any other error fails the start, since the caller would otherwise
+/// overwrite a file that it hasn't been able to compare.
+fn contradicts(disk: &Arc<dyn Disk>, config: &Config, loaded: &Path, index: LogIndex) -> Result<bool, Error> {
+    let path = config.db_path();
+    let open = |path| open_read_only(disk, path).map_err(|error| start_file::open_error(path, error));
+    let failed = |path, error: mvcc::Error| Error::io(path, std::io::Error::other(error));
+    let views = match mvcc::Store::open(open(&path)?, store_options(config)) {
+        Ok((_store, views)) => views,
+        Err(error) if error.is_damage() => return Ok(false),
+        Err(error) => return Err(failed(&path, error)),
+    };
+    crate::history::contradicts(&open(loaded)?.snapshot(), index, &views.load())
+        .map_err(|error| failed(loaded, error))
 }
 
 /// Renames the data file, so that the operator can still get at the writes that the journal has lost.

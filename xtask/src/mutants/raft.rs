@@ -62,8 +62,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "count an unapplied membership change as applied when campaigning",
         ELECTION,
-        "|| self.log.has_unapplied_conf_change() {",
-        "{",
+        " && !self.log.has_unapplied_conf_change()",
+        "",
     ),
     mutant(
         "commit an entry of an earlier term by counting",

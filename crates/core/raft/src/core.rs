@@ -13,6 +13,13 @@ use crate::output::{CatchUpRead, Outgoing, Output, PeerStatus, ReadState, Role, 
 use crate::progress::{Inflights, Progress};
 use crate::read_queue::ReadQueue;
 
+/// The state of a follower that has evidence that its leader is down. Any message from the leader ends it.
+#[derive(Debug, Default)]
+pub(crate) struct Vacancy {
+    /// The member whose early pre-vote we have granted since the last tick. Meanwhile we don't stand ourselves.
+    pub(crate) backed: Option<MemberId>,
+}
+
 /// The consensus state of one member. The [crate documentation](crate) lists the duties of the caller.
 ///
 /// You can make several calls before one [`Raft::poll`], and their changes will share one WAL write. No call blocks.
@@ -38,6 +45,8 @@ pub struct Raft {
     /// The election timeout with its jitter. Drawn again with each change of role or term.
     pub(crate) election_timeout: u32,
     jitter: Jitter,
+    /// Set on a follower that has evidence that its leader is down.
+    pub(crate) vacancy: Option<Vacancy>,
 
     /// The member that leadership is being transferred to.
     pub(crate) transferee: MemberId,
@@ -97,6 +106,7 @@ impl Raft {
             heartbeat_elapsed: 0,
             election_timeout: 0,
             jitter: Jitter::new(config.seed),
+            vacancy: None,
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex::ZERO,
             uncommitted_bytes: 0,
@@ -501,6 +511,10 @@ impl Raft {
         assert!(
             self.peers.is_sorted_by(|a, b| a.id < b.id),
             "members are sorted and differ"
+        );
+        assert!(
+            self.vacancy.is_none() || self.role == Role::Follower,
+            "only a follower has evidence about its leader"
         );
         match self.role {
             Role::Leader => {

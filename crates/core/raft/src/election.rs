@@ -34,6 +34,7 @@ impl Raft {
             // is cut off.
             self.leader = MemberId::NONE;
         }
+        self.tick_vacancy();
     }
 
     pub(crate) fn tick_leader(&mut self) {
@@ -73,10 +74,15 @@ impl Raft {
         self.peer(self.config.id).is_some_and(|own| !own.learner) && !self.log.is_restoring()
     }
 
-    /// Starts a campaign if this member is eligible. It must first apply all committed membership changes, or it would
-    /// count the votes of the wrong members.
+    /// Whether this member is eligible. It must first apply all committed membership changes, or it would count the
+    /// votes of the wrong members.
+    pub(crate) fn may_campaign(&self) -> bool {
+        self.role != Role::Leader && self.is_promotable() && !self.log.has_unapplied_conf_change()
+    }
+
+    /// Starts a campaign if this member is eligible.
     pub(crate) fn hup(&mut self, transfer: bool) {
-        if self.role == Role::Leader || !self.is_promotable() || self.log.has_unapplied_conf_change() {
+        if !self.may_campaign() {
             return;
         }
         self.start(match (transfer, self.config.pre_vote) {
@@ -84,6 +90,11 @@ impl Raft {
             (false, true) => Campaign::Pre,
             (false, false) => Campaign::Election,
         });
+    }
+
+    /// Asks for real votes, once a quorum has granted its pre-votes.
+    pub(crate) fn start_election(&mut self) {
+        self.start(Campaign::Election);
     }
 
     fn start(&mut self, campaign: Campaign) {
@@ -132,21 +143,20 @@ impl Raft {
     }
 
     /// Records a vote. Only the first answer of each member counts.
-    fn record_vote(&mut self, id: MemberId, granted: bool) {
+    pub(crate) fn record_vote(&mut self, id: MemberId, granted: bool) {
         if let Some(position) = self.position(id) {
             self.peers[position].vote.get_or_insert(granted);
         }
     }
 
+    pub(crate) fn tally(&self) -> VoteResult {
+        let voters = self.peers.iter().filter(|peer| !peer.learner);
+        vote_result(voters.map(|peer| peer.vote))
+    }
+
     fn count_votes(&mut self) {
-        let result = vote_result(
-            self.peers
-                .iter()
-                .filter(|peer| !peer.learner)
-                .map(|peer| peer.vote),
-        );
-        match (result, self.role) {
-            (VoteResult::Won, Role::PreCandidate) => self.start(Campaign::Election),
+        match (self.tally(), self.role) {
+            (VoteResult::Won, Role::PreCandidate) => self.start_election(),
             // Only become leader once `persisted` has reported our own vote as durable. The other members' votes can
             // arrive before that report, because the thread that syncs the WAL sends the vote requests right after the
             // sync.
@@ -160,10 +170,11 @@ impl Raft {
     }
 
     /// Whether a message is a vote request that this member ignores, because it has heard from a leader within the
-    /// election timeout. A leadership transfer is the exception.
+    /// election timeout. The exceptions are a leadership transfer, and a real vote after we have seen the leader go down.
     pub(crate) fn ignores_vote_request(&self, message: &Message) -> bool {
         matches!(message.kind, MessageKind::Vote | MessageKind::PreVote)
             && message.context[..] != *TRANSFER_CONTEXT
+            && (message.kind == MessageKind::PreVote || self.vacancy.is_none())
             && self.config.check_quorum
             && self.leader != MemberId::NONE
             && self.election_elapsed < self.config.election_ticks
@@ -212,6 +223,7 @@ impl Raft {
         debug_assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         self.reset_votes();
         self.role = Role::PreCandidate;
+        self.vacancy = None;
         self.leader = MemberId::NONE;
     }
 
@@ -235,7 +247,7 @@ impl Raft {
         self.append_own(vec![Entry::default()]);
     }
 
-    fn reset_votes(&mut self) {
+    pub(crate) fn reset_votes(&mut self) {
         for peer in &mut self.peers {
             peer.vote = None;
         }
@@ -248,6 +260,7 @@ impl Raft {
             self.vote = MemberId::NONE;
         }
         self.leader = MemberId::NONE;
+        self.vacancy = None;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.draw_election_timeout();

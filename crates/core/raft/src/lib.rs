@@ -11,7 +11,8 @@
 //! To read the implementation, start with the public methods in `core`. `step` dispatches incoming messages to the
 //! rules in `election`, `replication` and `read_index`, and `membership` handles changes to the cluster. `log` holds
 //! the entries that are in memory, `progress` tracks what a leader knows about each follower, and `catch_up` serves
-//! lagging followers from the WAL.
+//! lagging followers from the WAL. `early_election` replaces a leader whose process has ended without waiting for the
+//! timeout.
 //!
 //! # The caller's duties
 //!
@@ -104,6 +105,7 @@ mod invariant;
 mod catch_up;
 mod config;
 mod core;
+mod early_election;
 mod election;
 mod error;
 mod jitter;

@@ -59,6 +59,10 @@ impl Raft {
                 self.handle_read_index(message.from, context)?;
                 return Ok(());
             }
+            _ if message.is_early_pre_vote() => {
+                self.handle_early_pre_vote(&message);
+                return Ok(());
+            }
             _ => {}
         }
         if !self.settle_term(&message) {
@@ -110,6 +114,7 @@ impl Raft {
                     }
                     self.election_elapsed = 0;
                     self.leader = message.from;
+                    self.vacancy = None;
                 } else {
                     self.become_follower(message.term, message.from);
                 }

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod catch_up;
+mod early_election;
 mod garbage;
 mod go;
 mod harness;

@@ -503,7 +503,13 @@ impl Cluster {
                 self.nodes.get_mut(&id).unwrap().compact(keep);
             }
             930..=939 => self.nodes.get_mut(&id).unwrap().commit_app(),
-            940..=949 => {
+            // Safety must not depend on the evidence being true.
+            940..=942 => {
+                let leader = self.nodes.get_mut(&id).unwrap().raft().soft_state().leader;
+                let rafts = self.nodes.values_mut().filter_map(|node| node.raft.as_mut());
+                rafts.for_each(|raft| raft.report_down(leader));
+            }
+            943..=949 => {
                 let other = self.any_id();
                 let raft = self.nodes.get_mut(&id).unwrap().raft();
                 if self.rng.bool() {

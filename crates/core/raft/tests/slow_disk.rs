@@ -9,7 +9,7 @@ use types::{LogIndex, MemberId, Term};
 use crate::harness::{Node, Restart, voters};
 
 /// Members 1 to n, all voters, with a network that loses no messages.
-struct Cluster {
+pub struct Cluster {
     nodes: Vec<Node>,
     network: Vec<Message>,
     /// The ID of the member whose disk writes never complete, or 0 for none.
@@ -17,7 +17,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(size: u64) -> Cluster {
+    pub fn new(size: u64) -> Cluster {
         let members = voters(size);
         let start = |id| {
             let mut node = Node::founding(Config::new(MemberId(id), id), &members);
@@ -31,12 +31,12 @@ impl Cluster {
         }
     }
 
-    fn node(&mut self, id: u64) -> &mut Node {
+    pub fn node(&mut self, id: u64) -> &mut Node {
         &mut self.nodes[id as usize - 1]
     }
 
     /// Runs everything that can happen without a tick.
-    fn settle(&mut self) {
+    pub fn settle(&mut self) {
         let mut busy = true;
         while busy {
             busy = false;
@@ -60,13 +60,13 @@ impl Cluster {
         }
     }
 
-    fn elect(&mut self, id: u64) {
+    pub fn elect(&mut self, id: u64) {
         self.node(id).raft().campaign();
         self.settle();
         assert_eq!(self.node(id).raft().soft_state().role, Role::Leader);
     }
 
-    fn propose(&mut self, id: u64, data: &'static str) -> LogIndex {
+    pub fn propose(&mut self, id: u64, data: &'static str) -> LogIndex {
         let raft = self.node(id).raft();
         raft.propose(vec![Bytes::from_static(data.as_bytes())]).unwrap();
         let index = raft.last_index();

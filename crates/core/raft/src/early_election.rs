@@ -1,0 +1,105 @@
+//! Elects a new leader without waiting for the election timeout, if a quorum has seen the leader's process end.
+//!
+//! A follower with such evidence ([`Raft::report_down`]) sends an *early pre-vote*, which is a pre-vote with a mark in
+//! its context. Only followers with evidence of their own grant it, and they put the same mark on the grant. With a
+//! quorum of marked grants, an ordinary election follows, so safety never depends on the evidence.
+//!
+//! Unlike a pre-candidate, a member that asks for early pre-votes remains a follower, and keeps its leader and its
+//! election timer. If the evidence is wrong, or the others are etcd members and know nothing of the mark, everything
+//! therefore goes on as if it had never asked.
+//!
+//! All followers see the leader die at the same moment, so no random timeout keeps them from splitting the vote.
+//! Instead, each one backs a single member per tick, and only one that outranks it.
+
+use bytes::Bytes;
+use types::{LogIndex, MemberId, Term};
+
+use crate::core::{Raft, Vacancy};
+use crate::message::{Message, MessageKind};
+use crate::output::Role;
+use crate::quorum::VoteResult;
+
+/// The context of early pre-votes and their grants.
+const MARK: &[u8] = b"LeaderIsDown";
+
+impl Message {
+    /// Whether this is an early pre-vote or its grant, which a follower sends once it has seen its leader's process end.
+    pub fn is_early_pre_vote(&self) -> bool {
+        matches!(self.kind, MessageKind::PreVote | MessageKind::PreVoteResponse) && self.context == MARK
+    }
+}
+
+impl Raft {
+    /// Reports that the process of member `id` has probably ended: all connections to it have closed, and its port
+    /// refuses new ones. Repeat the report for as long as that is so. A wrong report does no harm.
+    pub fn report_down(&mut self, id: MemberId) {
+        let is_leader = self.role == Role::Follower && id == self.leader && id != MemberId::NONE;
+        if is_leader && self.vacancy.is_none() {
+            self.vacancy = Some(Vacancy::default());
+            self.reset_votes();
+            self.ask_early(|_| true);
+        }
+        self.check();
+    }
+
+    /// Asks again, since messages may have been lost, or the others may have backed different members.
+    pub(crate) fn tick_vacancy(&mut self) {
+        if let Some(vacancy) = &mut self.vacancy
+            && vacancy.backed.take().is_none()
+        {
+            self.ask_early(|_| true);
+        }
+    }
+
+    fn stands(&self) -> bool {
+        self.may_campaign() && self.vacancy.as_ref().is_some_and(|it| it.backed.is_none())
+    }
+
+    fn ask_early(&mut self, is_asked: impl Fn(MemberId) -> bool) {
+        if !self.stands() {
+            return;
+        }
+        for position in 0..self.peers.len() {
+            let (id, learner) = (self.peers[position].id, self.peers[position].learner);
+            if !learner && id != self.config.id && id != self.leader && is_asked(id) {
+                let mut message = Message::new(MessageKind::PreVote, id, self.config.id, self.term + 1);
+                (message.log_term, message.index, _) = self.rank();
+                message.context = Bytes::from_static(MARK);
+                self.send(message);
+            }
+        }
+    }
+
+    /// A member only gets the votes of those whose log is no newer than its own, so the log comes first.
+    fn rank(&self) -> (Term, LogIndex, MemberId) {
+        (self.log.last_term(), self.log.last(), self.config.id)
+    }
+
+    /// Handles an early pre-vote or its grant. Neither ever changes our term, and a refusal is silent.
+    pub(crate) fn handle_early_pre_vote(&mut self, message: &Message) {
+        let (Some(vacancy), from) = (&self.vacancy, message.from) else {
+            return;
+        };
+        if message.term != self.term + 1 || vacancy.backed.is_some_and(|backed| backed != from) {
+            return;
+        }
+        if message.kind == MessageKind::PreVoteResponse {
+            if self.stands() {
+                self.record_vote(self.config.id, true);
+                self.record_vote(from, true);
+                if self.tally() == VoteResult::Won {
+                    self.start_election();
+                }
+            }
+        } else if self.stands() && self.rank() > (message.log_term, message.index, from) {
+            // It may have ignored our request because it had no evidence yet. Now it has.
+            self.ask_early(|id| id == from);
+        } else if self.log.is_up_to_date(message.index, message.log_term) {
+            self.vacancy = Some(Vacancy { backed: Some(from) });
+            self.reset_votes();
+            let mut grant = Message::new(MessageKind::PreVoteResponse, from, self.config.id, message.term);
+            grant.context = Bytes::from_static(MARK);
+            self.send(grant);
+        }
+    }
+}

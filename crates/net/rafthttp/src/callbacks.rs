@@ -15,6 +15,9 @@ pub trait RaftHandler: gocompat::log::Log + Send + Sync {
     fn deliver(&self, messages: &mut Vec<Message>);
     /// Reports that a message to a member was dropped, or that a connection to it broke.
     fn unreachable(&self, id: MemberId);
+    /// Reports that a member's process has probably ended: the streams to and from it have all closed, and its port
+    /// refuses connections. The report is repeated for as long as that is so.
+    fn down(&self, id: MemberId);
     /// Hands back a proposal that the transport couldn't forward. No part of it was sent, so it is safe to propose it
     /// again.
     fn unsent(&self, proposal: Message);

@@ -13,7 +13,7 @@ use tokio::task::{AbortHandle, spawn_local};
 
 use crate::body::{self, Outbound};
 use crate::callbacks::HttpResponse;
-use crate::dial::{Dialer, io_error_text};
+use crate::dial::{DialError, Dialer, io_error_text};
 use crate::headers::to_texts;
 use crate::io::with_deadline;
 
@@ -108,7 +108,7 @@ impl HttpConnection {
         dialer: &Dialer,
         url: &Url,
         write_timeout: Duration,
-    ) -> Result<HttpConnection, String> {
+    ) -> Result<HttpConnection, DialError> {
         let stream = dialer.dial(url).await?;
         let io = with_deadline(stream, write_timeout);
         let (sender, connection) = http1::handshake(io).await.map_err(|error| error.to_string())?;

@@ -21,6 +21,37 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle time after which the kernel checks whether the other machine still responds.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
+/// Why no connection was opened.
+#[derive(Debug, Default)]
+pub(crate) struct DialError {
+    /// The reason, in Go's words.
+    reason: String,
+    /// Whether the machine has answered that nothing listens on the port.
+    pub(crate) is_refused: bool,
+}
+
+impl DialError {
+    fn of(what: &str, error: &io::Error) -> DialError {
+        DialError {
+            reason: format!("dial {what}: connect: {}", of_system(error)),
+            is_refused: error.kind() == io::ErrorKind::ConnectionRefused,
+        }
+    }
+}
+
+impl From<String> for DialError {
+    fn from(reason: String) -> DialError {
+        let is_refused = false;
+        DialError { reason, is_refused }
+    }
+}
+
+impl From<DialError> for String {
+    fn from(error: DialError) -> String {
+        error.reason
+    }
+}
+
 /// Opens connections to other members.
 #[derive(Clone, Debug)]
 pub struct Dialer {
@@ -45,27 +76,24 @@ impl Dialer {
     }
 
     /// Opens a connection to `url`, with TLS if its scheme asks for that.
-    ///
-    /// # Errors
-    /// The reason, in Go's words.
-    pub(crate) async fn dial(&self, url: &Url) -> Result<Box<dyn Connection>, String> {
+    pub(crate) async fn dial(&self, url: &Url) -> Result<Box<dyn Connection>, DialError> {
         match url.scheme() {
             Scheme::Http => Ok(Box::new(self.tcp(url).await?)),
             Scheme::Unix => Ok(Box::new(self.unix(url).await?)),
             Scheme::Https => {
                 let stream = self.tcp(url).await?;
-                self.handshake(url.host(), stream).await
+                Ok(self.handshake(url.host(), stream).await?)
             }
             Scheme::Unixs => {
                 let stream = self.unix(url).await?;
-                self.handshake(url.address(), stream).await
+                Ok(self.handshake(url.address(), stream).await?)
             }
         }
     }
 
-    async fn tcp(&self, url: &Url) -> Result<TcpStream, String> {
+    async fn tcp(&self, url: &Url) -> Result<TcpStream, DialError> {
         let timed = tokio::time::timeout(self.timeout, self.connect(url)).await;
-        let stream = timed.unwrap_or_else(|_| Err(format!("dial tcp {}: i/o timeout", url.address())))?;
+        let stream = timed.map_err(|_| format!("dial tcp {}: i/o timeout", url.address()))??;
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         // Ignore errors, because the connection also works without these socket options.
         let _ = stream.set_nodelay(true);
@@ -73,17 +101,17 @@ impl Dialer {
         Ok(stream)
     }
 
-    async fn connect(&self, url: &Url) -> Result<TcpStream, String> {
+    async fn connect(&self, url: &Url) -> Result<TcpStream, DialError> {
         let port: u16 = match url.port().parse() {
             Ok(port) => port,
-            Err(_) => return Err(format!("dial tcp: address {}: invalid port", url.port())),
+            Err(_) => return Err(format!("dial tcp: address {}: invalid port", url.port()).into()),
         };
         let mut attempts = Vec::new();
         for address in self.resolver.resolve(url.host()).await?.iter() {
             let address = SocketAddr::new(*address, port);
             attempts.push(async move {
                 let connected = self.connect_to(address).await;
-                connected.map_err(|error| format!("dial tcp {address}: connect: {}", of_system(&error)))
+                connected.map_err(|error| DialError::of(&format!("tcp {address}"), &error))
             });
         }
         let connected = ::client::first_success(attempts).await;
@@ -104,11 +132,11 @@ impl Dialer {
         socket.connect(address).await
     }
 
-    async fn unix(&self, url: &Url) -> Result<UnixStream, String> {
+    async fn unix(&self, url: &Url) -> Result<UnixStream, DialError> {
         let path = url.address();
         let timed = tokio::time::timeout(self.timeout, UnixStream::connect(path)).await;
         let connected = timed.map_err(|_| format!("dial unix {path}: i/o timeout"))?;
-        connected.map_err(|error| format!("dial unix {path}: connect: {}", of_system(&error)))
+        connected.map_err(|error| DialError::of(&format!("unix {path}"), &error))
     }
 
     async fn handshake<S: Connection + 'static>(

@@ -1,7 +1,7 @@
 //! This member's view of another member: its URLs, its outgoing message queues, and whether it is currently reachable
 //! ("active"). This is also where each outgoing message is assigned to a stream or to the pipeline.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
@@ -68,6 +68,8 @@ pub(crate) struct Peer {
     activity: Mutex<Activity>,
     /// Messages that were dropped because a queue was full.
     dropped: AtomicU64,
+    /// For each [`StreamKind`], whether the peer's port has refused the last attempt to reopen the stream.
+    is_refused: [AtomicBool; 2],
 }
 
 #[derive(Default)]
@@ -105,6 +107,7 @@ impl Peer {
             urls: Mutex::new(Urls { all: urls, next: 0 }),
             activity: Mutex::default(),
             dropped: AtomicU64::new(0),
+            is_refused: Default::default(),
         }
     }
 
@@ -126,6 +129,19 @@ impl Peer {
         let mut urls = lock(&self.urls);
         if urls.all[urls.next] == *url {
             urls.next = (urls.next + 1) % urls.all.len();
+        }
+    }
+
+    /// Records whether the peer's port has refused to reopen a stream, and reports the peer as down if nothing is left
+    /// of it. The streams that it has opened to us count too, because a member whose port is only blocked by a firewall
+    /// keeps those, and can still lead.
+    pub(crate) fn note_refusal(&self, kind: StreamKind, is_refused: bool) {
+        self.is_refused[kind as usize].store(is_refused, Ordering::Relaxed);
+        let is_gone = |kind: StreamKind| {
+            self.is_refused[kind as usize].load(Ordering::Relaxed) && !self.stream_queue(kind).is_attached()
+        };
+        if StreamKind::ALL.into_iter().all(is_gone) {
+            self.handler.down(self.id);
         }
     }
 

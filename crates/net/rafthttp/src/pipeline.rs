@@ -111,7 +111,7 @@ async fn post(
         Some(exchange) => exchange,
         None => {
             let opened = HttpConnection::open(&shared.dialer, url, READ_TIMEOUT).await;
-            let mut connection = opened.map_err(|reason| (reason, progress))?;
+            let mut connection = opened.map_err(|error| (error.into(), progress))?;
             let exchange = attempt(&mut connection).await.map_err(unknown)?;
             (connection, exchange)
         }

@@ -72,6 +72,10 @@ impl StreamQueue {
         Pushed::Queued
     }
 
+    pub(crate) fn is_attached(&self) -> bool {
+        lock(&self.state).owner != 0
+    }
+
     /// Attaches a stream. Returns whether it replaced another one.
     pub(crate) fn attach(&self, owner: u64) -> bool {
         let (replaced, waker) = {

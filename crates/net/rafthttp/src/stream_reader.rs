@@ -2,7 +2,7 @@
 //! reconnects whenever the stream ends (etcd: rafthttp/stream.go, streamReader).
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gocompat::log::LogLine;
 use http::{HeaderMap, Method, StatusCode};
@@ -13,6 +13,7 @@ use types::MemberId;
 use crate::body::{self, Outbound, ReadError};
 use crate::callbacks::Count;
 use crate::client::{self, HttpConnection};
+use crate::dial::DialError;
 use crate::headers::{self, CLUSTER_ID, CLUSTER_MISMATCH, INCOMPATIBLE_VERSION, TO};
 use crate::io::READ_TIMEOUT;
 use crate::message_codec::{self, FrameError};
@@ -23,6 +24,9 @@ use crate::shared::Shared;
 
 /// The interval between attempts to open a stream: rafthttp/transport.go, DialRetryFrequency.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// When a lasting stream ends, the interval starts at this and doubles, so that we find out at once if the peer is down.
+/// A single attempt isn't enough, because a dying process may close its port a moment after its connections.
+const FIRST_DIAL_INTERVAL: Duration = Duration::from_millis(1);
 /// The size limit for the response body when a peer refuses to open a stream.
 const REFUSAL_BYTES_MAX: u64 = 64 << 10;
 
@@ -79,14 +83,25 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
             .with_id("remote-peer-id", peer.id)
     };
     shared.log(line(LogLine::info("started stream reader with remote peer")));
+    let (mut was_open, mut interval) = (false, DIAL_INTERVAL);
     loop {
-        match dial(&shared, &peer, kind).await {
-            Err(reason) => peer.deactivate(kind.name(), "dial", &reason),
+        let dialled = dial(&shared, &peer, kind).await;
+        peer.note_refusal(
+            kind,
+            was_open && dialled.as_ref().is_err_and(|error| error.is_refused),
+        );
+        match dialled {
+            Err(error) => peer.deactivate(kind.name(), "dial", &String::from(error)),
             Ok(mut stream) => {
+                was_open = true;
+                let opened = Instant::now();
                 peer.activate();
                 let text = "established TCP streaming connection with remote peer";
                 shared.log(line(LogLine::info(text)));
                 let end = read(&shared, &peer, kind, &mut stream.body).await;
+                if opened.elapsed() >= DIAL_INTERVAL {
+                    interval = FIRST_DIAL_INTERVAL;
+                }
                 let reason = match &end {
                     End::Closed(reason) => (*reason).to_owned(),
                     End::Broken(reason) => reason.clone(),
@@ -98,11 +113,12 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
                 }
             }
         }
-        tokio::time::sleep(DIAL_INTERVAL).await;
+        tokio::time::sleep(interval).await;
+        interval = (2 * interval).min(DIAL_INTERVAL);
     }
 }
 
-async fn dial(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Stream, String> {
+async fn dial(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Stream, DialError> {
     let url = peer.url();
     let opened = async {
         let mut headers = HeaderMap::new();
@@ -122,9 +138,10 @@ async fn dial(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Stream, 
         let text = body::read_all(&mut body, REFUSAL_BYTES_MAX).await;
         let text = text.map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&text).into_owned();
-        Err(refusal(shared, peer, head.status, &head.headers, &text))
+        Err(refusal(shared, peer, head.status, &head.headers, &text).into())
     };
-    opened.await.inspect_err(|_| peer.failed(&url))
+    let opened: Result<Stream, DialError> = opened.await;
+    opened.inspect_err(|_| peer.failed(&url))
 }
 
 /// Handles a peer's refusal to open a stream, and returns the reason as etcd would word it.

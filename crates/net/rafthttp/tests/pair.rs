@@ -416,3 +416,22 @@ fn transfer(message: raft::Message, db: &bbolt::Snapshot) -> Box<SnapshotTransfe
         chunks: Box::new(db.stream().into_chunks()),
     })
 }
+
+#[test]
+fn a_peer_is_reported_down_once_its_streams_have_closed_and_its_port_refuses() {
+    let (one, other) = pair();
+    // Member 3 has never been there, so its port refuses from the start.
+    let members = [
+        (one.id, one.url()),
+        (other.id, other.url()),
+        (MemberId(3), "http://127.0.0.1:1".into()),
+    ];
+    let members = members.map(|(id, url)| (id, [url]));
+    one.transport
+        .set_members(members.iter().map(|(id, urls)| (*id, &urls[..])));
+    drop(other);
+    let down = (one.handler).wait("reports", |record| {
+        (record.down.len() >= 20).then(|| record.down.clone())
+    });
+    assert!(down.iter().all(|id| *id == MemberId(2)), "{down:?}");
+}

@@ -23,6 +23,7 @@ pub const CLUSTER: u64 = 0xc1;
 pub struct Record {
     pub delivered: Vec<Message>,
     pub unreachable: Vec<MemberId>,
+    pub down: Vec<MemberId>,
     pub unsent: Vec<Message>,
     pub snapshots_sent: Vec<(MemberId, bool)>,
     /// Received data files, with their messages.
@@ -85,6 +86,10 @@ impl RaftHandler for Recorder {
 
     fn unreachable(&self, id: MemberId) {
         self.note(|record| record.unreachable.push(id));
+    }
+
+    fn down(&self, id: MemberId) {
+        self.note(|record| record.down.push(id));
     }
 
     fn unsent(&self, proposal: Message) {

@@ -9,6 +9,18 @@ const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: 
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "grant an early pre-vote without evidence",
+        "crates/core/raft/src/early_election.rs",
+        "(&self.vacancy, message.from)",
+        "(&Some(Vacancy::default()), message.from)",
+    ),
+    mutant(
+        "keep the evidence against a leader that is heard again",
+        "crates/core/raft/src/step.rs",
+        "self.vacancy = None;",
+        "",
+    ),
+    mutant(
         "never release a reservation",
         "crates/base/budget/src/lib.rs",
         "self.set(0);",

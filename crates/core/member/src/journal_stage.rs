@@ -282,6 +282,7 @@ impl JournalStage {
             | ToRaft::Peer(_)
             | ToRaft::ForeignSnapshot { .. }
             | ToRaft::Unreachable { .. }
+            | ToRaft::Down { .. }
             | ToRaft::Unsent(_)
             | ToRaft::SnapshotSent { .. }
             | ToRaft::CatchUpEntries(_) => {}

@@ -5,6 +5,7 @@
 //! The stage also applies backpressure by refusing proposals when a disk is full or too much data is waiting in memory.
 //! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
+mod forwarded;
 mod gathering;
 mod leadership_transfer;
 mod proposal_queue;
@@ -214,6 +215,7 @@ impl RaftStage {
         self.campaign();
         self.transfer_before_stop(now, router);
         self.drain_outputs(now, router);
+        self.proposals.give_up_orphans(now, router);
         self.history.send_acknowledgements(router);
         self.compact();
         self.finish_stop(router);
@@ -269,6 +271,10 @@ impl RaftStage {
                 self.history.refuse_snapshot(from, term, &self.raft, now, router);
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
+            ToRaft::Down { id } => {
+                self.raft.report_down(id);
+                self.proposals.forwarded.note_down(id);
+            }
             ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
                 self.proposals.take_back(*message, self.raft.term(), now);
             }
@@ -306,6 +312,7 @@ impl RaftStage {
     /// broken, this member stops.
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
+        self.proposals.forwarded.note_alive(from);
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
             return;
         }
@@ -577,6 +584,7 @@ impl RaftStage {
             let entries = output.committed;
             self.committed_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
             self.unapplied.push(&entries);
+            self.proposals.forwarded.note_committed(&entries);
             let is_foreign = false;
             router.to_apply(ToApply::Committed(CommittedBatch { entries, is_foreign }));
         }

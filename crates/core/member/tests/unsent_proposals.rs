@@ -97,3 +97,29 @@ fn a_follower_that_cannot_apply_stops_taking_entries() {
         revision(trio, follower) == revision(trio, leader)
     });
 }
+
+#[test]
+fn a_write_that_a_dead_leader_has_received_is_answered_at_once_and_never_sent_again() {
+    for is_dead in [true, false] {
+        let mut trio = Trio::start(|_| ());
+        let (old, started) = (trio.leader(), trio.now);
+        let follower = (old + 1) % 3;
+        let before = revision(&trio, follower);
+        trio.lost = Some(raft::MessageKind::Propose);
+        let id = trio.members[follower].propose(put("k", ""));
+        trio.settle();
+        trio.lost = None;
+        trio.paused.insert(old);
+        for at in (0..3).filter(|at| is_dead && *at != old) {
+            trio.members[at].queues.to_raft(ToRaft::Down { id: trio.id(old) });
+        }
+        trio.settle();
+        let answer = trio.members[follower].answers.remove(&id);
+        assert_eq!(answer, is_dead.then_some(Err(error::TIMEOUT_DUE_TO_LEADER_FAIL)));
+        assert_eq!(write(&mut trio, follower), Ok(()));
+        assert_eq!(trio.now - started < trio.configs[0].tick, is_dead);
+        trio.pass(Duration::from_secs(3));
+        assert_eq!(revision(&trio, follower), before + 1);
+        assert!(!trio.members[follower].answers.contains_key(&id));
+    }
+}

@@ -37,6 +37,7 @@ goals {
     LeadershipTransfers => "leadership transfers",
     LeadersIsolated => "leaders cut off by a partition",
     PreVotesRejected => "pre-votes rejected",
+    EarlyPreVotesGranted => "early pre-votes granted",
     VotesRejected => "votes rejected",
     AppendsRejected => "append messages rejected",
     EntriesReplaced => "uncommitted entries replaced by a later leader",

@@ -451,6 +451,8 @@ fn reset(sim: &mut Simulation, node_index: usize) {
             format!("the connections of m{node_index} and m{other} break"),
         );
         sim.reset_connections(node_index, other);
+        // A firewall that rejects packets makes a living member look dead.
+        sim.report_down(node_index, leader(sim).unwrap_or(other));
     }
 }
 

@@ -15,7 +15,8 @@
 //! - The engine: `simulation` holds the event loop, `node` a machine and its process, and `network` and `transport` the
 //!   links between machines. `plan` describes a run, and `shrink` minimises a failing run.
 //! - The workload: `client`, `watcher`, `lease_client`, `stream_client` and `identity`.
-//! - Fault injection: `faults` picks each fault, helped by modules such as `corruption_scenario` and `restart`.
+//! - Fault injection: `faults` picks each fault, helped by modules such as `corruption_scenario`, `restart` and
+//!   `down_reports`.
 //! - The expected behaviour: `model`, `auth_model` and `membership_model`, which the `*_checker` modules, `invariants`
 //!   and `final_checks` compare with the members. `linearizability` is an independent second check.
 //! - Extra scenarios: `archiving` for backups, `locks` for the lock and election services, `auto_cluster` for
@@ -41,6 +42,7 @@ mod coverage;
 mod data_file_layout;
 mod disk_corruption;
 mod disruptors;
+mod down_reports;
 mod durability_checker;
 mod faults;
 mod final_checks;

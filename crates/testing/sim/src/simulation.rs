@@ -70,6 +70,12 @@ pub(crate) enum Event {
         incarnation: u64,
         id: MemberId,
     },
+    /// Node `at` tries to reopen its streams to a process that has ended.
+    PortRefuses {
+        at: usize,
+        about: usize,
+        repeats: u8,
+    },
     /// A hash request, or the response to one, arrives.
     HashRequest(Box<HashRequest>),
     /// A call that was forwarded to the leader, or the response to one, arrives.
@@ -119,6 +125,8 @@ pub struct Simulation {
     pub(crate) requested_revocations: BTreeSet<LeaseId>,
     /// The term in which each lease was granted.
     pub(crate) lease_grant_terms: BTreeMap<LeaseId, Term>,
+    /// For each node, how many more turns with a heartbeat prove that its evidence against the leader is gone.
+    pub(crate) evidence: BTreeMap<usize, u8>,
     /// The ID of the last known leader.
     pub(crate) last_leader: MemberId,
     pub(crate) clients: Vec<Client>,
@@ -338,6 +346,7 @@ impl Simulation {
             last_checked: BTreeMap::new(),
             requested_revocations: BTreeSet::new(),
             lease_grant_terms: BTreeMap::new(),
+            evidence: BTreeMap::new(),
             last_leader: MemberId::NONE,
             clients,
             bursts,
@@ -484,6 +493,7 @@ impl Simulation {
                 incarnation,
                 id,
             } => self.send_to_raft(from, incarnation, ToRaft::Unreachable { id }),
+            Event::PortRefuses { at, about, repeats } => self.port_refuses(at, about, repeats),
             Event::LeaderCall(call) => self.deliver_leader_call(*call),
             Event::HashRequest(call) => self.deliver_hash_request(*call),
             Event::Act(actor) => self.act(actor),
@@ -648,6 +658,9 @@ impl Simulation {
     pub(crate) fn crash(&mut self, node_index: usize, mode: Option<CrashMode>) {
         crate::corruption_scenario::before_crash(self, node_index, mode);
         self.end_process(node_index);
+        if mode.is_none() {
+            self.close_ports(node_index);
+        }
         let seed = self.rng.u64(..);
         let node = &mut self.nodes[node_index];
         match mode {
@@ -912,6 +925,11 @@ impl Simulation {
         {
             return self.check_failed(node_index, violation);
         }
+        let messages = sent.iter().filter_map(|message| match message {
+            ToPeer::Message(message) => Some(&**message),
+            _ => None,
+        });
+        self.check_evidence(node_index, messages);
         let mut voted = false;
         for message in sent {
             if let ToPeer::Message(message) = &message {

@@ -536,6 +536,7 @@ impl Frontend {
             FrontendEvent::Promoted(id, result) => self.promoted(id, result),
             FrontendEvent::Leases(id, result) => self.leases_known(id, result),
             FrontendEvent::Pinned(id, result) => self.pinned(id, result),
+            FrontendEvent::Orphaned(id) => self.orphaned(id),
             FrontendEvent::LeaderChanged => self.leader_changed(),
             FrontendEvent::FirstCommitInTerm => self.repeat_read_index(),
             FrontendEvent::Stopped => self.stop(),
@@ -875,6 +876,16 @@ impl Frontend {
             _ => result,
         };
         self.finish_as(id, result, true);
+    }
+
+    /// Gives a write the answer that it would get at its timeout, and frees its share of the write window.
+    fn orphaned(&mut self, id: u64) {
+        let status = match self.waiting.get(&id).map(|waiting| &waiting.what) {
+            Some(WaitFor::NoSpaceAlarm) => error::NO_SPACE,
+            _ => error::TIMEOUT_DUE_TO_LEADER_FAIL,
+        };
+        self.finish(id, Err(status));
+        self.writes.finish(id, None);
     }
 
     fn timed_out(&mut self, id: u64) {

@@ -163,6 +163,8 @@ pub enum FrontendEvent {
     /// The reply to [`ApplyRequest::Pin`]: the request ID, and a stream of the data file. The stream includes
     /// everything that had been applied when the request arrived, even if the disk is too full to commit those changes.
     Pinned(u64, Result<bbolt::Stream, Status>),
+    /// The leader to which the proposal with this request ID was forwarded has died, and its outcome is unknown.
+    Orphaned(u64),
     /// The leader or the term changed. [`crate::Shared`] has the new values.
     LeaderChanged,
     /// The first entry of the current term has been applied. Front threads then resend their unanswered read index

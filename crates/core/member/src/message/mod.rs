@@ -74,6 +74,11 @@ pub enum ToRaft {
         /// The member.
         id: MemberId,
     },
+    /// A member's process has probably ended: all connections to it have closed, and its port refuses new ones.
+    Down {
+        /// The member.
+        id: MemberId,
+    },
     /// A proposal that we tried to forward to the leader, and that the transport hands back because the leader was
     /// unreachable. No part of the message was sent.
     Unsent(Box<raft::Message>),
@@ -192,7 +197,8 @@ pub enum ToApply {
     FileCommitted(mvcc::CommitDone),
     /// A job of the apply stage has ended.
     JobDone(JobDone),
-    /// A proposal that the member made on its own behalf was dropped before it reached the raft log.
+    /// A proposal that the member made on its own behalf was dropped before it reached the raft log, or has gone to a
+    /// leader that has died. Both count as a timeout.
     Dropped {
         /// The request ID.
         id: u64,

@@ -15,9 +15,11 @@ use bytes::Bytes;
 use raft::{EntryKind, Raft};
 use types::{MemberId, Term};
 
+use super::forwarded::{Forwarded, Sent};
 use super::refuse;
 use crate::error::invariant;
 use crate::inflight_writes::cost;
+use crate::message::{FrontendEvent, ToApply, ToFront};
 use crate::router::Router;
 use crate::shared::Shared;
 
@@ -58,6 +60,7 @@ pub(super) struct ProposalQueue {
     /// The IDs of proposals whose clients have stopped waiting, each with the time at which we can forget it. We
     /// remember them because the transport may still hand them back as unsent, and they must not be resent then.
     withdrawn: BTreeMap<u64, Instant>,
+    pub(super) forwarded: Forwarded,
 }
 
 impl ProposalQueue {
@@ -70,6 +73,7 @@ impl ProposalQueue {
             has_new: false,
             deadlines: BTreeMap::new(),
             withdrawn: BTreeMap::new(),
+            forwarded: Forwarded::default(),
         }
     }
 
@@ -98,6 +102,7 @@ impl ProposalQueue {
     pub(super) fn take_back(&mut self, message: raft::Message, term: Term, now: Instant) {
         for entry in message.entries {
             let id = state_machine::request_id(&entry.data).unwrap_or_default();
+            self.forwarded.remove(id);
             self.push(id, entry.kind, entry.data, Target::Except(message.to, term), now);
         }
     }
@@ -105,6 +110,19 @@ impl ProposalQueue {
     /// Marks a proposal whose client has stopped waiting, so that it is not sent to a later leader.
     pub(super) fn withdraw(&mut self, id: u64, now: Instant) {
         self.withdrawn.insert(id, now + 2 * self.timeout);
+    }
+
+    /// Stops the wait for the proposals that have gone to a leader that has died since.
+    pub(super) fn give_up_orphans(&mut self, now: Instant, router: &dyn Router) {
+        for id in self.forwarded.take_orphans() {
+            self.withdraw(id, now);
+            for front in self.shared.fronts_of(id) {
+                router.to_front(front, ToFront::Events(vec![FrontendEvent::Orphaned(id)]));
+            }
+            if self.shared.is_own(id) {
+                router.to_apply(ToApply::Dropped { id });
+            }
+        }
     }
 
     /// Offers newly arrived proposals to raft, and refuses those that can neither be accepted nor wait. Call this
@@ -156,6 +174,10 @@ impl ProposalQueue {
         }
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
+            if leader != raft.id() && proposal.kind == EntryKind::Normal {
+                let until = proposal.until;
+                self.forwarded.insert(proposal.id, Sent { leader, term, until });
+            }
             if let Target::Except(..) = proposal.target {
                 self.deadlines.insert(proposal.id, proposal.until);
             }
@@ -166,6 +188,7 @@ impl ProposalQueue {
     /// Refuses the proposals that have waited too long.
     pub(super) fn expire(&mut self, now: Instant, router: &dyn Router) {
         self.withdrawn.retain(|_, until| *until > now);
+        self.forwarded.expire(now);
         self.deadlines.retain(|_, until| *until > now);
         self.refuse_where(router, |_, proposal| {
             (proposal.until <= now).then_some(error::TIMEOUT)

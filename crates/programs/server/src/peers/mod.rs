@@ -177,6 +177,10 @@ impl RaftHandler for Peers {
         self.tell(ToRaft::Unreachable { id });
     }
 
+    fn down(&self, id: MemberId) {
+        self.tell(ToRaft::Down { id });
+    }
+
     fn unsent(&self, proposal: Message) {
         self.tell(ToRaft::Unsent(Box::new(proposal)));
     }

@@ -215,6 +215,17 @@ fn a_timeout_during_an_election_has_an_error_of_its_own() {
 }
 
 #[test]
+fn a_write_whose_leader_has_died_fails_as_if_it_had_timed_out() {
+    let mut rig = Rig::new();
+    rig.call(1, Method::Put, &put("k", "v"));
+    let (id, _) = proposals(&mut rig).remove(0);
+    rig.front.handle(FrontendEvent::Orphaned(id), rig.now);
+    rig.drain();
+    assert_eq!(rig.reply(1), Some(Err(error::TIMEOUT_DUE_TO_LEADER_FAIL)));
+    assert_eq!(rig.front.write_load(), 0);
+}
+
+#[test]
 fn a_cancelled_call_is_not_answered() {
     let mut rig = Rig::new();
     rig.call(1, Method::Put, &put("k", "v"));

@@ -9,8 +9,9 @@
 //! `Db`, which refuses all further commits.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
@@ -21,7 +22,7 @@ use crate::batch::BucketBatch;
 use crate::check::Checker;
 use crate::error::is_out_of_space;
 use crate::free_pages;
-use crate::meta::{META_BYTES, Meta};
+use crate::meta::{META_BYTES, Meta, write_stamp};
 use crate::node::Op;
 use crate::open::{self, FoundMeta};
 use crate::page::{BUCKET, Page};
@@ -99,6 +100,10 @@ pub(crate) struct Inner {
     poisoned: AtomicBool,
     /// Whether the commit that we found when opening the file is known to be durable. See [`Db::is_settled`].
     settled: AtomicBool,
+    /// The stamp of the newest commit, or 0.
+    stamp: AtomicU64,
+    /// The stamp for the following commits, or 0.
+    next_stamp: AtomicU64,
 }
 
 /// Tracks the newest committed state of the file, and which states readers are still using.
@@ -170,6 +175,8 @@ impl Db {
                 }),
                 poisoned: AtomicBool::new(false),
                 settled: AtomicBool::new(settled),
+                stamp: AtomicU64::new(opened.stamp.map_or(0, NonZeroU64::get)),
+                next_stamp: AtomicU64::new(0),
             }),
         };
         if !later {
@@ -203,6 +210,22 @@ impl Db {
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.inner.settled.load(Ordering::Acquire)
+    }
+
+    /// The stamp of the newest commit. See [`Db::set_stamp`].
+    #[must_use]
+    pub fn stamp(&self) -> Option<NonZeroU64> {
+        NonZeroU64::new(self.inner.stamp.load(Ordering::Acquire))
+    }
+
+    /// Makes the following commits record `stamp` in an unused part of their meta page.
+    ///
+    /// Any other writer erases the stamp with its first commit: bbolt, a copy from [`Snapshot::stream`], and even a
+    /// `Db` on which this method hasn't been called. A stamp that is still there on opening therefore proves that only
+    /// its author has changed the file, which lets the author trust what it has cached elsewhere.
+    pub fn set_stamp(&self, stamp: Option<NonZeroU64>) {
+        let stamp = stamp.map_or(0, NonZeroU64::get);
+        self.inner.next_stamp.store(stamp, Ordering::Release);
     }
 
     /// Writes the batch atomically and makes it durable. Concurrent calls are serialised. An empty batch does not
@@ -538,8 +561,16 @@ impl Inner {
         let slot = meta.txid % 2;
         let at = slot * self.pager.page_size as u64;
         let before = FoundMeta::read(file, at);
-        match file.write_at(&meta.encode(slot), at) {
-            Ok(()) => self.sync().map_err(|source| self.poison(source)),
+        let (mut page, stamp) = (meta.encode(slot), self.next_stamp.load(Ordering::Acquire));
+        if let Some(stamp) = NonZeroU64::new(stamp) {
+            write_stamp(&mut page, stamp);
+        }
+        match file.write_at(&page, at) {
+            Ok(()) => {
+                self.sync().map_err(|source| self.poison(source))?;
+                self.stamp.store(stamp, Ordering::Release);
+                Ok(())
+            }
             Err(source) if is_out_of_space(&source) && is_unchanged(file, at, before) => {
                 Err(self.pager.io("write its meta page", source))
             }
@@ -741,6 +772,24 @@ mod tests {
         let db = Db::open(&MemDisk::new().shared(), Path::new("/db"), Options::default()).unwrap();
         let same = db.snapshot().pin.state.meta;
         let _ = db.inner.make_durable(&same);
+    }
+
+    #[test]
+    fn a_stamp_lasts_until_another_writer_commits() {
+        let disk = MemDisk::new().shared();
+        let open = || Db::open(&disk, Path::new("/db"), Options::default()).unwrap();
+        let mut batch = Batch::new();
+        batch.create_bucket(b"b");
+        let (db, stamp) = (open(), NonZeroU64::new(7));
+        db.set_stamp(stamp);
+        assert_eq!(db.stamp(), None);
+        db.commit(&batch).unwrap();
+        let copy = db.snapshot().stream().next_chunk().unwrap().unwrap();
+        assert!(copy[META_BYTES..].iter().all(|byte| *byte == 0));
+        drop(db);
+        assert_eq!(open().stamp(), stamp);
+        open().commit(&batch).unwrap();
+        assert_eq!(open().stamp(), None);
     }
 
     #[test]

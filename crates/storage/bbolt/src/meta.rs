@@ -10,13 +10,18 @@
 //! 48  freelist page u64, all ones if the freelist is not stored
 //! 56  high-water mark u64 | txid u64
 //! 72  FNV-1a 64 over bytes 16..72, u64            (all little-endian)
+//! 80  stamp u64 | stamp XOR checksum u64          (ours; bbolt writes zeros here, and never reads them)
 //! ```
 //! Source: bbolt internal/common/meta.go.
+
+use std::num::NonZeroU64;
 
 use crate::page::{FREELIST, HEADER_BYTES, LEAF, META, read_u32, read_u64, write_header};
 
 /// The size of the part of a meta page that is in use.
 pub(crate) const META_BYTES: usize = 80;
+/// Like [`META_BYTES`], but including the stamp. See [`crate::Db::set_stamp`].
+pub(crate) const STAMPED_BYTES: usize = 96;
 /// The number of pages in a new file: two meta pages, an empty freelist and an empty leaf.
 pub(crate) const FRESH_PAGES: u64 = 4;
 
@@ -86,6 +91,17 @@ impl Meta {
         page[72..80].copy_from_slice(&sum.to_le_bytes());
         page
     }
+}
+
+/// Adds a stamp to an encoded meta page. It is tied to the checksum, so that a tool that edits the page voids it.
+pub(crate) fn write_stamp(page: &mut [u8], stamp: NonZeroU64) {
+    let tie = stamp.get() ^ read_u64(page, 72);
+    page[80..88].copy_from_slice(&stamp.get().to_le_bytes());
+    page[88..96].copy_from_slice(&tie.to_le_bytes());
+}
+
+pub(crate) fn read_stamp(page: &[u8; STAMPED_BYTES]) -> Option<NonZeroU64> {
+    NonZeroU64::new(read_u64(page, 80)).filter(|stamp| stamp.get() ^ read_u64(page, 72) == read_u64(page, 88))
 }
 
 /// Whether this crate supports files with this page size. Sizes vary because bbolt creates files with the page size of

@@ -23,6 +23,7 @@ use crate::{Error, Options, Wait};
 pub(crate) struct Opened {
     pub(crate) pager: Pager,
     pub(crate) meta: Meta,
+    pub(crate) stamp: Option<std::num::NonZeroU64>,
     pub(crate) file_bytes: u64,
     /// The free pages from the stored freelist, and the pages that hold this list.
     pub(crate) free: Vec<u64>,
@@ -83,6 +84,9 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
     let file_bytes = file.len().map_err(|source| io("read its length", source))?;
     let (at, meta) = choose_meta(&*file, path, file_bytes)?;
     let page_size = meta.page_size;
+    let mut stamped = [0; crate::meta::STAMPED_BYTES];
+    file.read_at(&mut stamped, at)
+        .map_err(|source| io("read it", source))?;
     let pager = Pager {
         file,
         path: path.to_path_buf(),
@@ -93,6 +97,7 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
     let mut opened = Opened {
         pager,
         meta,
+        stamp: crate::meta::read_stamp(&stamped),
         file_bytes,
         free: Vec::new(),
         freelist_run: None,

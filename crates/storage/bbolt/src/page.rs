@@ -185,6 +185,12 @@ impl Page {
         self.bytes.slice(pos + key_bytes..pos + key_bytes + value_bytes)
     }
 
+    /// The offset of a value in the file. The page must not be that of an inline bucket.
+    pub(crate) fn value_offset(&self, at: usize, page_size: usize) -> u64 {
+        let (pos, key_bytes, _) = self.bounds(at);
+        read_u64(&self.bytes, 0) * page_size as u64 + (pos + key_bytes) as u64
+    }
+
     /// The lengths of key and value.
     pub(crate) fn sizes(&self, at: usize) -> (usize, usize) {
         let (_, key_bytes, value_bytes) = self.bounds(at);

@@ -60,6 +60,23 @@ impl Snapshot {
         wait: Wait,
         mut found: impl FnMut(usize, Bytes) -> bool,
     ) -> Result<(), Error> {
+        self.locate_many(bucket, keys, wait, |index, value, _| found(index, value))
+    }
+
+    /// Reads a value again, from the offset that [`Snapshot::locate_many`] has reported for this snapshot. That is much
+    /// cheaper than reading all pages of its leaf. May wait for the disk.
+    pub fn read_located(&self, value: &mut [u8], offset: u64) -> Result<(), Error> {
+        self.pin.inner.pager.read(value, offset, Wait::Block)
+    }
+
+    /// Like [`Snapshot::get_many`], but also passes each value's offset in the file, unless the bucket is inline.
+    pub fn locate_many<K: AsRef<[u8]>>(
+        &self,
+        bucket: &[u8],
+        keys: &[K],
+        wait: Wait,
+        mut found: impl FnMut(usize, Bytes, Option<u64>) -> bool,
+    ) -> Result<(), Error> {
         let Some((root, _)) = self.bucket(bucket, wait)? else {
             return Ok(());
         };
@@ -86,7 +103,9 @@ impl Snapshot {
             match path.leaf.search(path.at, key) {
                 Ok(at) => {
                     path.at = at;
-                    if !path.leaf.is_bucket(at) && !found(index, path.leaf.value_shared(at)) {
+                    let offset = matches!(root, BucketRoot::Tree(_))
+                        .then(|| path.leaf.value_offset(at, self.pin.inner.pager.page_size));
+                    if !path.leaf.is_bucket(at) && !found(index, path.leaf.value_shared(at), offset) {
                         break;
                     }
                 }

@@ -55,9 +55,9 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "a deletion does not see the puts of its txn (17230)",
-        "crates/storage/mvcc/src/txn.rs",
-        "let at = self.revision();",
-        "let at = self.begin;",
+        "crates/storage/mvcc/src/index/mod.rs",
+        "self.count(range, Revision::MAX) > 0",
+        "self.count(range, self.root.totals().newest - 1) > 0",
         "state-machine/tests txn_model::",
     ),
     mutant(

@@ -12,7 +12,7 @@
 use std::collections::VecDeque;
 
 use bbolt::{Snapshot, Wait};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use failpoint::failpoint;
 use types::Revision;
 
@@ -96,7 +96,7 @@ impl CompactionScan {
         let mut next = cursor.seek(&progress.from.to_bytes())?;
         let (mut from, mut passed, mut rows) = (progress.from, progress.passed, 0);
         let mut hasher = progress.hasher.clone();
-        let mut deleted = Vec::new();
+        let (mut deleted, mut copies) = (Vec::new(), BytesMut::with_capacity(16 << 10));
         while let Some((key, value)) = next.take() {
             let at = RevKey::decode(&key)?;
             if at.rev.main > progress.at {
@@ -109,7 +109,8 @@ impl CompactionScan {
             let is_kept = progress.kept.get(passed) == Some(&at.rev);
             if !is_kept {
                 // The key is copied, because a slice would keep its page in memory.
-                deleted.push(Bytes::copy_from_slice(&key));
+                copies.extend_from_slice(&key);
+                deleted.push(copies.split().freeze());
             }
             hasher.row(at, is_kept, &key, &value);
             from = Rev::new(at.rev.main, at.rev.sub.saturating_add(1));

@@ -331,7 +331,7 @@ fn is_local(bucket: &[u8], key: &[u8]) -> bool {
 /// Computes the hash of a data file that no member has open, as `etcdutl hashkv` does. Revision 0 means the newest
 /// one.
 pub fn hash_kv_of_file(db: &Snapshot, revision: Revision) -> Result<KeyValueHash, Error> {
-    let restored = restore(db)?;
+    let restored = restore(db, None)?;
     // Treat a scheduled compaction as being in effect, as a store would after opening this file.
     let scheduled = restored.compactions.scheduled.unwrap_or(Revision(-1));
     let view = View {

@@ -45,8 +45,8 @@
 //!
 //! To follow a write, read `store` and `txn`, and then `commit`. A read goes from `view` through `reader`, which finds
 //! the key's revision in `index` and its value in `recent` or in the data file. `events` serves watchers, `compaction`
-//! discards old revisions, and `restore` rebuilds the index at startup. [`schema`] describes the buckets of the data
-//! file.
+//! discards old revisions, and `restore` rebuilds the index at startup, with the help of a `checkpoint`. [`schema`]
+//! describes the buckets of the data file.
 //!
 //! In these modules, a *pair* is an `mvccpb.KeyValue` as clients see it, and a *row* is an entry in a bucket of the
 //! data file.
@@ -54,6 +54,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod backend;
+mod checkpoint;
 mod commit;
 mod compaction;
 mod error;
@@ -73,6 +74,7 @@ mod view;
 
 pub use backend::Backend;
 pub use bbolt::Wait;
+pub use checkpoint::{Checkpoint, CheckpointError, write_checkpoint};
 pub use commit::{CommitDone, CommitJob};
 pub use compaction::{CompactionDone, CompactionNext, CompactionScan};
 pub use error::Error;
@@ -82,7 +84,7 @@ pub use index::{KeyIndex, KeyInfo};
 pub use range::{RangeOptions, RangeResult, SortOrder, SortTarget, covers};
 pub use reader::Reader;
 pub use record::{Record, strip_value};
-pub use restore::REVISION_MAX;
+pub use restore::{REVISION_MAX, verify_rows};
 pub use revision::{Rev, RevKey};
 pub use store::{Pending, Published, Store, StoreOptions};
 pub use txn::{Deleted, OpCounts, Put, WriteTxn};

@@ -153,16 +153,30 @@ impl Reader<'_> {
         wait: Wait,
         mut visit: impl FnMut(usize, Bytes) -> bool,
     ) -> Result<bool, Error> {
-        let mut visit = |position, record| match keys_only {
-            true => Ok(visit(position, range::without_value(&record)?)),
-            false => Ok(visit(position, record)),
+        self.locate_records(revs, keys_only, wait, |position, record, _| {
+            visit(position, record)
+        })
+    }
+
+    /// Like [`Reader::visit_records`], but also passes the offset of each pair that has come unchanged from the data
+    /// file. See [`bbolt::Snapshot::read_located`].
+    pub fn locate_records(
+        &self,
+        revs: &[Rev],
+        keys_only: bool,
+        wait: Wait,
+        mut visit: impl FnMut(usize, Bytes, Option<u64>) -> bool,
+    ) -> Result<bool, Error> {
+        let mut visit = |position, record, offset| match keys_only {
+            true => Ok(visit(position, range::without_value(&record)?, None)),
+            false => Ok(visit(position, record, offset)),
         };
         let oldest = self.recent.oldest().unwrap_or(Rev::new(Revision::MAX, 0));
         let mut in_file: Vec<(Rev, usize)> = Vec::new();
         for (position, &rev) in revs.iter().enumerate() {
             let in_memory = if rev < oldest { None } else { self.recent.get(rev) };
             match in_memory {
-                Some(record) if visit(position, record.clone())? => {}
+                Some(record) if visit(position, record.clone(), None)? => {}
                 Some(_) => return Ok(false),
                 None => in_file.push((rev, position)),
             }
@@ -170,16 +184,17 @@ impl Reader<'_> {
         in_file.sort_unstable();
         let rows: Vec<[u8; 17]> = in_file.iter().map(|(rev, _)| rev.to_bytes()).collect();
         let (mut found, mut continues) = (0, Ok::<bool, Error>(true));
-        self.db.get_many(KEY.as_bytes(), &rows, wait, |at, record| {
-            if at != found {
-                return false;
-            }
-            found += 1;
-            continues = self
-                .charge(record)
-                .and_then(|record| visit(in_file[at].1, record));
-            matches!(continues, Ok(true))
-        })?;
+        self.db
+            .locate_many(KEY.as_bytes(), &rows, wait, |at, record, offset| {
+                if at != found {
+                    return false;
+                }
+                found += 1;
+                continues = self
+                    .charge(record)
+                    .and_then(|record| visit(in_file[at].1, record, offset));
+                matches!(continues, Ok(true))
+            })?;
         match (continues?, in_file.get(found)) {
             (true, Some(&(rev, _))) => Err(missing(rev)),
             (continues, _) => Ok(continues),

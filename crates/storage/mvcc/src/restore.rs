@@ -1,15 +1,16 @@
 //! Rebuilds the store's in-memory state from the data file (etcd: server/storage/mvcc/kvstore.go restore).
 //!
-//! The key index is not stored on disk, so opening a store scans the whole `key` bucket once. The same scan validates
-//! each row and finds the current revision and the keys that are attached to leases.
+//! The data file doesn't contain the key index, so opening a store scans the `key` bucket. The same scan validates each
+//! row and finds the keys that are attached to leases. With a checkpoint, only the rows after it have to be scanned.
 
 use bbolt::{Snapshot, Wait};
 use bytes::Bytes;
 use types::{LeaseId, Revision};
 
+use crate::checkpoint::{Checkpoint, ROW_COST};
 use crate::index::{IndexBuilder, KeyIndex, Row, VERSION_LIMIT};
 use crate::schema::{self, Compactions, KEY};
-use crate::{Error, Record, Rev, RevKey};
+use crate::{Error, Record, Rev, RevKey, View};
 
 /// The highest revision that we accept in a data file. It leaves room for 2^56 further revisions before an overflow.
 pub const REVISION_MAX: Revision = Revision(i64::MAX - (1 << 56));
@@ -24,17 +25,26 @@ pub(crate) struct Restored {
     pub compactions: Compactions,
     /// The keys with a lease, sorted by lease and key.
     pub attached: Vec<(LeaseId, Bytes)>,
+    /// The work of the scan. See [`crate::Store::bytes_since_checkpoint`].
+    pub scanned_bytes: u64,
 }
 
-/// Reads all revisions once.
-pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
+/// Reads the revisions after `checkpoint`, which must fit the file, or all revisions.
+pub(crate) fn restore(db: &Snapshot, checkpoint: Option<Checkpoint>) -> Result<Restored, Error> {
     let compactions = schema::compactions(db)?;
     let compact_revision = compactions.finished.unwrap_or(Revision(-1));
-    let mut builder = IndexBuilder::default();
-    let mut leased: Vec<(LeaseId, Rev, Bytes)> = Vec::new();
-    let mut last = Revision(1);
+    let Checkpoint {
+        mut index,
+        mut leased,
+        header,
+    } = checkpoint.unwrap_or_default();
+    if compact_revision > header.finished {
+        index.compact(&[], compact_revision, usize::MAX);
+    }
+    let mut builder = IndexBuilder::on(index);
+    let (mut last, mut scanned_bytes) = (header.revision.max(Revision(1)), 0);
     let mut cursor = db.cursor(KEY.as_bytes(), Wait::Block)?;
-    let mut next = cursor.seek(&Rev::new(Revision(1), 0).to_bytes())?;
+    let mut next = cursor.seek(&Rev::new(header.revision + 1, 0).to_bytes())?;
     while let Some((row_key, value)) = next {
         let at = RevKey::decode(&row_key)?;
         let record = decode(&row_key, at, &value)?;
@@ -53,6 +63,7 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
         }
         builder.push(record.key, row);
         last = at.rev.main;
+        scanned_bytes += value.len() as u64 + ROW_COST;
         next = cursor.next()?;
     }
     let index = builder.finish();
@@ -79,7 +90,43 @@ pub(crate) fn restore(db: &Snapshot) -> Result<Restored, Error> {
         compact_revision,
         compactions,
         attached,
+        scanned_bytes,
     })
+}
+
+/// Does one step of the validation that a start from a checkpoint has skipped, for the rows of `view` from `from` on.
+/// Also checks that the key index knows them. Returns where to continue, or `None` after the rows of revision `until`.
+pub fn verify_rows(view: &View, from: Rev, until: Revision) -> Result<Option<Rev>, Error> {
+    const STEP_BYTES: u64 = 8 << 20;
+    // Until a compaction has finished, the file has rows that the index has already dropped.
+    let finished = schema::compactions(&view.db)?.finished;
+    let is_compacted = finished.unwrap_or(Revision(-1)) >= view.compact_revision;
+    let mut cursor = view.db.cursor(KEY.as_bytes(), Wait::Block)?;
+    let (mut next, mut bytes) = (cursor.seek(&from.to_bytes())?, 0);
+    while let Some((row_key, value)) = next {
+        let at = RevKey::decode(&row_key)?;
+        let main = at.rev.main;
+        if main > until {
+            break;
+        }
+        if bytes >= STEP_BYTES {
+            return Ok(Some(at.rev));
+        }
+        let record = decode(&row_key, at, &value)?;
+        if !at.tombstone
+            && (is_compacted || main > view.compact_revision)
+            && (view.index.last_change(record.key, main)).is_none_or(|known| known.rev.main != main)
+        {
+            return Err(Error::corrupt(
+                KEY,
+                &row_key,
+                "the pair's key has changed since it was written",
+            ));
+        }
+        bytes += value.len() as u64 + ROW_COST;
+        next = cursor.next()?;
+    }
+    Ok(None)
 }
 
 /// Decodes a row's value, rejecting anything that etcd could not have written.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use types::{LeaseId, LogIndex, Revision, Term};
 
+use crate::checkpoint::{Checkpoint, ROW_COST};
 use crate::compaction::Compactor;
 use crate::index::KeyIndex;
 use crate::recent::RecentWriter;
@@ -64,6 +65,7 @@ struct InFlight {
     consistent: (LogIndex, Term),
     schedule: Option<Revision>,
     pending: Pending,
+    is_stamp_due: bool,
 }
 
 /// The store, which holds all revisions of all keys, as well as the rows of the data file's other buckets. It is owned
@@ -96,13 +98,26 @@ pub struct Store {
     extra: Extra,
     attached: Vec<(LeaseId, Bytes)>,
     pub(crate) counts: OpCounts,
+    bytes_since_checkpoint: u64,
+    /// Whether the data file needs a commit to record a new stamp.
+    is_stamp_due: bool,
 }
 
 impl Store {
     /// Opens a store on a data file, rebuilding the key index and resuming any unfinished compaction. Missing buckets
     /// are created by the first commit.
     pub fn open(db: bbolt::Db, options: StoreOptions) -> Result<(Store, ViewSource), Error> {
-        let mut store = Store::build(db, options, None)?;
+        Store::open_from(db, options, None)
+    }
+
+    /// Like [`Store::open`], but only scans the rows after `checkpoint`, which must have been read for this file. The
+    /// caller should then check the earlier rows with [`crate::verify_rows`].
+    pub fn open_from(
+        db: bbolt::Db,
+        options: StoreOptions,
+        checkpoint: Option<Checkpoint>,
+    ) -> Result<(Store, ViewSource), Error> {
+        let mut store = Store::build(db, options, checkpoint, None)?;
         if store.resume_compaction()? {
             store.publish();
         }
@@ -117,7 +132,7 @@ impl Store {
         options: StoreOptions,
         source: &ViewSource,
     ) -> Result<Store, Error> {
-        let mut store = Store::build(db, options, Some(source))?;
+        let mut store = Store::build(db, options, None, Some(source))?;
         store.resume_compaction()?;
         Ok(store)
     }
@@ -133,9 +148,14 @@ impl Store {
         Ok(scheduled.is_some())
     }
 
-    fn build(db: bbolt::Db, options: StoreOptions, source: Option<&ViewSource>) -> Result<Store, Error> {
+    fn build(
+        db: bbolt::Db,
+        options: StoreOptions,
+        checkpoint: Option<Checkpoint>,
+        source: Option<&ViewSource>,
+    ) -> Result<Store, Error> {
         let snapshot = db.snapshot();
-        let restored = restore(&snapshot)?;
+        let restored = restore(&snapshot, checkpoint)?;
         let backend = Backend::new(snapshot.clone())?;
         let consistent = crate::schema::consistent_index(&snapshot)?;
         let Restored {
@@ -144,6 +164,7 @@ impl Store {
             compact_revision,
             compactions,
             attached,
+            scanned_bytes,
         } = restored;
         let recent = RecentWriter::new(revision);
         let extra: Extra = Arc::new(());
@@ -183,6 +204,8 @@ impl Store {
             extra,
             attached,
             counts: OpCounts::default(),
+            bytes_since_checkpoint: scanned_bytes,
+            is_stamp_due: false,
             options,
         })
     }
@@ -312,13 +335,14 @@ impl Store {
         if self.in_flight.is_some() {
             return None;
         }
-        let written = self.revision > self.committed_revision || self.backend.is_dirty();
+        let written = self.revision > self.committed_revision || self.backend.is_dirty() || self.is_stamp_due;
         let advanced = force && (self.consistent != self.committed_consistent || !self.db.is_settled());
         if !written && !advanced {
             return None;
         }
         let (revision, consistent) = (self.revision, self.consistent);
         let pending = std::mem::take(&mut self.pending);
+        self.bytes_since_checkpoint += pending.bytes as u64 + pending.ops as u64 * ROW_COST;
         let job = CommitJob::new(
             self.db.clone(),
             self.backend.take(),
@@ -333,6 +357,7 @@ impl Store {
             consistent,
             schedule,
             pending,
+            is_stamp_due: std::mem::take(&mut self.is_stamp_due),
         });
         Some(job)
     }
@@ -357,6 +382,7 @@ impl Store {
                 self.pending.ops += written.pending.ops;
                 self.pending.bytes += written.pending.bytes;
                 self.pending.urgent |= written.pending.urgent;
+                self.is_stamp_due |= written.is_stamp_due;
                 Err(Error::Backend(error))
             }
         }
@@ -377,6 +403,23 @@ impl Store {
             self.snapshot = self.db.snapshot();
             self.backend.committed(self.snapshot.clone());
         }
+    }
+
+    /// How much work a restart would have to do because the last checkpoint is out of date. This is the size of the
+    /// newer rows, plus a fixed amount for each of them.
+    pub fn bytes_since_checkpoint(&self) -> u64 {
+        self.bytes_since_checkpoint
+    }
+
+    /// Resets [`Store::bytes_since_checkpoint`], because the caller is about to write a checkpoint.
+    pub fn checkpoint_began(&mut self) {
+        self.bytes_since_checkpoint = 0;
+    }
+
+    /// Sets the stamp of the data file (see [`bbolt::Db::set_stamp`]), and asks for a commit that records it.
+    pub fn set_stamp(&mut self, stamp: Option<std::num::NonZeroU64>) {
+        self.db.set_stamp(stamp);
+        (self.is_stamp_due, self.pending.urgent) = (true, true);
     }
 
     /// The data file.

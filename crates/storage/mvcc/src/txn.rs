@@ -144,44 +144,37 @@ impl<'a> WriteTxn<'a> {
     /// access.
     pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> Vec<Deleted> {
         self.counts.deletes += 1;
-        let mut keys: Vec<Vec<u8>> = Vec::new();
-        let at = self.revision();
-        self.store
-            .index
-            .visit(KeyRange::new(key, range_end), at, |key, _| {
-                keys.push(key.to_vec());
-                true
-            });
-        keys.iter().filter_map(|key| self.delete(key)).collect()
-    }
-
-    fn delete(&mut self, key: &[u8]) -> Option<Deleted> {
-        let rev = Rev::new(self.begin + 1, self.changes as i64);
-        let previous = self.store.index.delete(key, index_rev(rev))?;
-        self.next_rev();
-        // A deletion needs two encodings: the stored tombstone has only the key, and the watch event has the key
-        // followed by the mod revision. The tombstone is a prefix of the event's encoding, so they share one buffer.
-        let arena = reserve(
-            &mut self.store.arena,
-            key.len() + 2 * (1 + encoded_len_varint(u64::MAX)),
-        );
-        put_bytes(arena, 1, key);
-        let stored_len = arena.len();
-        put_varint_field(arena, 3, rev.main.0);
-        let event_kv = arena.split().freeze();
-        let record = event_kv.slice(..stored_len);
-        self.store.pending.bytes += stored_len;
-        let key = record.slice(stored_len - key.len()..);
-        self.store.recent.push(RevKey { rev, tombstone: true }, record);
-        let event = Event::new(
-            rev,
-            EventKind::Delete,
-            event_kv,
-            false,
-            Previous::of(Some(previous), rev),
-        );
-        self.store.events.push(event);
-        Some(Deleted { key, previous })
+        let main = self.begin + 1;
+        let Store {
+            index,
+            arena,
+            recent,
+            events,
+            pending,
+            ..
+        } = &mut *self.store;
+        let mut deleted = Vec::new();
+        index.delete_range(KeyRange::new(key, range_end), |key, previous| {
+            let rev = Rev::new(main, (self.changes + deleted.len()) as i64);
+            // A deletion needs two encodings: the stored tombstone has only the key, and the watch event has the key
+            // followed by the mod revision. The tombstone is a prefix of the event's encoding, so they share one buffer.
+            let arena = reserve(arena, key.len() + 2 * (1 + encoded_len_varint(u64::MAX)));
+            put_bytes(arena, 1, key);
+            let stored_len = arena.len();
+            put_varint_field(arena, 3, main.0);
+            let event_kv = arena.split().freeze();
+            let record = event_kv.slice(..stored_len);
+            pending.bytes += stored_len;
+            let key = record.slice(stored_len - key.len()..);
+            recent.push(RevKey { rev, tombstone: true }, record);
+            let before = Previous::of(Some(previous), rev);
+            events.push(Event::new(rev, EventKind::Delete, event_kv, false, before));
+            deleted.push(Deleted { key, previous });
+            index_rev(rev)
+        });
+        pending.ops += deleted.len();
+        self.changes += deleted.len();
+        deleted
     }
 
     fn next_rev(&mut self) -> Rev {

@@ -434,6 +434,48 @@ pub(super) fn visit_kept(
     }
 }
 
+/// Calls `each` with the leaves below `node` in key order, until it returns `false`.
+pub(super) fn for_leaves(node: &Node, each: &mut impl FnMut(&Leaf) -> bool) -> bool {
+    match node {
+        Node::Leaf(leaf) => each(leaf),
+        Node::Branch(branch) => branch.children.iter().all(|child| for_leaves(&child.node, each)),
+    }
+}
+
+/// See [`super::KeyIndex::delete_range`]. Returns `false` if the range has ended. A deletion only adds a revision to a
+/// key, so no node has to be split.
+pub(super) fn delete_range(
+    node: &mut Arc<Node>,
+    range: KeyRange<'_>,
+    next: &mut impl FnMut(&[u8], KeyInfo) -> (Revision, u32),
+) -> bool {
+    match Arc::make_mut(node) {
+        Node::Leaf(leaf) => {
+            let (positions, ends) = positions(leaf, range);
+            leaf.delete_all(positions, next);
+            !ends
+        }
+        Node::Branch(branch) => {
+            let first = branch.position_of(range.start);
+            for position in first..branch.children.len() {
+                if position > first && range.is_past(branch.separator(position)) {
+                    return false;
+                }
+                let child = &mut branch.children[position];
+                if child.totals.live == 0 {
+                    continue;
+                }
+                let continues = delete_range(&mut child.node, range, next);
+                child.totals = child.node.totals();
+                if !continues {
+                    return false;
+                }
+            }
+            true
+        }
+    }
+}
+
 /// See [`super::KeyIndex::compact`].
 pub(super) fn compact(
     node: &mut Arc<Node>,

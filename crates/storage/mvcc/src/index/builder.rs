@@ -40,6 +40,14 @@ pub(crate) struct IndexBuilder {
 }
 
 impl IndexBuilder {
+    /// A builder that adds newer rows to an existing index.
+    pub(crate) fn on(index: KeyIndex) -> IndexBuilder {
+        IndexBuilder {
+            index,
+            ..IndexBuilder::default()
+        }
+    }
+
     /// Adds a row. The rows must come in the order of their revisions.
     pub(crate) fn push(&mut self, key: &[u8], row: Row) {
         if self.rows.len() == RUN_ROWS_MAX {
@@ -89,7 +97,9 @@ impl IndexBuilder {
             (key_of(row), row.2)
         });
         if self.index.root.totals() == super::Totals::default() {
-            self.index = build(sorted);
+            let mut builder = SortedBuilder::default();
+            sorted.for_each(|(key, row)| builder.push(key, row));
+            self.index = builder.finish();
         } else {
             for (key, row) in sorted {
                 self.index
@@ -126,28 +136,44 @@ fn restore(leaf: &mut Leaf, position: Result<usize, usize>, key: &[u8], row: Row
     }
 }
 
-fn build<'a>(sorted: impl Iterator<Item = (&'a [u8], Row)>) -> KeyIndex {
-    let mut level: Vec<(Vec<u8>, Arc<Node>)> = Vec::new();
-    let mut leaf = Leaf::default();
-    let mut before = Vec::new();
-    for (key, row) in sorted {
+/// Builds a [`KeyIndex`] from the bottom up, from rows that are ordered by key and then by revision.
+#[derive(Default)]
+pub(crate) struct SortedBuilder {
+    /// The finished leaves, each with its separator.
+    level: Vec<(Vec<u8>, Arc<Node>)>,
+    leaf: Leaf,
+    /// The separator of `leaf`.
+    before: Vec<u8>,
+}
+
+impl SortedBuilder {
+    pub(crate) fn push(&mut self, key: &[u8], row: Row) {
+        let leaf = &self.leaf;
         let last = leaf.len().checked_sub(1).filter(|&last| leaf.is_at(last, key));
         if last.is_none() && (leaf.len() >= LEAF_FILL || leaf.is_overfull()) {
             let next = separator(&leaf.key(leaf.len() - 1), key).to_vec();
-            leaf.shrink();
-            level.push((before, Arc::new(Node::Leaf(std::mem::take(&mut leaf)))));
-            before = next;
+            self.end_leaf(next);
         }
-        let position = last.ok_or(leaf.len());
-        restore(&mut leaf, position, key, row);
+        let position = last.ok_or(self.leaf.len());
+        restore(&mut self.leaf, position, key, row);
     }
-    leaf.shrink();
-    level.push((before, Arc::new(Node::Leaf(leaf))));
-    while level.len() > 1 {
-        level = level_above(level);
+
+    fn end_leaf(&mut self, next: Vec<u8>) {
+        let mut leaf = std::mem::replace(&mut self.leaf, Leaf::with_capacity(LEAF_FILL));
+        leaf.shrink();
+        let before = std::mem::replace(&mut self.before, next);
+        self.level.push((before, Arc::new(Node::Leaf(leaf))));
     }
-    let root = level.pop().map_or_else(Arc::default, |(_, root)| root);
-    KeyIndex { root }
+
+    pub(crate) fn finish(mut self) -> KeyIndex {
+        self.end_leaf(Vec::new());
+        let mut level = self.level;
+        while level.len() > 1 {
+            level = level_above(level);
+        }
+        let root = level.pop().map_or_else(Arc::default, |(_, root)| root);
+        KeyIndex { root }
+    }
 }
 
 fn level_above(level: Vec<(Vec<u8>, Arc<Node>)>) -> Vec<(Vec<u8>, Arc<Node>)> {

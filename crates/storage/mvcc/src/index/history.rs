@@ -146,7 +146,6 @@ impl History {
     }
 
     /// All revisions, oldest first.
-    #[cfg(test)]
     pub(super) fn to_vec(&self) -> Vec<KeyRevision> {
         let mut revisions = vec![self.newest];
         let mut next = &self.older;

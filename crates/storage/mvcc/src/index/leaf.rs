@@ -116,6 +116,14 @@ impl Clone for Leaf {
 }
 
 impl Leaf {
+    /// An empty leaf with room for this many keys.
+    pub(super) fn with_capacity(keys: usize) -> Leaf {
+        Leaf {
+            slots: Vec::with_capacity(keys),
+            ..Leaf::default()
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }
@@ -314,6 +322,25 @@ impl Leaf {
         self.totals.newest = self.totals.newest.max(rev.0);
     }
 
+    /// Deletes the existing keys at `positions`. `next` returns the revision of each tombstone.
+    pub(super) fn delete_all(
+        &mut self,
+        positions: Range<usize>,
+        next: &mut impl FnMut(&[u8], KeyInfo) -> (Revision, u32),
+    ) {
+        let slots = self.slots[positions.clone()].iter();
+        self.histories
+            .reserve_exact(slots.filter(|slot| !slot.is_compactable()).count());
+        let mut key = self.prefix().to_vec();
+        for position in positions {
+            if let Some(previous) = self.current(position) {
+                key.truncate(self.prefix_len);
+                key.extend_from_slice(self.suffix(position));
+                self.delete(position, next(&key, previous));
+            }
+        }
+    }
+
     /// Copies the newest revision of a key to its history.
     fn add_to_history(&mut self, position: usize) {
         let slot = &mut self.slots[position];
@@ -429,6 +456,16 @@ impl Leaf {
         self.keys.capacity()
             + self.slots.capacity() * size_of::<Slot>()
             + self.histories.capacity() * size_of::<History>()
+    }
+
+    /// Calls `each` with all revisions of a key, oldest first, and with whether the revision is known to have a lease.
+    pub(super) fn for_revisions(&self, position: usize, mut each: impl FnMut(KeyRevision, bool)) {
+        let slot = &self.slots[position];
+        if let Some(history) = slot.history() {
+            let older = self.histories[history].to_vec();
+            older.into_iter().for_each(|revision| each(revision, false));
+        }
+        each(slot.revision(), slot.bits & LEASED != 0);
     }
 
     /// All revisions of a key, oldest first.

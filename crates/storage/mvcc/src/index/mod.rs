@@ -25,7 +25,7 @@ use branch::{Branch, Node};
 pub(crate) use leaf::VERSION_LIMIT;
 use leaf::{FirstRevision, Leaf};
 
-pub(crate) use builder::{IndexBuilder, Row};
+pub(crate) use builder::{IndexBuilder, Row, SortedBuilder};
 
 use crate::{Rev, RevKey};
 
@@ -158,13 +158,53 @@ impl KeyIndex {
         previous
     }
 
+    /// Deletes the keys of a range in ascending order. `next` receives each key with its state, and returns the revision
+    /// of its tombstone.
+    pub(crate) fn delete_range(
+        &mut self,
+        range: KeyRange<'_>,
+        mut next: impl FnMut(&[u8], KeyInfo) -> (Revision, u32),
+    ) {
+        // Look first, because the walk copies the nodes that it enters.
+        if self.count(range, Revision::MAX) > 0 {
+            branch::delete_range(&mut self.root, range, &mut next);
+        }
+    }
+
     /// Deletes a key. Returns its previous state, or `None` if the key did not exist.
+    #[cfg(test)]
     pub(crate) fn delete(&mut self, key: &[u8], rev: (Revision, u32)) -> Option<KeyInfo> {
-        let previous = self.get(key, Revision::MAX)?;
-        self.change(key, |leaf, position| {
-            leaf.delete(position.expect("the key exists"), rev);
+        let mut previous = None;
+        self.delete_range(KeyRange::new(key, &[]), |_, info| {
+            previous = Some(info);
+            rev
         });
-        Some(previous)
+        previous
+    }
+
+    /// Calls `each` with every revision of every key, ordered by key and then by revision. Only a key's newest row has
+    /// `leased` set. Stops at the first error.
+    pub(crate) fn try_for_rows<E>(&self, mut each: impl FnMut(&[u8], Row) -> Result<(), E>) -> Result<(), E> {
+        let mut result = Ok(());
+        branch::for_leaves(&self.root, &mut |leaf| {
+            leaf.for_keys(0..leaf.len(), |position, key| {
+                leaf.for_revisions(position, |revision, leased| {
+                    let row = Row {
+                        main: revision.main,
+                        sub: revision.sub,
+                        create: revision.create,
+                        version: revision.info().map_or(1, |info| info.version),
+                        leased,
+                        tombstone: revision.is_tombstone(),
+                    };
+                    if result.is_ok() {
+                        result = each(key, row);
+                    }
+                });
+                result.is_ok()
+            })
+        });
+        result
     }
 
     fn change(&mut self, key: &[u8], change: impl FnOnce(&mut Leaf, Result<usize, usize>)) {

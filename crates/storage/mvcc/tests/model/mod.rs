@@ -1,10 +1,11 @@
-//! Compares the store with a simple model through random writes, reads, compactions, restarts and commits. Some of the
-//! commits are delayed or fail.
+//! Compares the store with a simple model through random writes, reads, compactions, checkpoints, restarts and commits.
+//! Some of the commits are delayed or fail.
 //!
 //! `MVCC_MODEL_STEPS` sets the number of steps, and `MVCC_MODEL_SEED` another seed.
 
 mod revision_list;
 
+use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,8 +14,8 @@ use bytes::Bytes;
 use disk::Disk;
 use disk::mem::{CrashMode, MemDisk};
 use mvcc::{
-    CommitJob, CompactionNext, CompactionScan, Error, HistoryLimits, RangeOptions, Reader, Rev, SortOrder,
-    SortTarget, Store, StoreOptions, View, ViewSource, Wait,
+    Checkpoint, CheckpointError, CommitJob, CompactionNext, CompactionScan, Error, HistoryLimits,
+    RangeOptions, Reader, Rev, SortOrder, SortTarget, Store, StoreOptions, View, ViewSource, Wait,
 };
 use prost::Message;
 use revision_list::Model;
@@ -40,9 +41,12 @@ struct Run {
     index: LogIndex,
     published: Revision,
     failed_commits: usize,
+    /// The newest checkpoint and its checksum.
+    checkpoint: Option<(Vec<u8>, u32)>,
 }
 
-fn open(disk: &MemDisk, options: &StoreOptions) -> (Store, ViewSource) {
+/// Opens the store from `saved` if that is usable, and otherwise forgets it, as a member does.
+fn open(disk: &MemDisk, options: &StoreOptions, saved: &mut Option<(Vec<u8>, u32)>) -> (Store, ViewSource) {
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());
     let bolt = bbolt::Options {
         page_size: Some(1024),
@@ -50,7 +54,17 @@ fn open(disk: &MemDisk, options: &StoreOptions) -> (Store, ViewSource) {
         ..bbolt::Options::default()
     };
     let db = bbolt::Db::open(&shared, Path::new("/d/db"), bolt).unwrap();
-    Store::open(db, options.clone()).unwrap()
+    let read = |(bytes, checksum): &(Vec<u8>, u32)| match Checkpoint::read(
+        &mut &bytes[..],
+        *checksum,
+        &db.snapshot(),
+    ) {
+        Err(CheckpointError::Stale(_)) => None,
+        result => Some(result.unwrap()),
+    };
+    let checkpoint = saved.as_ref().and_then(read);
+    saved.take_if(|_| checkpoint.is_none());
+    Store::open_from(db, options.clone(), checkpoint).unwrap()
 }
 
 impl Run {
@@ -63,7 +77,7 @@ impl Run {
             recent_bytes_max: random.usize(0..40_000),
             compaction_batch: random.usize(1..50),
         };
-        let (store, source) = open(&disk, &options);
+        let (store, source) = open(&disk, &options, &mut None);
         Run {
             random,
             disk,
@@ -80,6 +94,7 @@ impl Run {
             index: LogIndex::ZERO,
             published: Revision(1),
             failed_commits: 0,
+            checkpoint: None,
         }
     }
 
@@ -90,7 +105,8 @@ impl Run {
             65..75 => self.commit(),
             75..78 => self.schedule(),
             78..90 => self.compact(),
-            90..98 => self.check_current(),
+            90..96 => self.check_current(),
+            96..98 => self.save_checkpoint(),
             98 => self.check_old_view(),
             _ if self.random.u8(0..4) == 0 => self.reopen(),
             _ => self.backend(),
@@ -176,6 +192,22 @@ impl Run {
         assert_eq!((txn.changes() as i64, txn.end()), (sub, sub > 0));
         self.model.revision = main - i64::from(sub == 0);
         self.applied();
+    }
+
+    fn save_checkpoint(&mut self) {
+        self.publish();
+        let (view, mut bytes) = (self.source.load(), Vec::new());
+        let checksum = mvcc::write_checkpoint(&view, &mut |block| bytes.write_all(block)).unwrap();
+        // Whatever the damage, the checkpoint must be refused.
+        let mut damaged = bytes.clone();
+        let at = self.random.usize(..bytes.len());
+        match self.random.bool() {
+            true => damaged[at] ^= 1 << self.random.u8(..8),
+            false => damaged.truncate(at),
+        }
+        assert!(Checkpoint::read(&mut &damaged[..], checksum, &view.db).is_err());
+        assert!(Checkpoint::read(&mut &bytes[..], !checksum, &view.db).is_err());
+        self.checkpoint = Some((bytes, checksum));
     }
 
     fn applied(&mut self) {
@@ -421,7 +453,11 @@ impl Run {
         // Simulate a crash. `crash` returns a new disk that has kept only some of the unsynced writes. Because it is a
         // new disk, the old store's file lock doesn't keep us from opening the file.
         self.disk = self.disk.crash(self.random.u64(..), CrashMode::Any);
-        let (store, source) = open(&self.disk, &self.options);
+        let (store, source) = open(&self.disk, &self.options, &mut self.checkpoint);
+        assert!(matches!(
+            mvcc::verify_rows(&source.load(), Rev::default(), store.revision()),
+            Ok(None)
+        ));
         (self.store, self.source) = (store, source);
         (self.hashes, self.index, self.published) =
             (Vec::new(), self.model.consistent.0, self.model.revision);

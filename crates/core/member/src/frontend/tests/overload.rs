@@ -235,12 +235,13 @@ fn streams_that_are_not_read_share_the_limit_of_their_connection() {
 
     watch_history(&mut rig, 2, 2000);
     assert_eq!(event_count(&rig.responses(2000)), 20, "another connection");
-    assert_eq!(event_count(&rig.responses(1000)), 0);
-    for token in 1..990 {
+    // The oldest and the newest streams have had their turns.
+    assert_eq!(event_count(&rig.responses(500)), 0);
+    for token in (1..495).chain(505..=1000) {
         rig.front.stream_close(Token(token));
     }
     assert_eq!(
-        event_count(&rig.responses(1000)),
+        event_count(&rig.responses(500)),
         20,
         "after the others have ended"
     );

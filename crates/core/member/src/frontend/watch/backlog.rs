@@ -5,9 +5,14 @@
 //! events and wait in a queue. Once the client has read some responses, they catch up from the store's history, so no
 //! event is lost.
 //!
+//! Waiting streams take *turns*. If they all shared the connection evenly, a flood of watches that need history would
+//! make each of them too slow for its client, so a stream keeps its place at the front until it has caught up or used up
+//! its turn.
+//!
 //! A client may read some of its streams and ignore others. We detect such *stalled* streams and raise the connection's
 //! limit, so that they don't block the streams that the client does read.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -33,6 +38,22 @@ const SHORTAGES_BEFORE_EVICTION: u32 = 20;
 /// may queue a revision of any size as long as memory isn't short. A single huge revision could otherwise exhaust the
 /// budget and get a connection evicted.
 const CHARGE_DIVISOR: usize = 32;
+
+/// How many bytes a stream may queue in one turn.
+const TURN_BYTES: usize = 4 << 20;
+/// Behind this many waiting streams, a new stream would probably be served after its client has given up. It then goes
+/// ahead of them instead (adaptive LIFO).
+const LONG_QUEUE: usize = 128;
+/// One in this many turns goes to the stream that has waited longest, so that new streams can't starve it.
+const OLDEST_EVERY: u64 = 4;
+
+/// A stream's place in the queue of its connection, by a ticket that gives the order of arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Place {
+    InTurn(u64),
+    Ahead(Reverse<u64>),
+    InOrder(u64),
+}
 
 /// The connections that have watch streams, by the IDs of their budgets.
 #[derive(Debug, Default)]
@@ -64,8 +85,9 @@ struct Backlog {
     /// updated when the two differ noticeably.
     charged_bytes: usize,
     memory: Reservation,
-    /// The waiting streams, keyed by tickets that give their order of arrival.
-    waiting: BTreeMap<u64, Token>,
+    waiting: BTreeMap<Place, Token>,
+    /// The number of turns that have begun while new streams were ahead of older ones.
+    turns: u64,
     is_ready: bool,
 }
 
@@ -74,8 +96,27 @@ struct Backlog {
 pub(super) struct Share {
     connection: u64,
     bytes: usize,
-    /// The ticket that the stream got when it last joined its connection's queue.
-    ticket: u64,
+    /// The place that the stream got when it last joined its connection's queue.
+    place: Option<Place>,
+    /// What is left of the stream's turn, in bytes.
+    turn_bytes: usize,
+    /// Whether the stream has had a turn or live events.
+    is_established: bool,
+}
+
+impl Share {
+    /// Call this when [`Backlogs::take_next`] has returned the stream.
+    pub(super) fn resume(&mut self) {
+        if self.turn_bytes == 0 {
+            self.turn_bytes = TURN_BYTES;
+        }
+        self.is_established = true;
+    }
+
+    /// Ends the stream's turn, because one of its watchers has caught up.
+    pub(super) fn caught_up(&mut self) {
+        (self.turn_bytes, self.is_established) = (0, true);
+    }
 }
 
 impl Backlogs {
@@ -103,7 +144,9 @@ impl Backlogs {
     pub(super) fn close(&mut self, mut share: Share) {
         self.count(&mut share, 0);
         let backlog = self.backlog_mut(share.connection);
-        backlog.waiting.remove(&share.ticket);
+        if let Some(place) = share.place {
+            backlog.waiting.remove(&place);
+        }
         backlog.streams -= 1;
         if backlog.streams == 0 {
             assert_eq!(
@@ -122,10 +165,16 @@ impl Backlogs {
         share.connection != 0 && self.connections[&share.connection].is_full(self.connection_bytes)
     }
 
+    /// Whether other streams of the connection are waiting, and it isn't this stream's turn.
+    pub(super) fn must_wait(&self, share: &Share) -> bool {
+        share.turn_bytes == 0 && !self.connections[&share.connection].waiting.is_empty()
+    }
+
     /// Sets the unsent bytes of a stream.
     pub(super) fn count(&mut self, share: &mut Share, bytes: usize) {
         let backlog = self.backlog_mut(share.connection);
         let before = std::mem::replace(&mut share.bytes, bytes);
+        share.turn_bytes = share.turn_bytes.saturating_sub(bytes.saturating_sub(before));
         backlog.bytes = backlog.bytes + bytes - before;
         backlog.stalled_bytes = backlog.stalled_bytes.min(backlog.bytes);
         let budget = backlog.memory.budget();
@@ -147,10 +196,20 @@ impl Backlogs {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
         let backlog = self.backlog_mut(share.connection);
-        if !backlog.waiting.contains_key(&share.ticket) {
-            share.ticket = ticket;
+        if share
+            .place
+            .is_none_or(|place| !backlog.waiting.contains_key(&place))
+        {
+            let place = if share.turn_bytes > 0 {
+                Place::InTurn(ticket)
+            } else if !share.is_established && backlog.waiting.len() >= LONG_QUEUE {
+                Place::Ahead(Reverse(ticket))
+            } else {
+                Place::InOrder(ticket)
+            };
+            share.place = Some(place);
             backlog.has_moved |= backlog.waiting.is_empty();
-            backlog.waiting.insert(ticket, token);
+            backlog.waiting.insert(place, token);
         }
         self.has_waiting = true;
         self.schedule(share.connection);
@@ -169,7 +228,7 @@ impl Backlogs {
         self.next_search = now + STALL_INTERVAL;
         let stalled_bytes_max = self.connection_bytes.saturating_mul(STALLED_FACTOR_MAX - 1);
         let oldest = |(id, backlog): (&u64, &Backlog)| Some((*backlog.waiting.keys().next()?, *id));
-        let waiting: BTreeMap<u64, u64> = self.connections.iter().filter_map(oldest).collect();
+        let waiting: BTreeMap<Place, u64> = self.connections.iter().filter_map(oldest).collect();
         self.has_waiting = !waiting.is_empty();
         let mut is_short = false;
         for connection in waiting.into_values() {
@@ -204,7 +263,7 @@ impl Backlogs {
             };
             backlog.is_ready = false;
             if backlog.may_continue(self.connection_bytes)
-                && let Some((_, token)) = backlog.waiting.pop_first()
+                && let Some(token) = backlog.pop()
             {
                 backlog.has_moved = true;
                 self.shortages = 0;
@@ -231,6 +290,18 @@ impl Backlogs {
 }
 
 impl Backlog {
+    fn pop(&mut self) -> Option<Token> {
+        let mut place = *self.waiting.keys().next()?;
+        if matches!(place, Place::Ahead(_)) {
+            self.turns += 1;
+            let oldest = self.waiting.range(Place::InOrder(0)..).next();
+            if let Some((oldest, _)) = oldest.filter(|_| self.turns.is_multiple_of(OLDEST_EVERY)) {
+                place = *oldest;
+            }
+        }
+        self.waiting.remove(&place)
+    }
+
     fn is_full(&self, bytes_max: usize) -> bool {
         let budget = self.memory.budget();
         match self.bytes - self.stalled_bytes {
@@ -244,5 +315,29 @@ impl Backlog {
 
     fn may_continue(&self, bytes_max: usize) -> bool {
         !self.waiting.is_empty() && !self.is_full(bytes_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_queue_serves_unfinished_turns_and_new_streams_first_but_starves_nobody() {
+        let (mut backlogs, budget) = (Backlogs::new(), Budget::default());
+        let mut shares: Vec<Share> = (0..LONG_QUEUE + 10).map(|_| backlogs.open(&budget)).collect();
+        for (number, share) in (0..).zip(&mut shares) {
+            backlogs.wait(share, Token(number));
+        }
+        let newest = shares.len() - 1;
+        assert_eq!(backlogs.take_next(), Some(Token(newest as u64)));
+        for (queued, next) in [(TURN_BYTES - 1, newest), (TURN_BYTES, newest - 1)] {
+            shares[newest].resume();
+            backlogs.count(&mut shares[newest], queued);
+            backlogs.wait(&mut shares[newest], Token(newest as u64));
+            assert_eq!(backlogs.take_next(), Some(Token(next as u64)));
+        }
+        assert_eq!(backlogs.take_next(), Some(Token(newest as u64 - 2)));
+        assert_eq!(backlogs.take_next(), Some(Token(0)));
     }
 }

@@ -147,6 +147,9 @@ impl Hub {
             let Some(token) = self.backlogs.take_next() else {
                 break;
             };
+            if let Some(stream) = self.streams.get_mut(&token) {
+                stream.share.resume();
+            }
             self.unpark_all(token);
         }
         self.cancel_compacted(view);

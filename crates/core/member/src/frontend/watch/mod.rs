@@ -661,6 +661,9 @@ impl Hub {
         watcher.state = WatcherState::Synced;
         self.synced.insert(&watcher.span, id);
         self.synced_count += 1;
+        if let Some(stream) = self.streams.get_mut(&watcher.stream) {
+            stream.share.caught_up();
+        }
     }
 
     fn add_behind(&mut self, id: WatcherId) {
@@ -671,7 +674,7 @@ impl Hub {
             .streams
             .get_mut(&watcher.stream)
             .expect("a watcher has a stream");
-        if stream.is_blocked(&self.backlogs) {
+        if stream.is_blocked(&self.backlogs) || self.backlogs.must_wait(&stream.share) {
             watcher.state = WatcherState::Parked;
             stream.parked.insert(id);
             // The stream is blocked by either its connection or its own queue. If the queue has room, wait for room on

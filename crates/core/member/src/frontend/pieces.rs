@@ -10,7 +10,7 @@ use std::time::Duration;
 use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use mvcc::{Rev, View, Wait};
-use state_machine::wire::message_len;
+use state_machine::wire::{message_len, put_prefix};
 use types::Revision;
 
 use super::encode::{self, RangeTail};
@@ -27,6 +27,10 @@ const WHOLE_BYTES_MAX: usize = 32 << 20;
 /// client that accepts no data therefore hardly delays other reads.
 const PATIENCE_PER_PIECE: Duration = Duration::from_millis(10);
 const PATIENT_PIECES_MAX: usize = 25;
+
+/// Pairs of at least this average size are read again by their offsets. Smaller pairs share a page with many others, which
+/// the same piece often needs too.
+const LOCATED_BYTES_MIN: usize = 2 << 10;
 
 /// The forms in which a caller can deliver a large response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,6 +82,9 @@ pub struct StreamedResponse {
     /// The view of the store that the pieces are read from. None of the revisions that the response needs are compacted
     /// in it.
     view: Arc<View>,
+    /// The state of the data file in which the pairs were measured. It keeps pages from being reused, so we only hold it
+    /// while the client keeps up.
+    measured: Option<bbolt::Snapshot>,
     oldest_revision: Revision,
     _reservation: Reservation,
     pub(super) permit: Option<Permit>,
@@ -92,6 +99,8 @@ enum Part {
     /// Pairs that still have to be read, and their encoded size.
     Pairs {
         revs: Vec<Rev>,
+        /// The offset and length of each pair in the measured file, or nothing.
+        places: Vec<(u64, usize)>,
         keys_only: bool,
         bytes: usize,
     },
@@ -145,6 +154,7 @@ impl StreamedResponse {
             total_bytes,
             read_bytes: 0,
             waited: Duration::ZERO,
+            measured: Some(view.db.clone()),
             view,
             oldest_revision: read.oldest_revision,
             permit: None,
@@ -173,6 +183,7 @@ impl StreamedResponse {
     /// Switches to a newer view, so that the pages of the old view can be reused. Returns false and keeps the old view
     /// if the requested revision has been compacted since.
     pub fn move_to(&mut self, newer: Arc<View>) -> bool {
+        self.measured.take_if(|_| self.permit.is_none());
         let is_readable = newer.reader().check_revision(self.oldest_revision).is_ok();
         if is_readable {
             self.view = newer;
@@ -189,7 +200,15 @@ impl StreamedResponse {
         let (revs, keys_only) = match self.pieces.pop_front() {
             None => return Ok(None),
             Some(Part::Encoded(bytes) | Part::EncodedPairs(bytes)) => return Ok(Some(bytes)),
-            Some(Part::Pairs { revs, keys_only, .. }) => (revs, keys_only),
+            Some(Part::Pairs {
+                revs,
+                places,
+                keys_only,
+                bytes,
+            }) => match &self.measured {
+                Some(file) if !places.is_empty() => return read_located(file, &places, bytes).map(Some),
+                _ => (revs, keys_only),
+            },
         };
         let mut kvs = vec![Bytes::new(); revs.len()];
         self.view
@@ -230,24 +249,41 @@ impl Part {
     fn memory_bytes(&self) -> usize {
         match self {
             Part::Encoded(bytes) | Part::EncodedPairs(bytes) => bytes.len(),
-            Part::Pairs { revs, .. } => size_of_val(&revs[..]),
+            Part::Pairs { revs, places, .. } => size_of_val(&revs[..]) + size_of_val(&places[..]),
         }
     }
 }
 
+/// Encodes a piece of `bytes` bytes by reading its pairs straight into it.
+fn read_located(file: &bbolt::Snapshot, places: &[(u64, usize)], bytes: usize) -> Result<Bytes, mvcc::Error> {
+    let mut out = Vec::with_capacity(bytes);
+    for &(offset, len) in places {
+        put_prefix(&mut out, 2, len);
+        let start = out.len();
+        out.resize(start + len, 0);
+        file.read_located(&mut out[start..], offset)?;
+    }
+    Ok(out.into())
+}
+
 /// Measures the encoded key-value pairs at `revs`, and groups them into pieces of about `piece_bytes`.
 fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Part>, mvcc::Error> {
-    let mut lengths = vec![0; revs.len()];
+    // No pair is at offset 0, which stands for "unknown".
+    let mut places = vec![(0, 0); revs.len()];
     view.reader()
-        .visit_records(revs, keys_only, Wait::Block, |position, kv| {
-            lengths[position] = message_len(2, kv.len());
+        .locate_records(revs, keys_only, Wait::Block, |position, kv, offset| {
+            places[position] = (offset.unwrap_or(0), kv.len());
             true
         })?;
     let (mut pieces, mut start, mut bytes) = (Vec::new(), 0, 0);
-    for (end, length) in (1..).zip(lengths) {
-        bytes += length;
+    for (end, (_, len)) in (1..).zip(&places) {
+        bytes += message_len(2, *len);
         if bytes >= piece_bytes || end == revs.len() {
+            let places = &places[start..end];
+            let is_located =
+                bytes >= places.len() * LOCATED_BYTES_MIN && places.iter().all(|(offset, _)| *offset > 0);
             pieces.push(Part::Pairs {
+                places: if is_located { places.to_vec() } else { Vec::new() },
                 revs: revs[start..end].to_vec(),
                 keys_only,
                 bytes,

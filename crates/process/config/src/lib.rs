@@ -506,7 +506,7 @@ mod tests {
         assert_eq!(config.initial_cluster, "default=http://localhost:2380");
         assert_eq!((config.heartbeat_ms, config.election_ms), (100, 1000));
         assert_eq!(config.max_request_bytes, 1_572_864);
-        assert_eq!(config.backend_batch_interval, Duration::from_millis(100));
+        assert_eq!(config.backend_batch_interval, Duration::ZERO);
         assert_eq!(config.backend_batch_limit, 10_000);
         assert_eq!(config.watch_progress_notify_interval, Duration::from_secs(600));
         assert_eq!(config.auto_compaction, AutoCompaction::Off);

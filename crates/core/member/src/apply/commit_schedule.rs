@@ -16,6 +16,15 @@ use crate::message::SnapshotFile;
 /// A batch that reaches this many bytes is committed early, because uncommitted changes are held in memory.
 const COMMIT_BYTES: usize = 32 << 20;
 
+/// Without `--backend-batch-interval`, changes are committed after this long, as in etcd, unless they are part of a
+/// trickle.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// A steady trickle of writes may wait this long, as long as it stays below `TRICKLE_BYTES_MAX`. That pays off because
+/// every commit rewrites some branch pages and syncs twice. The trickle ends with a pause of `INTERVAL`: the WAL only
+/// records with the next write that an entry was committed, so the last write depends on the data file for that.
+const TRICKLE_INTERVAL: Duration = Duration::from_secs(1);
+const TRICKLE_BYTES_MAX: usize = 1 << 20;
+
 /// Backpressure limit: proposals are refused while more than this many bytes are waiting to be committed.
 const PENDING_BYTES_MAX: usize = 512 << 20;
 
@@ -32,6 +41,8 @@ pub(super) struct CommitSchedule {
     snapshot_at: Instant,
     /// When the pending changes must be committed.
     due: Option<Instant>,
+    /// Until when further writes may postpone `due`, and the number of pending changes when that last happened.
+    trickle: (Instant, usize),
     /// Work that is waiting for the next commit.
     waiting: Vec<Waiting>,
     /// Work that is waiting for the commit in progress.
@@ -54,7 +65,7 @@ pub(super) struct CommitSchedule {
 
 #[derive(Clone, Copy, Debug)]
 struct Limits {
-    interval: Duration,
+    interval: Option<Duration>,
     ops_max: usize,
     snapshot_count: u64,
 }
@@ -110,10 +121,7 @@ impl CommitSchedule {
     pub(super) fn new(config: &Config, snapshot_index: LogIndex, applied_bytes: u64) -> CommitSchedule {
         let default = Config::default();
         let limits = Limits {
-            interval: match config.backend_batch_interval {
-                Duration::ZERO => default.backend_batch_interval,
-                interval => interval,
-            },
+            interval: Some(config.backend_batch_interval).filter(|interval| !interval.is_zero()),
             ops_max: match config.backend_batch_limit {
                 0 => default.backend_batch_limit,
                 limit => limit,
@@ -131,6 +139,7 @@ impl CommitSchedule {
             limits,
             snapshot_at: Instant::default(),
             due: None,
+            trickle: Default::default(),
             waiting: Vec::new(),
             in_flight: Vec::new(),
             frozen: false,
@@ -199,7 +208,17 @@ impl CommitSchedule {
             return None;
         }
         if pending.ops > 0 && self.due.is_none() {
-            self.due = Some(now + self.limits.interval);
+            self.due = Some(now + self.limits.interval.unwrap_or(INTERVAL));
+            self.trickle = (now + TRICKLE_INTERVAL, pending.ops);
+        }
+        let (until, ops) = self.trickle;
+        if self.limits.interval.is_none()
+            && !self.full
+            && pending.ops > ops
+            && pending.bytes < TRICKLE_BYTES_MAX
+        {
+            self.due = Some(until.min(now + INTERVAL));
+            self.trickle.1 = pending.ops;
         }
         let wanted = matches!(self.snapshot, SnapshotState::Wanted);
         // On a full disk, client requests and defragmentations still trigger a commit immediately, so that they fail
@@ -376,6 +395,26 @@ mod tests {
             term: Term(1),
             conf_state: api::raftpb::ConfState::default(),
             data: bytes::Bytes::new(),
+        }
+    }
+
+    #[test]
+    fn only_a_steady_trickle_of_writes_waits_for_a_whole_second() {
+        // A write arrives every 50 ms until `last_ms`.
+        for (last_ms, bytes_each, expected_ms) in
+            [(0, 1, 100), (300, 1, 400), (5000, 1, 1000), (5000, 1 << 20, 100)]
+        {
+            let mut schedule = CommitSchedule::new(&Config::default(), LogIndex::ZERO, 0);
+            let committed_ms = (0..).step_by(50).find(|&ms| {
+                let ops = 1 + ms.min(last_ms) as usize / 50;
+                let pending = Pending {
+                    ops,
+                    bytes: ops * bytes_each,
+                    ..SMALL
+                };
+                schedule.poll(LogIndex(1), pending, false, at(ms)).is_some()
+            });
+            assert_eq!(committed_ms, Some(expected_ms));
         }
     }
 

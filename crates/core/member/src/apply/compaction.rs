@@ -1,5 +1,8 @@
 //! Runs MVCC compactions in small steps so that applying entries is never held up for long. Rows are scanned in a
-//! background job, with the same pause between batches as in etcd.
+//! background job, which leaves at least a quarter of the time to other work. etcd instead pauses for a fixed 10 ms after each
+//! batch, because its batches block all writes.
+
+use std::time::Duration;
 
 use api::clock::Instant;
 use gocompat::human_bytes;
@@ -12,6 +15,11 @@ use crate::measure::{Measure, Work};
 use crate::message::{JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
 
+/// The longest pause between two scans, unless `--compaction-sleep-interval` is set.
+const PAUSE_MAX: Duration = Duration::from_millis(10);
+/// Scans wait for a running commit once this many rows are pending, so that their deletions can't pile up.
+const PENDING_ROWS_MAX: usize = 5_000;
+
 /// The progress of the current compaction.
 pub(super) struct Compaction {
     /// When the next step is due. `None` while waiting for a scan or a commit, or if no compaction is running.
@@ -19,6 +27,7 @@ pub(super) struct Compaction {
     /// Whether a background job is scanning rows.
     scanning: bool,
     started: Instant,
+    scan_started: Instant,
 }
 
 impl Compaction {
@@ -28,6 +37,7 @@ impl Compaction {
             next: Some(now),
             scanning: false,
             started: now,
+            scan_started: now,
         }
     }
 
@@ -60,6 +70,11 @@ impl ApplyStage {
         if self.stopping || compaction.scanning || compaction.next.is_none_or(|next| next > self.now) {
             return;
         }
+        let store = self.replica.machine.store();
+        if store.is_committing() && store.pending().ops >= PENDING_ROWS_MAX {
+            self.replica.compaction.next = None;
+            return;
+        }
         router.measure(Measure::Begins(Work::CompactIndex));
         let next = self.replica.machine.store().compaction_next();
         // Report the duration only if the step just worked on the in-memory index (`Again`). In the other cases, the
@@ -72,6 +87,7 @@ impl ApplyStage {
             mvcc::CompactionNext::Again => Some(self.now),
             mvcc::CompactionNext::Scan(mut scan) => {
                 self.replica.compaction.scanning = true;
+                self.replica.compaction.scan_started = self.now;
                 router.job(Job::new(JobKind::Compact, move |router: &dyn Router| {
                     router.measure(Measure::Begins(Work::CompactRows));
                     let result = scan.run();
@@ -119,7 +135,11 @@ impl ApplyStage {
             }
             self.commits.wait(Waiting::Compacted(done.revision));
         }
-        self.replica.compaction.next = Some(self.now + self.config.compaction_sleep_interval);
+        let pause = match self.config.compaction_sleep_interval {
+            Duration::ZERO => PAUSE_MAX.min((self.now - self.replica.compaction.scan_started) / 3),
+            pause => pause,
+        };
+        self.replica.compaction.next = Some(self.now + pause);
         Ok(())
     }
 }

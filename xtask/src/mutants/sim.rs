@@ -21,6 +21,24 @@ pub const MUTANTS: &[Mutant] = &[
         "",
     ),
     mutant(
+        "use an index checkpoint that a compaction has passed",
+        "crates/storage/mvcc/src/checkpoint.rs",
+        "if compacted > self.revision {",
+        "if false {",
+    ),
+    mutant(
+        "leave the leases out of an index checkpoint",
+        "crates/storage/mvcc/src/checkpoint.rs",
+        "let leased = row.leased && !row.tombstone;",
+        "let leased = false;",
+    ),
+    mutant(
+        "ignore the checksums of an index checkpoint",
+        "crates/storage/mvcc/src/checkpoint.rs",
+        "self.checksum = crc32c::crc32c_append(self.checksum, &self.payload);",
+        "self.checksum = expected;",
+    ),
+    mutant(
         "never release a reservation",
         "crates/base/budget/src/lib.rs",
         "self.set(0);",

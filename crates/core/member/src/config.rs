@@ -38,7 +38,7 @@ pub enum AutoCompaction {
     Revision(i64),
 }
 
-/// The settings of one member. `Default` gives etcd's defaults.
+/// The settings of one member. `Default` gives the defaults of the flags.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `--name`.
@@ -102,7 +102,7 @@ pub struct Config {
     pub learners_max: usize,
     /// `--compaction-batch-limit`.
     pub compaction_batch_limit: usize,
-    /// `--compaction-sleep-interval`.
+    /// `--compaction-sleep-interval`; 0 pauses for a third of the time that the last batch took.
     pub compaction_sleep_interval: Duration,
     /// `--auto-compaction-mode` with its retention.
     pub auto_compaction: AutoCompaction,
@@ -145,6 +145,9 @@ pub struct Config {
     pub journal_snapshot_bytes: u64,
     /// The WAL segment size in bytes. Only tests and the simulator use a value other than etcd's.
     pub segment_bytes: u64,
+    /// The size of the data file from which the member keeps a checkpoint of its key index, and the least amount of
+    /// writes between two checkpoints. Only tests and the simulator change it.
+    pub index_checkpoint_bytes: u64,
     /// The number of front threads, which serve client requests.
     pub fronts: usize,
     /// Makes and checks passwords and tokens (`--auth-token`, `--bcrypt-cost`).
@@ -220,7 +223,7 @@ impl Default for Config {
             snapshots_max: 5,
             wals_max: 5,
             quota_backend_bytes: 0,
-            backend_batch_interval: Duration::from_millis(100),
+            backend_batch_interval: Duration::ZERO,
             backend_batch_limit: 10_000,
             request_bytes_max: 1_572_864,
             txn_ops_max: 128,
@@ -230,7 +233,7 @@ impl Default for Config {
             strict_reconfig_check: true,
             learners_max: 1,
             compaction_batch_limit: 1_000,
-            compaction_sleep_interval: Duration::from_millis(10),
+            compaction_sleep_interval: Duration::ZERO,
             auto_compaction: AutoCompaction::Off,
             warning_apply_duration: Duration::from_millis(100),
             lease_checkpoint: false,
@@ -250,6 +253,7 @@ impl Default for Config {
             journal_poll_interval: Duration::from_secs(1),
             journal_snapshot_bytes: 64 << 20,
             segment_bytes: wal::SEGMENT_BYTES,
+            index_checkpoint_bytes: 64 << 20,
             fronts: 1,
             secrets: Arc::new(NoSecrets),
             auth_token_ttl: Duration::from_secs(300),

@@ -59,6 +59,7 @@ mod hash_comparison;
 mod heartbeats;
 mod history;
 mod ids;
+mod index_checkpoints;
 mod inflight_commit;
 mod inflight_writes;
 mod journal_marker;

@@ -103,6 +103,8 @@ pub enum JobKind {
     SnapshotStream,
     /// One step of a defragmentation.
     Defragment,
+    /// Writing, verifying or removing an index checkpoint.
+    Checkpoint,
     /// Opening the data file of a received snapshot.
     Install,
     /// A read of old WAL entries that a lagging follower is waiting for.

@@ -10,6 +10,7 @@ mod faults;
 mod first_cluster_version;
 mod go_dirs;
 mod history;
+mod index_checkpoints;
 mod journal;
 mod learner_promotion;
 mod membership_repair;

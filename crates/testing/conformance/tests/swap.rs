@@ -114,6 +114,35 @@ fn the_releases_of_kubeadm_and_mainstay_take_turns_on_one_directory() {
     check("swap-3.6.5", &alternate("3.6.5"));
 }
 
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn etcd_ignores_an_index_checkpoint_and_voids_it() {
+    const LOADED: &str = "loaded the index checkpoint";
+    let harness = Harness::find();
+    let member = Member::new("swap-checkpoint");
+    let (etcd, ours) = (Program::Etcd("3.7"), Program::Mainstay("3.7"));
+    let server = member.start(&harness, ours, &[]);
+    let writes = ["-clients=4", "-keys=100", "-size=100000", "-writes=800"];
+    harness.tool(&[&["overwrite", "-endpoint", &member.endpoint()], &writes[..]].concat());
+    conformance::eventually("a checkpoint", || {
+        server.log().contains("saved an index checkpoint").then_some(())
+    });
+    server.stop(Stop::Term);
+    let server = member.start(&harness, ours, &[]);
+    assert!(server.log().contains(LOADED));
+    let before = member.state(&harness, &[]);
+    server.stop(Stop::Kill);
+
+    let server = member.start(&harness, etcd, &[]);
+    check_same(&before, &member.state(&harness, &pins(&before)), "etcd");
+    member.ctl(&harness, &["del", "--prefix", "over/00001"]);
+    let before = member.state(&harness, &[]);
+    server.stop(Stop::Term);
+    let server = member.start(&harness, ours, &[]);
+    assert!(!server.log().contains(LOADED));
+    check_same(&before, &member.state(&harness, &pins(&before)), "Mainstay");
+}
+
 /// Runs `programs` in order on one data directory. The whole sequence runs twice, once stopping them with SIGTERM and
 /// once with SIGKILL.
 fn upgrade(name: &str, programs: [Program; 3]) {

@@ -60,6 +60,8 @@ goals {
     WalTailsRepaired => "torn WAL tails repaired",
     ReceivedFilesRecovered => "received data files recovered at a start",
     StartsBehindWal => "starts with a data file behind the WAL",
+    CheckpointsLoaded => "starts from an index checkpoint",
+    CheckpointsRefused => "index checkpoints that were stale or damaged",
     CrashesWithinWrite => "machine crashes within a write",
     ReadIndexRetries => "read index requests repeated",
     QueuedWritesProposed => "writes that were proposed after a wait in the write queue",

@@ -96,6 +96,17 @@ fn has_empty_sector(file: &[u8], record: Range<usize>) -> bool {
     false
 }
 
+/// Flips a bit in each index checkpoint, for one seed in four. They are only a cache, so that must have no consequences.
+pub fn maybe_flip_checkpoint(disk: &MemDisk, config: &Config, seed: u64) {
+    let mut rng = fastrand::Rng::with_seed(seed);
+    if rng.u8(0..4) == 0 {
+        for path in files(disk, &config.member_dir().join("index"), ".idx") {
+            let len = disk.metadata(&path).ok().flatten().map_or(0, |file| file.len);
+            let _ = disk.flip(&path, rng.u64(0..len.max(1)), 1 << rng.u8(0..8));
+        }
+    }
+}
+
 pub fn flip_snapshot_file(disk: &MemDisk, snap_dir: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
     let files = files(disk, snap_dir, ".snap");
     let newest = files.last().cloned();

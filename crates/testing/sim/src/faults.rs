@@ -159,7 +159,8 @@ impl Faults {
             has_slow_member,
             snapshot_count: rng.u64(5..most),
             catch_up: rng.u64(1..most / 4),
-            batch: Duration::from_millis(rng.u64(1..200)),
+            // A quarter of the runs use the default, which is written as zero.
+            batch: Duration::from_millis(rng.u64(1..200).saturating_sub(50)),
             line: rng
                 .choice([
                     ReleaseLine::V3_7,

@@ -24,6 +24,7 @@ const VERSIONS_INTERVAL: Duration = Duration::from_secs(2);
 /// run. Members don't need to agree on these settings.
 pub fn draw(config: &mut Config, rng: &mut fastrand::Rng) {
     config.snapshot_count = rng.u64(5..400);
+    config.index_checkpoint_bytes = config.snapshot_count * 100;
     config.snapshot_catchup_entries = rng.u64(1..100);
     config.backend_batch_interval = Duration::from_millis(rng.u64(1..200));
     config.backend_batch_limit = rng.usize(1..200);

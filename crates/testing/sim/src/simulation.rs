@@ -564,6 +564,7 @@ impl Simulation {
         let right_ms = self.start_unix_ms + self.now.since_start().as_millis() as u64;
         let unix_ms = node.wall_clock.unix_ms(right_ms);
         let seed = self.rng.u64(..);
+        crate::disk_corruption::maybe_flip_checkpoint(&node.disk, &node.config, seed);
         match Running::start(&node.disk, &node.config, Instant::default(), unix_ms, seed) {
             Ok(mut running) => {
                 for front in &mut running.fronts {

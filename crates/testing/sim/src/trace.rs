@@ -52,6 +52,8 @@ impl Trace {
             "removed member" => Some(Counter::RemovalsLogged),
             "saved snapshot to disk" => Some(Counter::SnapshotFiles),
             text if text.starts_with("a newer snapshot has come") => Some(Counter::SnapshotsSuperseded),
+            "loaded the index checkpoint" => Some(Counter::CheckpointsLoaded),
+            text if text.starts_with("can't use the index checkpoint") => Some(Counter::CheckpointsRefused),
             "finished scheduled compaction" => Some(Counter::Compactions),
             "finished defragmenting directory" => Some(Counter::Defragmentations),
             text if text.starts_with("repaired WAL") => Some(Counter::WalTailsRepaired),

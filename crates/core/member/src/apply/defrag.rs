@@ -14,7 +14,7 @@ use bytes::Bytes;
 use failpoint::failpoint;
 use gocompat::human_bytes;
 use gocompat::log::{Log, LogLine};
-use types::Revision;
+use types::{LogIndex, Revision};
 
 use super::commit_schedule::Waiting;
 use super::{ApplyStage, Installing};
@@ -26,6 +26,8 @@ use crate::router::{Job, JobKind, Router};
 
 /// Pages written per step (512 KiB with 4 KiB pages). Kept small because a WAL sync may have to wait for these writes.
 const STEP_PAGES: u64 = 128;
+/// A requested defragmentation doubles its steps up to this size for as long as the member has no writes to apply.
+const IDLE_STEP_PAGES_MAX: u64 = 2048;
 /// The pause between background steps, which limits their writes to about 8 MiB per second.
 const BACKGROUND_PAUSE: Duration = Duration::from_millis(63);
 /// Background shrinking is only worthwhile if at least this many bytes are free.
@@ -62,6 +64,8 @@ pub(super) struct Defrag {
     /// The earliest time at which the next background defragmentation may begin.
     background_at: Instant,
     started: Instant,
+    /// The size of the last step, and the applied index when it began.
+    last_step: (u64, LogIndex),
     /// The file size and the size in use when the defragmentation began, in bytes.
     before: (u64, u64),
 }
@@ -188,8 +192,16 @@ impl ApplyStage {
         }
         self.defrag.blocked_since = None;
         self.defrag.stepping = true;
+        let (applied, _) = self.replica.machine.store().consistent();
+        let pages = match self.defrag.last_step {
+            (pages, before) if before == applied && shrink.has_begun() && !self.defrag.in_background => {
+                (2 * pages).min(IDLE_STEP_PAGES_MAX)
+            }
+            _ => STEP_PAGES,
+        };
+        self.defrag.last_step = (pages, applied);
         router.job(Job::new(JobKind::Defragment, move |router: &dyn Router| {
-            let result = step(&mut shrink).map(|()| shrink);
+            let result = step(&mut shrink, pages).map(|()| shrink);
             router.to_apply(ToApply::JobDone(JobDone(JobResult::Shrunk(result))));
         }));
     }
@@ -272,7 +284,7 @@ impl ApplyStage {
 }
 
 /// Runs one step of a defragmentation. The failpoints keep etcd's names, even though etcd defragments in a single pass.
-fn step(shrink: &mut Shrink) -> Result<(), bbolt::Error> {
+fn step(shrink: &mut Shrink, pages: u64) -> Result<(), bbolt::Error> {
     failpoint!("defragOpenFileError", |text: &str| bbolt::Error::Io {
         file: "db.tmp".into(),
         action: "open it",
@@ -284,7 +296,7 @@ fn step(shrink: &mut Shrink) -> Result<(), bbolt::Error> {
         source: std::io::Error::new(std::io::ErrorKind::StorageFull, text),
     });
     failpoint!("defragBeforeCopy" if !shrink.has_begun());
-    shrink.step(STEP_PAGES)?;
+    shrink.step(pages)?;
     failpoint!("defragBeforeRename" if shrink.is_done());
     Ok(())
 }
@@ -311,9 +323,11 @@ pub(crate) fn at_start(config: &Config, db: &bbolt::Db, log: &dyn Log) -> Result
     }
     let line = LogLine::info("defragmenting").with("path", path.display().to_string());
     log.log(with_sizes(line, db));
+    // Moving pages doesn't affect the index checkpoint.
+    db.set_stamp(db.stamp());
     let mut shrink = Shrink::new(db);
     while !shrink.is_done() {
-        match shrink.step(STEP_PAGES) {
+        match shrink.step(IDLE_STEP_PAGES_MAX) {
             Ok(()) => {}
             Err(error) if error.is_out_of_space() => {
                 log.log(LogLine::warn("failed to defragment").with("error", error.to_string()));

@@ -10,6 +10,7 @@
 
 mod alarms;
 mod authors;
+mod checkpoints;
 mod commit_schedule;
 mod compaction;
 mod corruption_check;
@@ -58,6 +59,7 @@ use crate::version_monitor::VersionMonitor;
 use crate::void_entries::VoidEntries;
 
 use alarms::AlarmChecks;
+use checkpoints::Checkpoints;
 use commit_schedule::{CommitSchedule, Waiting};
 use corruption_check::CorruptionCheck;
 use defrag::Defrag;
@@ -76,6 +78,8 @@ const PUBLISH_EVERY: usize = 1024;
 
 /// The time between two searches for files that are no longer needed (etcd: purgeFileInterval).
 const PURGE_EVERY: Duration = Duration::from_secs(30);
+/// We also search after this many bytes of entries, because a restart has to read every WAL segment that is left.
+const PURGE_EVERY_BYTES: u64 = 128 << 20;
 /// A gap longer than this between two calls of `handle` counts as a stall, during which lease renewals may have been
 /// stuck in the queue.
 const LEASE_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -108,9 +112,12 @@ pub struct ApplyStage {
     retention: Retention,
     corruption: CorruptionCheck,
     defrag: Defrag,
+    checkpoints: Checkpoints,
     alarms: AlarmChecks,
     installing: Installing,
     purge_at: Instant,
+    /// The size of the entries that have been applied since the last purge.
+    unpurged_bytes: u64,
     /// When to next check that the data file is still in place. This check also runs on an idle member.
     file_check_at: Instant,
     stopping: bool,
@@ -130,6 +137,8 @@ pub(crate) struct Parts {
     /// The total size of the entries applied since that snapshot.
     pub(crate) applied_bytes: u64,
     pub(crate) is_restored: bool,
+    /// The index checkpoint from which the store was opened.
+    pub(crate) checkpoint: Option<crate::index_checkpoints::Saved>,
 }
 
 impl ApplyStage {
@@ -173,10 +182,12 @@ impl ApplyStage {
             retention: Retention::new(&config),
             corruption: CorruptionCheck::new(&config, now),
             defrag: Defrag::default(),
+            checkpoints: Checkpoints::new(parts.checkpoint),
             alarms,
             installing: Installing::Idle,
             // Purge old files right after startup. Otherwise a member that restarts frequently would never purge them.
             purge_at: now,
+            unpurged_bytes: 0,
             file_check_at: now,
             stopping: false,
             failed: false,
@@ -226,6 +237,7 @@ impl ApplyStage {
         } else {
             self.step_install(router);
         }
+        self.step_checkpoints(router);
         self.step_commits(router)
     }
 
@@ -277,6 +289,7 @@ impl ApplyStage {
                 router.measure(Measure::Begins(Work::Applying));
                 let bytes = batch.entries.iter().map(|entry| entry.data.len() as u64).sum();
                 self.shared.counters.applied_bytes.add(bytes);
+                self.unpurged_bytes += bytes;
                 for entry in batch.entries {
                     self.commits.entry_applied(entry.data.len());
                     self.apply_entry(entry, batch.is_foreign, router)?;
@@ -299,6 +312,7 @@ impl ApplyStage {
                 JobResult::Scanned(scan, result) => self.compaction_scanned(*scan, result, router)?,
                 JobResult::Shrunk(result) => self.shrunk(result, router)?,
                 JobResult::Hashed(hashed) => self.own_hashed(hashed, router),
+                JobResult::Checkpoint(done) => self.checkpoint_job_done(done, router)?,
                 JobResult::Installed(machine) => self.installed(machine, router)?,
             },
             ToApply::SendSnapshot(message) => self.send_snapshot(message, router),
@@ -607,10 +621,13 @@ impl ApplyStage {
             self.purge(router);
             self.shrink_if_half_free(router);
             self.check_retention(router);
+        } else if self.unpurged_bytes >= PURGE_EVERY_BYTES {
+            self.purge(router);
         }
     }
 
     fn purge(&mut self, router: &dyn Router) {
+        self.unpurged_bytes = 0;
         let (disk, config, shared) = (self.disk.clone(), self.config.clone(), self.shared.clone());
         let data_file_bytes = self.replica.machine.store().db().size();
         router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {

@@ -193,6 +193,7 @@ impl ApplyStage {
             &self.shared,
             self.now,
         );
+        self.checkpoints.replaced();
         router.job(find_free_pages(db, self.shared.clone()));
         if self.commits.replaced(snapshot.index) {
             log_space(router);

@@ -274,8 +274,17 @@ pub(crate) enum JobResult {
     /// A step of a defragmentation has ended.
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
+    Checkpoint(CheckpointDone),
     /// The store was loaded from a snapshot that this member received.
     Installed(Result<Box<Machine>, crate::error::Error>),
+}
+
+/// The result of a job that works on index checkpoints.
+pub(crate) enum CheckpointDone {
+    /// Where the verification continues, or `None` at its end.
+    Verified(Result<Option<mvcc::Rev>, mvcc::Error>),
+    Saved(Result<crate::index_checkpoints::Saved, mvcc::CheckpointError>),
+    Swept,
 }
 
 /// A step in the computation of this member's hash.

@@ -37,6 +37,7 @@ use crate::error::Error;
 use crate::frontend::FrontendConfig;
 use crate::history::{self, Guard};
 use crate::ids::{self, IdSource};
+use crate::index_checkpoints::{self, Saved};
 use crate::message::ToRaft;
 use crate::raft_stage::RaftStage;
 use crate::router::Router;
@@ -188,6 +189,7 @@ struct Loaded {
     views: ViewSource,
     shared: Arc<Shared>,
     storage_version: Option<Version>,
+    checkpoint: Option<Saved>,
 }
 
 impl Loaded {
@@ -200,8 +202,10 @@ impl Loaded {
         log: &dyn Log,
     ) -> Result<Loaded, Error> {
         let path = config.db_path();
-        let (store, views) =
-            Store::open(db.clone(), store_options(config)).map_err(|error| Error::damaged(&path, error))?;
+        let (index, checkpoint) = index_checkpoints::load(&**disk, config, &db, log).unzip();
+        db.set_stamp(checkpoint.and_then(Saved::stamp));
+        let (store, views) = Store::open_from(db.clone(), store_options(config), index)
+            .map_err(|error| Error::damaged(&path, error))?;
         let mut machine = Machine::restore(
             store,
             state_machine::Options {
@@ -247,6 +251,7 @@ impl Loaded {
             views,
             shared: Arc::new(shared.with_data_file(&path)),
             storage_version,
+            checkpoint,
         })
     }
 
@@ -270,6 +275,7 @@ impl Loaded {
                 storage_version: self.storage_version,
                 snapshot_index: history.snapshot_index,
                 is_restored: history.is_restored,
+                checkpoint: self.checkpoint,
                 applied_bytes: history.applied_bytes,
             },
             now,

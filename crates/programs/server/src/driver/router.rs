@@ -123,6 +123,7 @@ impl Router for Driver {
             | JobKind::Hash
             | JobKind::SnapshotStream
             | JobKind::Defragment
+            | JobKind::Checkpoint
             | JobKind::Install
             | JobKind::Purge => &self.options.long,
         };

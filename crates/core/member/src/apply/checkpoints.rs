@@ -1,0 +1,178 @@
+//! Keeps a recent checkpoint of the key index, so that a large store restarts quickly.
+//!
+//! One job runs at a time. After a start from a checkpoint, the jobs first verify the rows that the start has skipped.
+//! From then on, a job writes a new checkpoint whenever one is due, the next commit names it in the data file's stamp,
+//! and another job removes its predecessor.
+
+use std::time::Duration;
+
+use api::clock::Instant;
+use gocompat::log::{Log, LogLine};
+use mvcc::{CheckpointError, Rev};
+use types::Revision;
+
+use super::{ApplyStage, Installing};
+use crate::error::ApplyError;
+use crate::index_checkpoints::{self as files, Saved};
+use crate::message::{CheckpointDone, JobDone, JobResult, ToApply};
+use crate::router::{Job, JobKind, Router};
+
+/// A checkpoint is due when a restart would have to scan this many times its size. That keeps checkpoints a small part
+/// of what we write, and the scan about as quick as loading the checkpoint.
+const SCAN_FACTOR: u64 = 8;
+/// The usual reason for a failure is a nearly full disk, which each attempt fills up for a moment.
+const RETRY_AFTER: Duration = Duration::from_secs(3600);
+
+#[derive(Default)]
+pub(super) struct Checkpoints {
+    /// The checkpoint that new commits name.
+    current: Option<Saved>,
+    /// Where the verification continues.
+    unverified: Option<Rev>,
+    is_busy: bool,
+    /// Whether a snapshot has replaced the store that the running job works on.
+    is_outdated: bool,
+    /// Whether the directory holds nothing but `current`.
+    is_swept: bool,
+    /// When to try again, if the last write has failed.
+    retry_at: Option<Instant>,
+}
+
+impl Checkpoints {
+    /// `loaded` is the checkpoint from which the store was opened.
+    pub(super) fn new(loaded: Option<Saved>) -> Checkpoints {
+        Checkpoints {
+            current: loaded,
+            unverified: loaded.map(|_| Rev::new(Revision(1), 0)),
+            ..Checkpoints::default()
+        }
+    }
+
+    /// Starts over, because a snapshot has replaced the store.
+    pub(super) fn replaced(&mut self) {
+        *self = Checkpoints {
+            is_busy: self.is_busy,
+            is_outdated: self.is_busy,
+            ..Checkpoints::default()
+        };
+    }
+}
+
+impl ApplyStage {
+    /// Starts the next job, if any. All applied entries must have been published.
+    pub(super) fn step_checkpoints(&mut self, router: &dyn Router) {
+        let state = &mut self.checkpoints;
+        if state.is_busy || self.stopping || !matches!(self.installing, Installing::Idle) {
+            return;
+        }
+        if let (Some(from), Some(loaded)) = (state.unverified, state.current) {
+            return self.verify_rows(from, loaded.revision, router);
+        }
+        let store = self.replica.machine.store();
+        if self.commits.is_full() && state.current.take().is_some() {
+            // Accepting writes matters more than a quick restart, so give up the space.
+            store.set_stamp(None);
+            (state.retry_at, state.is_swept) = (Some(self.now + RETRY_AFTER), false);
+        }
+        let current = state.current;
+        if store.db().stamp() != current.and_then(Saved::stamp) && current.is_some() {
+            return; // Until the commit with the new stamp, a restart needs the previous checkpoint.
+        }
+        if !std::mem::replace(&mut state.is_swept, true) {
+            return self.checkpoint_job(router, move |disk, config, log| {
+                files::sweep(disk, config, current, log);
+                CheckpointDone::Swept
+            });
+        }
+        let bytes_min = self.config.index_checkpoint_bytes;
+        let is_passed = current.is_some_and(|current| store.compact_revision() > current.revision);
+        let scan_bytes_max = bytes_min.max(current.map_or(0, |current| SCAN_FACTOR * current.bytes));
+        let is_due = match state.retry_at {
+            Some(at) => at <= self.now,
+            None => is_passed || store.bytes_since_checkpoint() >= scan_bytes_max,
+        };
+        if !is_due || self.commits.is_full() {
+            return;
+        }
+        store.checkpoint_began();
+        state.retry_at = None;
+        if store.db().size() < bytes_min {
+            if state.current.take().is_some() {
+                store.set_stamp(None);
+                state.is_swept = false;
+            }
+            return;
+        }
+        let view = self.views.load();
+        let number = current.map_or(1, |current| current.number % u32::MAX + 1);
+        self.checkpoint_job(router, move |disk, config, _| {
+            CheckpointDone::Saved(files::save(disk, config, &view, number))
+        });
+    }
+
+    fn verify_rows(&mut self, from: Rev, until: Revision, router: &dyn Router) {
+        let view = self.views.load();
+        self.checkpoint_job(router, move |disk, config, log| {
+            let verified = mvcc::verify_rows(&view, from, until);
+            if verified.is_err() {
+                // The next start then scans the file, and refuses it before it serves any client.
+                files::sweep(disk, config, None, log);
+            }
+            CheckpointDone::Verified(verified)
+        });
+    }
+
+    fn checkpoint_job(
+        &mut self,
+        router: &dyn Router,
+        work: impl FnOnce(&dyn disk::Disk, &crate::config::Config, &dyn Log) -> CheckpointDone + Send + 'static,
+    ) {
+        self.checkpoints.is_busy = true;
+        let (disk, config) = (self.disk.clone(), self.config.clone());
+        router.job(Job::new(JobKind::Checkpoint, move |router: &dyn Router| {
+            let done = work(&*disk, &config, router);
+            router.to_apply(ToApply::JobDone(JobDone(JobResult::Checkpoint(done))));
+        }));
+    }
+
+    pub(super) fn checkpoint_job_done(
+        &mut self,
+        done: CheckpointDone,
+        router: &dyn Router,
+    ) -> Result<(), ApplyError> {
+        let state = &mut self.checkpoints;
+        state.is_busy = false;
+        if std::mem::take(&mut state.is_outdated) {
+            return Ok(());
+        }
+        match done {
+            CheckpointDone::Swept => {}
+            CheckpointDone::Verified(next) => {
+                state.unverified = next?;
+                if state.unverified.is_none() {
+                    router.log(LogLine::info(
+                        "verified the data file against the index checkpoint",
+                    ));
+                }
+            }
+            CheckpointDone::Saved(Ok(saved)) => {
+                (state.current, state.is_swept) = (Some(saved), false);
+                self.replica.machine.store().set_stamp(saved.stamp());
+                router.log(
+                    LogLine::info("saved an index checkpoint")
+                        .with("revision", saved.revision)
+                        .with("bytes", saved.bytes),
+                );
+            }
+            CheckpointDone::Saved(Err(CheckpointError::Store(error))) => return Err(error.into()),
+            CheckpointDone::Saved(Err(error)) => {
+                (state.retry_at, state.is_swept) = (Some(self.now + RETRY_AFTER), false);
+                router.log(
+                    LogLine::warn("failed to save an index checkpoint; the next start may take longer")
+                        .with("error", error.to_string()),
+                );
+            }
+        }
+        Ok(())
+    }
+}

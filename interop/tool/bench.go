@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"os"
 	"sort"
 	"strconv"
@@ -52,9 +53,10 @@ type bencher struct {
 	pids    []string
 	leases  []clientv3.LeaseID
 	events  atomic.Int64
+	scale   float64
 }
 
-var value256 = strings.Repeat("v", 256)
+var value256, value1024 = strings.Repeat("v", 256), strings.Repeat("v", 1024)
 
 func putOne(b *bencher, ctx context.Context, c *clientv3.Client, n int64) error {
 	_, err := c.Put(ctx, fmt.Sprintf("bench/%08d", n%100000), value256)
@@ -146,13 +148,35 @@ var scenarios = map[string]scenario{
 	"fill-history":  {clients: 16, ops: 11000, one: putHundred(100000, 256), cold: true},
 	"fill-gigabyte": {clients: 16, ops: 11000, one: putHundred(1100000, 930), cold: true},
 	"fill-random":   {clients: 4, ops: 10000, one: putHundredRandom, cold: true},
-	// This scenario prints an empty line, and puts until its standard input ends.
-	"put-until-eof": {clients: 1, ops: 1000, one: putOne,
-		during: func() error {
-			fmt.Println()
-			_, err := io.Copy(io.Discard, os.Stdin)
+	"fill-large":    {clients: 16, ops: 40000, one: putHundred(1e8, 1024), cold: true},
+	// This scenario overwrites keys all over the data set of fill-large, which must have had the same scale.
+	"put-large-64": {clients: 64, ops: 100000,
+		one: func(b *bencher, ctx context.Context, c *clientv3.Client, _ int64) error {
+			_, err := c.Put(ctx, fmt.Sprintf("fill/%08d", rand.Int64N(int64(4e6*b.scale))), value1024)
 			return err
 		}},
+	// These scenarios print an empty line, and put until their standard input ends.
+	"put-until-eof":    {clients: 1, ops: 1000, one: putOne, during: untilEOF},
+	"put-with-retries": {clients: 1, ops: 1000, one: putWithRetries, during: untilEOF},
+}
+
+func untilEOF() error {
+	fmt.Println()
+	_, err := io.Copy(io.Discard, os.Stdin)
+	return err
+}
+
+// putWithRetries gives each attempt 100 ms, so that a put that a dead leader has swallowed doesn't count as an outage.
+func putWithRetries(b *bencher, _ context.Context, c *clientv3.Client, n int64) (err error) {
+	for start := time.Now(); time.Since(start) < time.Minute; {
+		ctx, cancel := within(100 * time.Millisecond)
+		err = putOne(b, ctx, c, n)
+		cancel()
+		if err == nil {
+			break
+		}
+	}
+	return err
 }
 
 // putHundred writes the next hundred of the keys in one transaction, and begins again after the last key.
@@ -247,7 +271,7 @@ func bench(args []string) error {
 	if !ok {
 		return fmt.Errorf("no scenario %q", *name)
 	}
-	b := &bencher{pids: strings.Split(*pids, ",")}
+	b := &bencher{pids: strings.Split(*pids, ","), scale: *scale}
 	connections := min(max(s.clients, 4), connectionsMax)
 	config := clientv3.Config{Endpoints: strings.Split(*c.endpoint, ","), DialTimeout: 5 * time.Second,
 		Logger: zap.NewNop(), MaxCallRecvMsgSize: 1 << 30}

@@ -37,11 +37,12 @@ var commands = map[string]func(args []string) error{
 	"lists":     lists,
 	"overload":  overload,
 	"apiserver": apiserver,
+	"traffic":   traffic,
 }
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|leases|lists|overload|apiserver [flags]")
+		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|leases|lists|overload|apiserver|traffic [flags]")
 		os.Exit(2)
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {

@@ -6,9 +6,12 @@
 
 mod console;
 mod disturbance;
+mod failover;
 mod journal;
+mod large_store;
 mod overload;
 mod replicas;
+mod traffic;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,6 +32,10 @@ const ROWS: &[(usize, &str, &str)] = &[
     (3, "put-512", "put, 512 clients"),
     (3, "get-linearizable-256", "linearizable get, 256 clients"),
     (3, replicas::NAME, "put that 10,000 watchers on read replicas see"),
+    (3, failover::NAME, "pause in writes when the leader is killed"),
+    (3, traffic::NAME, "traffic of Kubernetes"),
+    (1, traffic::NAME, "traffic of Kubernetes"),
+    (1, large_store::NAME, "large store"),
     (1, "put-1", "put, 1 client"),
     (1, "put-64", "put, 64 clients"),
     (1, "put-512", "put, 512 clients"),
@@ -115,10 +122,13 @@ pub struct Options {
     /// Compare the settings of the console instead of two servers
     #[arg(long, conflicts_with_all = ["against", "tls", "auth"])]
     console: bool,
+    /// Send puts and gets with the Rust crate etcd-client instead of etcd's Go library
+    #[arg(long, requires = "scenarios", conflicts_with_all = ["console", "tls", "auth"])]
+    rust_client: bool,
     /// The size of the cluster; by default, one member and three
     #[arg(long, value_parser = RangedU64ValueParser::<usize>::from(1..=MEMBERS_MAX as u64))]
     members: Option<usize>,
-    /// Multiply the number of requests by this factor; with --journal, the size of the long rows
+    /// Multiply the number of requests by this factor; for large-store and with --journal, the size of the data
     #[arg(long, default_value = "1")]
     scale: String,
     #[command(flatten)]
@@ -158,7 +168,9 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
         return Err(format!("{name} is only measured with --journal"));
     }
     let protected = options.protection.tls || options.protection.auth;
-    let is_plain = |name: &String| name.starts_with("memory") || name.starts_with("put-during");
+    let is_plain = |name: &String| {
+        name.starts_with("memory") || name.starts_with("put-during") || name == large_store::NAME
+    };
     let is_overload = |name: &String| name.starts_with("overload");
     if options.console && names.iter().any(|name| is_plain(name) || is_overload(name)) {
         return Err("--console measures only scenarios with plain requests".to_string());
@@ -169,6 +181,8 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
     let is_possible = |(members, name): &(usize, String)| match is_plain(name) {
         true => *members == 1 && !protected,
         false if name == replicas::NAME => !protected && !options.console,
+        false if name == failover::NAME => *members >= 3 && !protected && !options.console,
+        false if name == traffic::NAME => !protected && !options.console,
         false => !(is_overload(name) && protected),
     };
     if names.is_empty() {
@@ -181,7 +195,11 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
             .filter(is_possible);
         return Ok(rows.collect());
     }
-    let rows: Vec<(usize, String)> = names.into_iter().map(|name| (size.unwrap_or(1), name)).collect();
+    let default_size = |name: &str| if name == failover::NAME { 3 } else { 1 };
+    let rows: Vec<(usize, String)> = names
+        .into_iter()
+        .map(|name| (size.unwrap_or(default_size(&name)), name))
+        .collect();
     match rows.iter().find(|row| !is_possible(row)) {
         Some((_, name)) => Err(format!(
             "{name} is not measured with these --members, --tls and --auth"
@@ -198,7 +216,10 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     }
     let rows = rows(options)?;
     let peers = peers::build(&[peers::CURRENT_LINE])?;
-    let tool = peers.join("tool");
+    let tool = match options.rust_client {
+        true => crate::clients::rust_load()?,
+        false => peers.join("tool"),
+    };
     let against = options.against.clone().unwrap_or_else(|| peers.join("3.7/etcd"));
     let ours = options.binary()?;
     if options.console {
@@ -215,6 +236,13 @@ pub fn run_all(options: &Options) -> Result<(), String> {
             binaries.map(|binary| overload::measure(binary, &tool, kind, *members))
         } else if let Some(work) = name.strip_prefix("put-during-") {
             binaries.map(|binary| disturbance::measure(binary, &peers, work))
+        } else if name == large_store::NAME {
+            binaries.map(|binary| large_store::measure(binary, &peers, &options.scale))
+        } else if name == traffic::NAME {
+            binaries.map(|binary| traffic::measure(binary, &tool, *members))
+        } else if name == failover::NAME {
+            median_round(|| binaries.map(|binary| failover::measure(binary, &tool, *members)))?
+                .map(|figure| Ok(vec![figure]))
         } else {
             let round = || binaries.map(|binary| requests(binary, &tool, name, *members, options));
             median_round(round)?.map(|figure| Ok(vec![figure]))
@@ -440,7 +468,7 @@ impl Server {
                 format!("--advertise-client-urls={client}"),
                 format!("--listen-metrics-urls=http://127.0.0.1:{health}"),
             ])
-            .args(["--quota-backend-bytes=8589934592", "--log-level=error"]);
+            .args(["--quota-backend-bytes=68719476736", "--log-level=error"]);
         if protection.tls {
             command.args(["--auto-tls", "--peer-auto-tls"]);
         }
@@ -461,7 +489,7 @@ impl Server {
     }
 
     fn wait_until_ready(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(600);
         while Instant::now() < deadline {
             if let Ok(Some(status)) = self.child.try_wait() {
                 let log = fs::read_to_string(&self.log_path).unwrap_or_default();
@@ -472,7 +500,7 @@ impl Server {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        Err("the server was not ready within 60 s".to_string())
+        Err("the server was not ready within ten minutes".to_string())
     }
 
     /// The resident memory that is not backed by a file, which excludes the page cache.

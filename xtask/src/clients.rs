@@ -113,9 +113,26 @@ fn java(source: &Path, output: &Path) -> Result<Command, String> {
 }
 
 fn rust(source: &Path, output: &Path) -> Result<Command, String> {
+    build_rust(source, output, &["--bin=client-rust"])?;
+    Ok(Command::new(output.join("debug/client-rust")))
+}
+
+/// Builds the load generator that uses the Rust client, and returns its path.
+pub fn rust_load() -> Result<PathBuf, String> {
+    let output = target().join("clients/rust");
+    build_rust(
+        &root().join("interop/clients/rust"),
+        &output,
+        &["--bin=load", "--release"],
+    )?;
+    Ok(output.join("release/load"))
+}
+
+fn build_rust(source: &Path, output: &Path, args: &[&str]) -> Result<(), String> {
     let mut build = Command::new("cargo");
     build
         .args(["build", "--quiet", "--locked"])
+        .args(args)
         .env("CARGO_TARGET_DIR", output)
         .current_dir(source);
     // The build of `etcd-client` needs protoc. protox takes the same arguments and is written in Rust.
@@ -136,6 +153,5 @@ fn rust(source: &Path, output: &Path) -> Result<Command, String> {
         }
         build.env("PROTOC", protox);
     }
-    run(&mut build)?;
-    Ok(Command::new(output.join("debug/client-rust")))
+    run(&mut build)
 }

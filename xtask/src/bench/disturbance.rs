@@ -118,13 +118,22 @@ fn latencies(undisturbed: &str, disturbed: &str) -> Result<Vec<Figure>, String> 
 
 /// Runs `work` while a client sends puts, and returns the put latencies as JSON.
 pub(super) fn puts_during(
+    tool: Command,
+    endpoint: &str,
+    work: impl FnOnce() -> Result<(), String>,
+) -> Result<String, String> {
+    scenario_during(tool, "put-until-eof", endpoint, work)
+}
+
+pub(super) fn scenario_during(
     mut tool: Command,
+    scenario: &str,
     endpoint: &str,
     work: impl FnOnce() -> Result<(), String>,
 ) -> Result<String, String> {
     let failed = |error: std::io::Error| format!("the client that puts: {error}");
     let mut client = tool
-        .args(["bench", "-scenario", "put-until-eof", "-endpoint", endpoint])
+        .args(["bench", "-scenario", scenario, "-endpoint", endpoint])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -170,9 +179,9 @@ fn wait_for(subject: &str, is_done: impl Fn() -> bool) -> Result<(), String> {
     Err(format!("{subject} did not finish in {WORK_SECONDS_MAX} s"))
 }
 
-fn etcdctl(peers: &Path, endpoint: &str, args: &[&str]) -> Result<(), String> {
+pub(super) fn etcdctl(peers: &Path, endpoint: &str, args: &[&str]) -> Result<(), String> {
     let mut command = in_background(&peers.join("3.7/etcdctl"));
-    command.args(["--endpoints", endpoint, "--command-timeout=5m"]);
+    command.args(["--endpoints", endpoint, "--command-timeout=1h"]);
     output(command.args(args).stdout(Stdio::null())).map(drop)
 }
 

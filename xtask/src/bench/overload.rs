@@ -109,7 +109,7 @@ fn overload(
 }
 
 /// The value of a metric without labels.
-fn metric(server: &Server, name: &str) -> Result<f64, String> {
+pub(super) fn metric(server: &Server, name: &str) -> Result<f64, String> {
     let text = page(server.health, "/metrics").map_err(|error| format!("/metrics: {error}"))?;
     let value = text
         .lines()

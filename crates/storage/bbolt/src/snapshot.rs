@@ -48,29 +48,18 @@ impl Snapshot {
             .map(|at| leaf.value_shared(at)))
     }
 
-    /// Looks up many keys in one pass, which is fastest if they are in ascending order.
-    ///
-    /// Calls `found` for each key that exists, in the order of `keys`, passing the key's index in `keys` and its value.
-    /// The lookup stops if `found` returns `false`. If an error occurs, `found` may already have been called for
-    /// earlier keys.
-    pub fn get_many<K: AsRef<[u8]>>(
-        &self,
-        bucket: &[u8],
-        keys: &[K],
-        wait: Wait,
-        mut found: impl FnMut(usize, Bytes) -> bool,
-    ) -> Result<(), Error> {
-        self.locate_many(bucket, keys, wait, |index, value, _| found(index, value))
-    }
-
-    /// Reads a value again, from the offset that [`Snapshot::locate_many`] has reported for this snapshot. That is much
+    /// Reads a value again, from the offset that [`Snapshot::get_many`] has reported for this snapshot. That is much
     /// cheaper than reading all pages of its leaf. May wait for the disk.
     pub fn read_located(&self, value: &mut [u8], offset: u64) -> Result<(), Error> {
         self.pin.inner.pager.read(value, offset, Wait::Block)
     }
 
-    /// Like [`Snapshot::get_many`], but also passes each value's offset in the file, unless the bucket is inline.
-    pub fn locate_many<K: AsRef<[u8]>>(
+    /// Looks up many keys in one pass, which is fastest if they are in ascending order.
+    ///
+    /// Calls `found` for each key that exists, in the order of `keys`, passing the key's index in `keys`, its value, and
+    /// the value's offset in the file (`None` in an inline bucket). The lookup stops if `found` returns `false`. If an
+    /// error occurs, `found` may already have been called for earlier keys.
+    pub fn get_many<K: AsRef<[u8]>>(
         &self,
         bucket: &[u8],
         keys: &[K],

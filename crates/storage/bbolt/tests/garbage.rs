@@ -142,7 +142,9 @@ fn fuzz_body(bytes: Vec<u8>, options: &Options) -> bool {
                     | cursor.prev().is_err();
             }
         }
-        wrong |= snapshot.get_many(name, &keys, Wait::Refuse, |_, _| true).is_err();
+        wrong |= snapshot
+            .get_many(name, &keys, Wait::Refuse, |_, _, _| true)
+            .is_err();
         wrong |= snapshot.get(name, &keys[5], Wait::Refuse).is_err();
         for key in &keys {
             batch.put(name, Bytes::from(key.clone()), Bytes::from_static(b"new"));

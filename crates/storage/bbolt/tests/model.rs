@@ -143,7 +143,7 @@ fn look_up(random: &mut fastrand::Rng, snapshot: &Snapshot, model: &Model, shape
         }
         let mut found = Vec::new();
         snapshot
-            .get_many(name, &keys, Wait::Block, |at, value| {
+            .get_many(name, &keys, Wait::Block, |at, value, _| {
                 found.push((at, value.to_vec()));
                 true
             })

@@ -107,7 +107,7 @@ fn a_refused_read_can_be_repeated_with_waiting() {
     disk.set_cold(true);
     let refused = |result: Result<(), Error>| assert!(matches!(result, Err(Error::WouldBlock)));
     refused(snapshot.get(b"key", &key, Wait::Refuse).map(drop));
-    refused(snapshot.get_many(b"key", &[&key], Wait::Refuse, |_, _| true));
+    refused(snapshot.get_many(b"key", &[&key], Wait::Refuse, |_, _, _| true));
     refused(snapshot.cursor(b"key", Wait::Refuse).map(drop));
     assert!(snapshot.get(b"key", &key, Wait::Block).unwrap().is_some());
     // The cache now holds the leaf page that contains this key and the branch pages above it, but no other leaves.

@@ -185,7 +185,7 @@ impl Reader<'_> {
         let rows: Vec<[u8; 17]> = in_file.iter().map(|(rev, _)| rev.to_bytes()).collect();
         let (mut found, mut continues) = (0, Ok::<bool, Error>(true));
         self.db
-            .locate_many(KEY.as_bytes(), &rows, wait, |at, record, offset| {
+            .get_many(KEY.as_bytes(), &rows, wait, |at, record, offset| {
                 if at != found {
                     return false;
                 }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 use types::{LeaseId, Revision};
 
-use crate::index::{KeyIndex, Row, SortedBuilder, VERSION_LIMIT};
+use crate::index::{KeyIndex, Row, SortedBuilder, VERSION_LIMIT, common_len};
 use crate::schema::{self, KEY};
 use crate::{Error, Record, Rev, RevKey, View};
 
@@ -89,7 +89,7 @@ pub fn write_checkpoint(
     end_block(&mut block)?;
     let (reader, mut previous) = (view.reader(), Vec::new());
     view.index.try_for_rows(|key, row| {
-        let shared = previous.iter().zip(key).take_while(|(a, b)| a == b).count();
+        let shared = common_len(&previous, key);
         previous.truncate(shared);
         previous.extend_from_slice(&key[shared..]);
         encode_varint(shared as u64, &mut block);

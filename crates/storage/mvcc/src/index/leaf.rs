@@ -471,17 +471,14 @@ impl Leaf {
     /// All revisions of a key, oldest first.
     #[cfg(test)]
     pub(super) fn revisions(&self, position: usize) -> Vec<KeyRevision> {
-        let slot = &self.slots[position];
-        let mut revisions = slot
-            .history()
-            .map_or_else(Vec::new, |history| self.histories[history].to_vec());
-        revisions.push(slot.revision());
+        let mut revisions = Vec::new();
+        self.for_revisions(position, |revision, _| revisions.push(revision));
         revisions
     }
 }
 
 /// The length of the common prefix.
-pub(super) fn common_len(a: &[u8], b: &[u8]) -> usize {
+pub(crate) fn common_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 

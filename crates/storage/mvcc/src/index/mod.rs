@@ -22,8 +22,8 @@ use std::sync::Arc;
 use types::Revision;
 
 use branch::{Branch, Node};
-pub(crate) use leaf::VERSION_LIMIT;
 use leaf::{FirstRevision, Leaf};
+pub(crate) use leaf::{VERSION_LIMIT, common_len};
 
 pub(crate) use builder::{IndexBuilder, Row, SortedBuilder};
 

@@ -53,6 +53,15 @@ fn filled() -> MemDisk {
     disk
 }
 
+/// Starts a member whose jobs are frozen, and writes until the job for a new checkpoint is waiting.
+fn about_to_checkpoint(disk: &MemDisk) -> Driver {
+    let mut driver = start(disk);
+    driver.jobs_are_frozen = true;
+    fill(&mut driver);
+    assert!(driver.has_job(JobKind::Checkpoint));
+    driver
+}
+
 #[test]
 fn a_restart_uses_the_newest_checkpoint_and_the_writes_after_it() {
     let disk = filled();
@@ -92,10 +101,7 @@ fn a_commit_by_another_program_voids_the_checkpoint() {
 fn a_crash_at_any_step_of_a_checkpoint_leaves_a_usable_one() {
     for step in 0.. {
         let disk = filled();
-        let mut driver = start(&disk);
-        driver.jobs_are_frozen = true;
-        fill(&mut driver);
-        assert!(driver.has_job(JobKind::Checkpoint));
+        let mut driver = about_to_checkpoint(&disk);
         disk.stop_at(disk.steps() + step);
         driver.jobs_are_frozen = false;
         driver.settle();
@@ -112,9 +118,7 @@ fn a_crash_at_any_step_of_a_checkpoint_leaves_a_usable_one() {
 fn writes_resume_after_the_disk_was_full_at_any_step_of_a_checkpoint() {
     for step in 0.. {
         let disk = filled();
-        let mut driver = start(&disk);
-        driver.jobs_are_frozen = true;
-        fill(&mut driver);
+        let mut driver = about_to_checkpoint(&disk);
         disk.lack_room_from(disk.steps() + step);
         driver.jobs_are_frozen = false;
         driver.settle();

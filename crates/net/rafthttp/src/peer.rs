@@ -132,9 +132,9 @@ impl Peer {
         }
     }
 
-    /// Records whether the peer's port has refused to reopen a stream, and reports the peer as down if nothing is left
-    /// of it. The streams that it has opened to us count too, because a member whose port is only blocked by a firewall
-    /// keeps those, and can still lead.
+    /// Records whether the peer's port has refused our attempt to reopen a stream. The peer is reported as down once it
+    /// has refused both streams, and the streams that it had opened to us have closed too. That last condition matters
+    /// because a member whose port is only blocked by a firewall keeps its own streams, and can still lead.
     pub(crate) fn note_refusal(&self, kind: StreamKind, is_refused: bool) {
         self.is_refused[kind as usize].store(is_refused, Ordering::Relaxed);
         let is_gone = |kind: StreamKind| {

@@ -56,6 +56,16 @@ impl Checkpoints {
             ..Checkpoints::default()
         };
     }
+
+    /// Stops naming the current checkpoint, and has its file removed. Returns whether there was one.
+    fn discard(&mut self, store: &mut mvcc::Store) -> bool {
+        let had_one = self.current.take().is_some();
+        if had_one {
+            store.set_stamp(None);
+            self.is_swept = false;
+        }
+        had_one
+    }
 }
 
 impl ApplyStage {
@@ -69,10 +79,9 @@ impl ApplyStage {
             return self.verify_rows(from, loaded.revision, router);
         }
         let store = self.replica.machine.store();
-        if self.commits.is_full() && state.current.take().is_some() {
-            // Accepting writes matters more than a quick restart, so give up the space.
-            store.set_stamp(None);
-            (state.retry_at, state.is_swept) = (Some(self.now + RETRY_AFTER), false);
+        // Accepting writes matters more than a quick restart, so a full disk gets the space back.
+        if self.commits.is_full() && state.discard(store) {
+            state.retry_at = Some(self.now + RETRY_AFTER);
         }
         let current = state.current;
         if store.db().stamp() != current.and_then(Saved::stamp) && current.is_some() {
@@ -97,10 +106,7 @@ impl ApplyStage {
         store.checkpoint_began();
         state.retry_at = None;
         if store.db().size() < bytes_min {
-            if state.current.take().is_some() {
-                store.set_stamp(None);
-                state.is_swept = false;
-            }
+            state.discard(store);
             return;
         }
         let view = self.views.load();
@@ -115,7 +121,7 @@ impl ApplyStage {
         self.checkpoint_job(router, move |disk, config, log| {
             let verified = mvcc::verify_rows(&view, from, until);
             if verified.is_err() {
-                // The next start then scans the file, and refuses it before it serves any client.
+                // The next start then scans the file, and refuses an invalid row before it serves any client.
                 files::sweep(disk, config, None, log);
             }
             CheckpointDone::Verified(verified)

@@ -1,6 +1,6 @@
 //! Runs MVCC compactions in small steps so that applying entries is never held up for long. Rows are scanned in a
-//! background job, which leaves at least a quarter of the time to other work. etcd instead pauses for a fixed 10 ms after each
-//! batch, because its batches block all writes.
+//! background job, with a short pause after each batch. etcd instead pauses for a fixed 10 ms
+//! after each batch, because its batches block all writes.
 
 use std::time::Duration;
 

@@ -86,7 +86,7 @@ struct Backlog {
     charged_bytes: usize,
     memory: Reservation,
     waiting: BTreeMap<Place, Token>,
-    /// The number of turns that have begun while new streams were ahead of older ones.
+    /// Counts the turns for which a new stream was first in line. Every [`OLDEST_EVERY`]th goes to the oldest instead.
     turns: u64,
     is_ready: bool,
 }

@@ -50,8 +50,14 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "read before the first commit of the term",
         READ_INDEX,
-        "if self.has_committed_in_term() {\n            self.begin_read",
-        "if true {\n            self.begin_read",
+        "if !self.has_committed_in_term() {",
+        "if false {",
+    ),
+    mutant(
+        "any sender of a read completes the quorum",
+        READ_INDEX,
+        "self.reached(|peer| pair.contains(&peer.id).into()) == 1",
+        "pair[0] != pair[1]",
     ),
     mutant(
         "count an unapplied membership change as applied when another is proposed",

@@ -37,6 +37,9 @@ pub struct Config {
     pub uncommitted_bytes_max: u64,
     /// The maximum number of waiting read requests. The leader drops requests beyond it.
     pub reads_max: usize,
+    /// Whether to leave out messages that etcd's library would send, but that tell their receiver nothing new. Members
+    /// with different settings can share a cluster. The [crate documentation](crate#shortcuts) lists these messages.
+    pub shortcuts: bool,
 }
 
 impl Config {
@@ -57,6 +60,7 @@ impl Config {
             inflight_bytes_max: u64::MAX,
             uncommitted_bytes_max: u64::MAX,
             reads_max: 1 << 16,
+            shortcuts: false,
         }
     }
 

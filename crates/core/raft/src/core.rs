@@ -47,6 +47,8 @@ pub struct Raft {
     jitter: Jitter,
     /// Set on a follower that has evidence that its leader is down.
     pub(crate) vacancy: Option<Vacancy>,
+    /// The highest index that this follower has acknowledged to its current leader.
+    pub(crate) acknowledged: LogIndex,
 
     /// The member that leadership is being transferred to.
     pub(crate) transferee: MemberId,
@@ -107,6 +109,7 @@ impl Raft {
             election_timeout: 0,
             jitter: Jitter::new(config.seed),
             vacancy: None,
+            acknowledged: LogIndex::ZERO,
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex::ZERO,
             uncommitted_bytes: 0,

@@ -50,7 +50,7 @@ impl Raft {
         }
         if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
-            self.broadcast_heartbeat();
+            self.send_heartbeats(true);
         }
     }
 
@@ -261,6 +261,7 @@ impl Raft {
         }
         self.leader = MemberId::NONE;
         self.vacancy = None;
+        self.acknowledged = LogIndex::ZERO;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.draw_election_timeout();

@@ -97,6 +97,15 @@
 //! - After receiving a snapshot, a follower gets the entries written during the transfer from the leader's WAL
 //!   ([`Raft::enable_catch_up_reads`]).
 //! - A `ConfChangeV2` or a joint configuration is a fatal error, since etcd never writes either.
+//!
+//! # Shortcuts
+//!
+//! With [`Config::shortcuts`], which the server always sets, three kinds of message are left out:
+//!
+//! - The heartbeats for a follower's read, if that follower and the leader already form a quorum. With three voters,
+//!   such a read takes two messages instead of six. `read_index` explains why this is safe.
+//! - The heartbeats that a read would send to learners, whose answers don't count.
+//! - The response to an append that only brings a new commit index for entries that were already acknowledged.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[macro_use]

@@ -34,13 +34,32 @@ impl Raft {
             return Err(Dropped::Reads);
         }
         let request = ReadRequest { from, context };
-        if self.has_committed_in_term() {
+        if !self.has_committed_in_term() {
+            self.reads.wait_for_commit(request);
+        } else if self.is_confirmed_by_sender(&request) {
+            self.answer_read(request, self.log.commit());
+        } else {
             self.begin_read(request);
             self.confirm_round();
-        } else {
-            self.reads.wait_for_commit(request);
         }
         Ok(())
+    }
+
+    /// Whether the request itself proves what a round of heartbeats would: that no leader of a later term had been
+    /// elected when the read began.
+    ///
+    /// A follower only sends a request to the leader of its own term, after the read has begun. Terms never fall, so the
+    /// follower's term was then no higher than ours is now, even if the request has been delayed or forwarded since.
+    /// The follower thus hadn't voted in a later term, and neither have we. If the two of us are a quorum, nobody can
+    /// have won such an election.
+    ///
+    /// Clients' reads have a context of eight bytes, in etcd too. Any other request gets its heartbeats, because its
+    /// sender may want to know whether we have a quorum *without* it (see `history` in the `member` crate).
+    fn is_confirmed_by_sender(&mut self, request: &ReadRequest) -> bool {
+        let pair = [self.config.id, request.from];
+        self.config.shortcuts
+            && request.context.len() == size_of::<u64>()
+            && self.reached(|peer| pair.contains(&peer.id).into()) == 1
     }
 
     /// Starts confirming the read requests that were held back until this leader had committed an entry in its term.
@@ -68,14 +87,14 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to all members, whose responses confirm that this member is still the leader. The leader
+    /// Sends a heartbeat to the other members, whose responses confirm that this member is still the leader. The leader
     /// counts its own confirmation immediately.
     fn confirm_round(&mut self) {
         let Some(newest) = self.reads.newest() else { return };
         if let Some(position) = self.position(self.config.id) {
             self.peers[position].read_ack = newest;
         }
-        self.broadcast_heartbeat();
+        self.send_heartbeats(!self.config.shortcuts);
     }
 
     /// Answers the reads that a quorum has confirmed.

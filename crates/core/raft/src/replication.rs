@@ -180,13 +180,13 @@ impl Raft {
         true
     }
 
-    pub(crate) fn broadcast_heartbeat(&mut self) {
+    pub(crate) fn send_heartbeats(&mut self, to_learners: bool) {
         let context = self.reads.heartbeat_context();
         for position in 0..self.peers.len() {
-            if self.peers[position].id == self.config.id {
+            let peer = &mut self.peers[position];
+            if peer.id == self.config.id || (peer.learner && !to_learners) {
                 continue;
             }
-            let peer = &mut self.peers[position];
             // The follower may not have all committed entries yet, so cap the commit index at the last entry that it is
             // known to have.
             let commit = peer.matched.min(self.log.commit());
@@ -303,11 +303,21 @@ impl Raft {
             self.send_durably(response);
             return Ok(());
         }
+        let (commit, is_empty) = (self.log.commit(), message.entries.is_empty());
         match self
             .log
             .maybe_append(message.index, message.log_term, message.entries, message.commit)
         {
-            Some(last) => response.index = last,
+            Some(last) => {
+                // If our earlier response was lost, the leader asks again with each heartbeat. It gets an answer once
+                // the commit index has stopped moving, which it must if the leader depends on us.
+                let is_known = is_empty && last <= self.acknowledged && self.log.commit() > commit;
+                if self.config.shortcuts && is_known {
+                    return Ok(());
+                }
+                self.acknowledged = self.acknowledged.max(last);
+                response.index = last;
+            }
             None => {
                 let from = message.index.min(self.log.last());
                 (response.reject_hint, response.log_term) =

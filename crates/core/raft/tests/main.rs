@@ -11,6 +11,7 @@ mod limits;
 mod one_voter;
 mod oracle;
 mod safety;
+mod shortcuts;
 mod slow_disk;
 mod snapshot_install;
 mod transcripts;

@@ -104,6 +104,8 @@ impl Cluster {
         config.inflight_bytes_max = if rng.bool() { u64::MAX } else { rng.u64(60..200) };
         config.uncommitted_bytes_max = if rng.bool() { u64::MAX } else { rng.u64(20..200) };
         config.reads_max = rng.usize(1..20);
+        // This setting differs between members, as it does in a cluster with etcd.
+        config.shortcuts = !self.seed.wrapping_add(id.0).is_multiple_of(4);
         config
     }
 

@@ -3,24 +3,35 @@
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft::{Config, Message, MessageKind, Role};
+use raft::{ConfState, Config, Message, MessageKind, Role};
 use types::{LogIndex, MemberId, Term};
 
 use crate::harness::{Node, Restart, voters};
 
-/// Members 1 to n, all voters, with a network that loses no messages.
+/// Members 1 to n, with a network that loses no messages.
 pub struct Cluster {
     nodes: Vec<Node>,
     network: Vec<Message>,
     /// The ID of the member whose disk writes never complete, or 0 for none.
     frozen: u64,
+    /// The kinds of all messages so far.
+    pub sent: Vec<MessageKind>,
 }
 
 impl Cluster {
     pub fn new(size: u64) -> Cluster {
-        let members = voters(size);
+        Cluster::with(&voters(size), false)
+    }
+
+    /// The IDs in `members` must be 1 to n.
+    pub fn with(members: &ConfState, shortcuts: bool) -> Cluster {
+        let size = (members.voters.len() + members.learners.len()) as u64;
         let start = |id| {
-            let mut node = Node::founding(Config::new(MemberId(id), id), &members);
+            let config = Config {
+                shortcuts,
+                ..Config::new(MemberId(id), id)
+            };
+            let mut node = Node::founding(config, members);
             node.start(Restart::FromApplication);
             node
         };
@@ -28,6 +39,7 @@ impl Cluster {
             nodes: (1..=size).map(start).collect(),
             network: Vec::new(),
             frozen: 0,
+            sent: Vec::new(),
         }
     }
 
@@ -53,6 +65,7 @@ impl Cluster {
             }
             for message in std::mem::take(&mut self.network) {
                 busy = true;
+                self.sent.push(message.kind);
                 if let Some(raft) = &mut self.node(message.to.0).raft {
                     raft.step(message).unwrap();
                 }

@@ -358,6 +358,7 @@ fn raft_config(config: &Config, member_id: MemberId, seed: u64) -> raft::Config 
     raft::Config {
         election_ticks: config.election_ticks,
         pre_vote: config.pre_vote,
+        shortcuts: true,
         // Mix in the member ID, because members that start simultaneously in separate containers can get the same seed.
         ..raft::Config::new(member_id, seed ^ member_id.0)
     }

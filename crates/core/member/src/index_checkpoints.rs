@@ -1,4 +1,5 @@
-//! The files of index checkpoints, in `member/index`. They are only a cache, so every failure here is just a warning.
+//! The files of index checkpoints, in `member/index`. They are only a cache, so failing to read or write one is
+//! just a warning.
 //!
 //! The data file names the one checkpoint that is valid for it, in its stamp ([`bbolt::Db::set_stamp`]). etcd and all
 //! other writers erase the stamp, which voids the checkpoint. `apply/checkpoints.rs` decides when to write one, and
@@ -14,6 +15,7 @@ use mvcc::{Checkpoint, CheckpointError, View};
 use types::Revision;
 
 use crate::config::Config;
+use crate::error::Error;
 
 /// We sync after this many bytes, because a WAL sync may have to wait for all of them to be written.
 const SYNC_BYTES: u64 = 2 << 20;
@@ -40,6 +42,28 @@ fn dir(config: &Config) -> PathBuf {
 
 fn path(config: &Config, number: u32) -> PathBuf {
     dir(config).join(format!("{number:08x}.idx"))
+}
+
+/// Records that `db` contradicts its checkpoint. See [`mvcc::damage_marker`].
+pub(crate) fn mark_damaged(disk: &dyn Disk, config: &Config, db: &bbolt::Db) -> io::Result<()> {
+    let marker = mvcc::damage_marker(db).ok_or(io::ErrorKind::NotFound)?;
+    let path = config.data_dir.join(marker);
+    disk.open(&path, Open::WriteOrCreate)?;
+    disk::sync_parent(disk, &path)
+}
+
+/// Refuses a data file in which an earlier run has found damage.
+pub(crate) fn refuse_damaged(disk: &dyn Disk, config: &Config, db: &bbolt::Db) -> Result<(), Error> {
+    match mvcc::damage_marker(db).map(|marker| config.data_dir.join(marker)) {
+        Some(path) if matches!(disk.metadata(&path), Ok(Some(_))) => Err(Error::damaged(
+            &config.db_path(),
+            format!(
+                "an earlier run found a damaged row in it (if you have since put a good copy in its place, delete {})",
+                path.display()
+            ),
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Loads the checkpoint that the data file names, if there is one and it is usable.

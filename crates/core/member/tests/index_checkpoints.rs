@@ -132,7 +132,7 @@ fn writes_resume_after_the_disk_was_full_at_any_step_of_a_checkpoint() {
 }
 
 #[test]
-fn damage_in_the_rows_that_a_start_skips_still_stops_the_member() {
+fn damage_in_the_rows_that_a_start_skips_stops_the_member_for_good() {
     // The first mask changes the key, and the second makes the row undecodable.
     for (offset, mask) in [(2, 0x40), (0, 0x05)] {
         let disk = filled();
@@ -158,6 +158,22 @@ fn damage_in_the_rows_that_a_start_skips_still_stops_the_member() {
                 .reason
                 .contains("recover")
         );
-        assert!(files(&disk).is_empty());
+        let refusal = Driver::open(&disk.crash(0, CrashMode::LoseUnsynced).shared(), &config(), 1).err();
+        assert!(
+            matches!(refusal, Some(member::Error::Damaged { .. })),
+            "{refusal:?}"
+        );
     }
+}
+
+#[test]
+fn a_data_file_that_has_lost_its_consistent_index_is_refused() {
+    let disk = filled();
+    let mut batch = bbolt::Batch::new();
+    batch.delete(b"meta", "consistent_index".into());
+    let db = bbolt::Db::open(&disk.shared(), &config().db_path(), bbolt::Options::default()).unwrap();
+    db.commit(&batch).unwrap();
+    drop(db);
+    let refusal = Driver::open(&disk.shared(), &config(), 1).err().unwrap();
+    assert!(refusal.to_string().contains("no consistent index"), "{refusal}");
 }

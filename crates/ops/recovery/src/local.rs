@@ -199,6 +199,7 @@ impl Local {
         let is_own = |id| rows.iter().any(|row| row.id == id) || members.is_removed(id);
         if applied.0 == LogIndex::ZERO
             || !self.member_id.is_none_or(is_own)
+            || is_marked_as_damaged(dirs, &db).ok()?
             || !db.check_from(None, progress).is_empty()
         {
             return None;
@@ -303,6 +304,12 @@ impl Local {
             self.has_damaged_data_file = is_member && path == dirs.data_file();
             return Err(damaged(&format!("is invalid at {violation}")));
         }
+        if is_marked_as_damaged(dirs, &db)? {
+            self.has_damaged_data_file = is_member;
+            return Err(damaged(
+                "has a damaged row, which its member found while it was running",
+            ));
+        }
         // Also load the keys, as a starting member does. Damage inside a large value leaves the page structure valid,
         // so it only shows up at this stage.
         if applied.0 > LogIndex::ZERO
@@ -324,6 +331,10 @@ impl Local {
             met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY))?,
         }))
     }
+}
+
+fn is_marked_as_damaged(dirs: &Directories, db: &Db) -> Result<bool, Error> {
+    mvcc::damage_marker(db).map_or(Ok(false), |marker| dirs.exists(&dirs.data.join(marker)))
 }
 
 fn last_request_id<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit: LogIndex) -> Option<u64> {

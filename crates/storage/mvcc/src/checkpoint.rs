@@ -66,6 +66,16 @@ pub enum CheckpointError {
     Store(#[from] Error),
 }
 
+/// Returns the path, relative to the member's data directory, of the empty file that says that `db` has failed the
+/// comparison with its checkpoint. Every program that judges a data file has to look for that marker, because a scan of
+/// the file alone would accept a row whose key has changed.
+///
+/// The name contains the file's stamp, so it doesn't apply to a data file from another member or from a backup.
+pub fn damage_marker(db: &bbolt::Db) -> Option<String> {
+    db.stamp()
+        .map(|stamp| format!("member/index/{stamp:016x}.damaged"))
+}
+
 /// Writes a checkpoint of `view` by passing its blocks to `out`, and returns its checksum. May wait for the disk,
 /// because the lease IDs come from the data file.
 pub fn write_checkpoint(

@@ -74,7 +74,7 @@ mod view;
 
 pub use backend::Backend;
 pub use bbolt::Wait;
-pub use checkpoint::{Checkpoint, CheckpointError, write_checkpoint};
+pub use checkpoint::{Checkpoint, CheckpointError, damage_marker, write_checkpoint};
 pub use commit::{CommitDone, CommitJob};
 pub use compaction::{CompactionDone, CompactionNext, CompactionScan};
 pub use error::Error;

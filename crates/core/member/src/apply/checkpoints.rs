@@ -117,12 +117,16 @@ impl ApplyStage {
     }
 
     fn verify_rows(&mut self, from: Rev, until: Revision, router: &dyn Router) {
-        let view = self.views.load();
+        let (view, db) = (self.views.load(), self.replica.machine.store().db().clone());
         self.checkpoint_job(router, move |disk, config, log| {
             let verified = mvcc::verify_rows(&view, from, until);
-            if verified.is_err() {
-                // The next start then scans the file, and refuses an invalid row before it serves any client.
-                files::sweep(disk, config, None, log);
+            // The next start should find the problem before it serves any client.
+            match &verified {
+                Ok(_) => {}
+                // The checkpoint stays, so without the marker, the next run would still find the damage later.
+                Err(mvcc::Error::Corrupt { .. }) => drop(files::mark_damaged(disk, config, &db)),
+                // A page that can't be read also fails a full scan, unless the error was temporary.
+                Err(_) => files::sweep(disk, config, None, log),
             }
             CheckpointDone::Verified(verified)
         });

@@ -266,6 +266,7 @@ fn assemble(
 ) -> Result<Member, Error> {
     let db = start_file::open_db(disk, config)?;
     start_file::check(&db, config)?;
+    crate::index_checkpoints::refuse_damaged(&**disk, config, &db)?;
     defrag::at_start(config, &db, log)?;
     let (cluster_id, position) = (cache.journal.cluster_id, cache.position);
     let member_id = new_member_id(&cache.journal, startup.seed);

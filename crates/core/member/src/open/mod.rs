@@ -124,6 +124,7 @@ pub fn open(
     let (db, opened_log) = match have_log {
         true => {
             let (db, newest) = start_file::open_with_log(disk, config, log)?;
+            index_checkpoints::refuse_damaged(&**disk, config, &db)?;
             let mut opened_log = wal_dir::open(disk, config, &db, &newest, log)?;
             // An earlier process may have started at the same clock time without leaving a request ID in the WAL. If
             // the WAL has no ID, assume that the ID derived from the clock has already been used.

@@ -67,18 +67,19 @@ pub(super) fn open_with_log(
         }
         None => LogIndex::ZERO,
     };
-    if start.index > index {
-        let has_received = disk
+    let has_received = start.index > index
+        && disk
             .metadata(&received)
             .map_err(|error| Error::io(&received, error))?
             .is_some();
-        // Every commit of a key also records its index. If that row can't be found, a replay of the WAL would apply all
-        // entries a second time.
-        if let Some(db) = held.as_ref().filter(|_| !has_received && index == LogIndex::ZERO)
-            && crate::history::has_revisions(&db.snapshot()).map_err(|error| Error::damaged(&path, error))?
-        {
-            return Err(Error::damaged(&path, "it has keys, but no consistent index"));
-        }
+    // Every commit of a key also records its index. If that row can't be found, a replay of the WAL would apply all
+    // entries a second time.
+    if let Some(db) = held.as_ref().filter(|_| !has_received && index == LogIndex::ZERO)
+        && crate::history::has_revisions(&db.snapshot()).map_err(|error| Error::damaged(&path, error))?
+    {
+        return Err(Error::damaged(&path, "it has keys, but no consistent index"));
+    }
+    if start.index > index {
         if !has_received && let Some(behind) = earlier_snapshot_record(&**disk, config, &start, index)? {
             log.log(
                 LogLine::warn("the data file is older than the newest snapshot; the missing entries are read from the WAL")

@@ -47,8 +47,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "keep the memory of a cancelled watcher",
         "crates/core/member/src/frontend/watch/mod.rs",
-        "self.watchers.remove(&id);",
-        "std::mem::forget(self.watchers.remove(&id));",
+        "self.settings.interest.remove(watcher.span.prefix());",
+        "std::mem::forget(watcher);",
     ),
     mutant(
         "lose a pair between two pieces",

@@ -115,6 +115,7 @@ fn start(mut config: Config) -> (Arc<Driver>, Vec<FrontendParts>) {
     let (driver, disk, now) = (Driver::new(), disk::mem::MemDisk::new().shared(), Clock.now());
     (config.data_dir, config.fronts, config.segment_bytes) = ("/data".into(), driver.fronts.len(), 16 << 10);
     let mut member = member::open(&disk, &config, now, 1, 1, &*driver).unwrap();
+    driver.shared.get_or_init(|| member.shared.clone());
     member.start(now, &*driver);
     driver.raft.install(Box::new(move |batch, driver| {
         member.raft.handle(batch, now, driver)
@@ -174,6 +175,8 @@ impl Front<'_> {
             .unwrap();
         self.frontend
             .stream_message(token, request.encode_to_vec().into(), now);
+        // The server also runs a round now, which finds the views that were queued before the watcher existed.
+        self.driver.fronts[self.number].notify();
         let mut revision = 0;
         while revision < LAST_REVISION {
             self.wait();
@@ -214,7 +217,7 @@ impl Front<'_> {
         mailbox.take(&mut messages);
         for message in messages {
             match message {
-                FromMember::Stage(ToFront::Published { view, events }) => {
+                FromMember::Stage(ToFront::Published { view, events, .. }) => {
                     self.frontend.published(&view, events.as_ref(), Clock.now());
                 }
                 FromMember::Stage(ToFront::Events(events)) => {
@@ -246,7 +249,7 @@ impl Router for Driver {
         self.backend.push(message, true);
     }
     fn to_front(&self, front: usize, message: ToFront) {
-        self.fronts[front].put(FromMember::Stage(message));
+        self.fronts[front].put_from_stage(message, self.shared.get().unwrap(), front);
     }
     fn to_peer(&self, _: ToPeer) {}
     fn job(&self, job: Job) {

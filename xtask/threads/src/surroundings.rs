@@ -125,6 +125,8 @@ pub struct Driver {
     pub backend: AnyStage<ToBackend>,
     pub workers: WorkerParker,
     pub fronts: [Mailbox; 3],
+    /// Only set if the stages are those of a real member.
+    pub shared: OnceLock<Arc<member::Shared>>,
     pub wal_wake: Alarm,
     pub apply_wake: Alarm,
     pub timer_wake: AtomicU64,
@@ -142,6 +144,7 @@ impl Driver {
             backend: Stage::empty(),
             workers: WorkerParker::default(),
             fronts: Default::default(),
+            shared: OnceLock::new(),
             wal_wake: Alarm::off(),
             apply_wake: Alarm::off(),
             timer_wake: AtomicU64::new(0),

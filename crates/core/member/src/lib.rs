@@ -62,6 +62,7 @@ mod ids;
 mod index_checkpoints;
 mod inflight_commit;
 mod inflight_writes;
+mod interest;
 mod journal_marker;
 mod journal_stage;
 mod journal_state;

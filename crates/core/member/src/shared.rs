@@ -26,6 +26,7 @@ use types::{LogIndex, MemberId};
 use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
 use crate::inflight_commit::InflightCommit;
+use crate::interest::Interest;
 use crate::password_sources::PasswordSources;
 use crate::raft_status::RaftStatus;
 use crate::tokens::Tokens;
@@ -116,6 +117,8 @@ pub struct Shared {
     readable: AtomicBool,
     serves_before_ready: AtomicBool,
     wants_views: Vec<AtomicBool>,
+    /// One for each front thread.
+    pub(crate) interests: Vec<Arc<Interest>>,
     active: ArcSwap<BTreeMap<MemberId, Instant>>,
     /// Whether each peer knows read replicas, with the start of the connection on which it has answered.
     replica_support: Mutex<BTreeMap<MemberId, (Instant, bool)>>,
@@ -199,6 +202,7 @@ impl Shared {
             active: ArcSwap::default(),
             replica_support: Mutex::default(),
             wants_views: (0..fronts).map(|_| AtomicBool::new(false)).collect(),
+            interests: (0..fronts).map(|_| Arc::default()).collect(),
         }
     }
 
@@ -368,6 +372,15 @@ impl Shared {
         // fence in `want_views`.
         fence(Ordering::SeqCst);
         self.wants_views[front].load(Ordering::SeqCst)
+    }
+
+    /// Whether a client of this front thread may be waiting for `batch`. If not, the thread needn't be woken for it, as
+    /// long as it receives the batch before its next stream request, and within a tick.
+    ///
+    /// Call this *after* queueing the batch. A watcher that is created meanwhile is then either seen here, or finds the
+    /// batch in the queue.
+    pub fn is_awaited(&self, front: usize, batch: &mvcc::EventBatch) -> bool {
+        self.interests[front].includes(batch)
     }
 
     pub(crate) fn set_cluster_info(&self, info: ClusterInfo) {

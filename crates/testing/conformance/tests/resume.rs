@@ -26,6 +26,7 @@ impl RunningTool {
             .args(first)
             .arg(format!("--endpoints={}", member.endpoint()))
             .args(args)
+            .stdin(Stdio::piped())
             .stdout(out)
             .stderr(File::create(output.with_extension("errors")).expect("a file for the errors"))
             .spawn()
@@ -67,6 +68,28 @@ fn wait_for_watcher(member: &Member) {
         let page = page(member.client_port(), "/metrics");
         (metric(&page, "etcd_debugging_mvcc_watcher_total") == Some(1)).then_some(())
     });
+}
+
+/// A watcher's thread isn't woken for writes to other keys, and the long heartbeat interval keeps the timer from doing
+/// it. The Kubernetes API server still needs a progress notification that covers those writes.
+#[test]
+fn a_progress_notification_includes_writes_to_other_keys() {
+    let (harness, member) = (Harness::find(), Member::new("progress"));
+    let flags = ["--heartbeat-interval=10000", "--election-timeout=50000"];
+    let _server = member.start(&harness, Program::Mainstay("3.7"), &flags);
+    let mut watch = RunningTool::start(&harness.mainstay, &["ctl"], &member, "watch", &["watch", "-i"]);
+    let mut input = watch.child.stdin.take().expect("the input is a pipe");
+    writeln!(input, "watch k").expect("the tool reads");
+    wait_for_watcher(&member);
+    let mut lines = Vec::new();
+    // With several puts, some of them reach another thread than the watcher's.
+    for revision in 2..10 {
+        let put = ["ctl", "--endpoints", &member.endpoint(), "put", "other", "v"];
+        assert!(run(&harness.mainstay, &put).0);
+        writeln!(input, "progress").expect("the tool reads");
+        lines.push(format!("progress notify: {revision}"));
+        watch.expect_lines(&lines);
+    }
 }
 
 #[test]

@@ -126,7 +126,7 @@ impl Node {
             Some(Work::Apply(message)) => member.apply.handle(&mut vec![message], now, queue),
             Some(Work::Backend(message)) => member.backend.handle(&mut vec![message], queue),
             Some(Work::Job(job)) => job.run(queue),
-            Some(Work::Front(ToFront::Published { view, events })) => {
+            Some(Work::Front(ToFront::Published { view, events, .. })) => {
                 frontend.published(&view, events.as_ref(), now)
             }
             Some(Work::Front(ToFront::Replaced { view })) => frontend.replaced(&view, now),

@@ -367,7 +367,7 @@ impl Running {
         for message in self.queues.fronts[front].take() {
             let frontend = &mut self.fronts[front];
             match message {
-                ToFront::Published { view, events } => frontend.published(&view, events.as_ref(), now),
+                ToFront::Published { view, events, .. } => frontend.published(&view, events.as_ref(), now),
                 ToFront::Replaced { view } => frontend.replaced(&view, now),
                 ToFront::Events(events) => {
                     for event in events {

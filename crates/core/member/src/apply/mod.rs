@@ -587,6 +587,7 @@ impl ApplyStage {
                         ToFront::Published {
                             view: published.view.clone(),
                             events: events.clone(),
+                            precedes_replies: self.replies.has_any_for(front),
                         },
                     );
                 }

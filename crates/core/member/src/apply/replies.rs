@@ -63,6 +63,11 @@ impl Replies {
         released
     }
 
+    /// Whether [`Replies::send`] has anything for this front thread.
+    pub(super) fn has_any_for(&self, front: usize) -> bool {
+        self.by_front.get(front).is_some_and(|events| !events.is_empty())
+    }
+
     pub(super) fn send(&mut self, router: &dyn Router) {
         for (front, events) in self.by_front.iter_mut().enumerate() {
             if !events.is_empty() {

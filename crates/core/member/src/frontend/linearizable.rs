@@ -298,9 +298,13 @@ impl Frontend {
             self.reads.unapplied.insert((index, id));
             self.reads.index_of.insert(id, index);
         }
-        self.want_views();
-        let view = self.views.load();
-        self.serve_applied(&view);
+        // Usually the index has been applied already, and then there is no need to involve the apply stage.
+        self.serve_applied(&self.views.load());
+        if self.reads.wait_for_index() {
+            self.shared.interests[self.config.slot].set_reading(true);
+            self.want_views();
+            self.serve_applied(&self.views.load());
+        }
     }
 
     /// Serves the reads whose index is applied in `view`.

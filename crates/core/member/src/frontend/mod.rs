@@ -417,6 +417,7 @@ impl Frontend {
             fragment_bytes: config.request_bytes_max.saturating_add(GRPC_OVERHEAD_BYTES),
             progress_interval: config.progress_interval.max(PROGRESS_INTERVAL_MIN),
             seed: config.seed,
+            interest: shared.interests[config.slot].clone(),
         });
         Frontend {
             ids: shared.ids(config.slot),
@@ -653,6 +654,7 @@ impl Frontend {
         let output = self.outputs.pop_front();
         if output.is_none() {
             self.hub.count(&self.shared.front_counters[self.config.slot]);
+            self.shared.interests[self.config.slot].set_reading(self.reads.wait_for_index());
         }
         if output.is_none() && self.views_wanted && !self.needs_views() {
             self.views_wanted = false;

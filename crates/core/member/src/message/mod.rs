@@ -313,6 +313,8 @@ pub enum ToFront {
         view: Arc<View>,
         /// The events for watchers; `None` if no key changed.
         events: Option<Arc<EventBatch>>,
+        /// Whether replies for the same thread follow at once, so that one wake-up can serve both messages.
+        precedes_replies: bool,
     },
     /// A snapshot from the leader has replaced the store, so watchers must read any events they missed from the new
     /// store. The front thread calls `Frontend::replaced`.

@@ -8,7 +8,7 @@ use member::{
     Fatal, Job, JobKind, Measure, Router, ToApply, ToBackend, ToFront, ToJournal, ToPeer, ToRaft, ToWal,
 };
 
-use super::{Driver, Event, FromMember, peer_requests};
+use super::{Driver, Event, peer_requests};
 
 impl gocompat::log::Log for Driver {
     fn log(&self, line: LogLine) {
@@ -51,7 +51,7 @@ impl Router for Driver {
 
     fn to_front(&self, front: usize, message: ToFront) {
         if let Some(mailbox) = self.fronts.get(front) {
-            mailbox.put(FromMember::Stage(message));
+            mailbox.put_from_stage(message, &self.shared, front);
         }
     }
 

@@ -71,6 +71,8 @@ fn run(driver: &Driver) {
             driver.raft.push(ToRaft::Tick, true);
             // Flush WAL writes that weren't urgent, so that they wait for one tick at most.
             driver.wal.make_ready_if_queued();
+            // The same goes for views that nobody was waiting for, which keep old pages of the data file in use.
+            driver.fronts.iter().for_each(|mailbox| mailbox.flush());
             // If the process was paused, skip the missed ticks, because a burst of them could start an election.
             next_tick = (next_tick + tick).max(now);
         }

@@ -420,6 +420,7 @@ impl Front {
 
     /// Passes a client's request message to the stream.
     pub fn stream_message(&self, token: Token, message: Bytes) {
+        self.receive_views();
         self.frontend
             .borrow_mut()
             .stream_message(token, message.clone(), self.now());

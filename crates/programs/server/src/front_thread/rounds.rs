@@ -48,9 +48,17 @@ impl Front {
         }
     }
 
+    /// Catches up with the batches for which this thread wasn't woken. A progress request needs them, because the
+    /// Kubernetes API server waits for a notification that has reached the store's revision.
+    pub(super) fn receive_views(&self) {
+        for message in self.mailbox.take_views() {
+            self.deliver(&mut self.frontend.borrow_mut(), message, self.now());
+        }
+    }
+
     fn deliver(&self, frontend: &mut Frontend, message: FromMember, now: Instant) {
         match message {
-            FromMember::Stage(ToFront::Published { view, events }) => {
+            FromMember::Stage(ToFront::Published { view, events, .. }) => {
                 frontend.published(&view, events.as_ref(), now);
             }
             FromMember::Stage(ToFront::Replaced { view }) => frontend.replaced(&view, now),

@@ -737,3 +737,72 @@ fn a_watch_id_that_is_in_use_is_refused() {
         assert_eq!((response.watch_id, response.canceled), expected);
     }
 }
+
+/// Applies a put without delivering it, and returns whether the front thread would be woken for it.
+fn is_awaited(rig: &mut Rig, key: &[u8]) -> bool {
+    rig.apply_unpublished(|txn| {
+        txn.put(key, b"v", LeaseId::NONE);
+    });
+    rig.shared.is_awaited(0, &rig.store.publish().events)
+}
+
+#[test]
+fn a_front_thread_is_woken_for_every_watched_key() {
+    let mut rng = fastrand::Rng::with_seed(1);
+    for round in 0..300 {
+        let stem = vec![b'x'; [0, 3, 62, 70][round % 4]];
+        let mut key = || {
+            let tail = (0..rng.usize(1..4)).map(|_| [1, 2, 3, 255][rng.usize(..4)]);
+            Vec::from_iter(stem.iter().copied().chain(tail))
+        };
+        let (start, end) = (
+            key(),
+            [key(), Vec::new(), vec![0], key(), key()][round % 5].clone(),
+        );
+        let mut rig = Rig::new();
+        rig.open(1, Method::Watch);
+        let request = WatchCreateRequest {
+            key: start.clone().into(),
+            range_end: end.clone().into(),
+            ..Default::default()
+        };
+        rig.watch(1, request);
+        for key in std::iter::repeat_with(key).take(40) {
+            let is_watched = match &end[..] {
+                [] => key == start,
+                [0] => key >= start,
+                _ => key >= start && key < end,
+            };
+            assert!(
+                !is_watched || is_awaited(&mut rig, &key),
+                "{key:?} in {start:?}..{end:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_front_thread_is_not_woken_for_other_keys_unless_a_read_is_waiting() {
+    let mut rig = Rig::new();
+    rig.open(1, Method::Watch);
+    let pods = WatchCreateRequest {
+        key: "/pods/".into(),
+        range_end: "/pods0".into(),
+        ..Default::default()
+    };
+    rig.watch(1, pods);
+    assert!(is_awaited(&mut rig, b"/pods/a"));
+    assert!(!is_awaited(&mut rig, b"/podsecurity/a") && !is_awaited(&mut rig, b"/nodes/a"));
+    rig.front.stream_close(Token(1));
+    assert!(!is_awaited(&mut rig, b"/pods/a"));
+
+    rig.apply_unpublished(|_| ());
+    let get = pb::RangeRequest {
+        key: "k".into(),
+        ..Default::default()
+    };
+    assert_eq!(rig.call(2, Method::Range, &get), Outcome::Pending);
+    assert!(is_awaited(&mut rig, b"/nodes/a"));
+    rig.put("k", "v");
+    assert!(rig.reply(2).is_some() && !is_awaited(&mut rig, b"/nodes/a"));
+}

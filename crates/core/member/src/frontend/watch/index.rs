@@ -19,6 +19,20 @@ pub(super) enum Span {
 }
 
 impl Span {
+    /// Bytes with which every key in the span begins.
+    pub(super) fn prefix(&self) -> &[u8] {
+        match self {
+            Span::Key(key) => key,
+            Span::Range(_, None) => &[],
+            Span::Range(start, Some(end)) => {
+                let common = start.iter().zip(end).take_while(|(a, b)| a == b).count();
+                // Clients watch a prefix by incrementing its last byte, as in the range from `/pods/` to `/pods0`.
+                let is_next = matches!((&start[common..], &end[common..]), ([a, ..], [b]) if b - a == 1);
+                &start[..common + usize::from(is_next)]
+            }
+        }
+    }
+
     /// The key and the range end of an equivalent request.
     pub(super) fn to_request(&self) -> (Bytes, Bytes) {
         match self {

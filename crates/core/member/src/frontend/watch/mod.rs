@@ -25,6 +25,7 @@ mod stream;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -44,6 +45,7 @@ use super::encode::{Header, WatchHead};
 use super::{Frame, FrameCounts, Token};
 use crate::counters::FrontCounters;
 use crate::ids::IdMap;
+use crate::interest::Interest;
 
 pub(super) use self::catch_up::Step;
 pub use self::list::WatcherInfo;
@@ -150,6 +152,8 @@ pub(super) struct Settings {
     pub(super) progress_interval: Duration,
     /// The source of randomness for jitter and for the indexes.
     pub(super) seed: u64,
+    /// Where the hub announces which keys are watched.
+    pub(super) interest: Arc<Interest>,
 }
 
 impl Hub {
@@ -332,6 +336,7 @@ impl Hub {
         let current = view.revision.max(self.revision);
         let start = Revision(request.start_revision);
         let filtered = |filter: FilterType| request.filters.contains(&(filter as i32));
+        self.settings.interest.add(span.prefix());
         self.watchers_made += 1;
         let id = self.watchers_made;
         let watcher = Watcher {
@@ -722,7 +727,9 @@ impl Hub {
 
     fn forget(&mut self, id: WatcherId) {
         self.remove_from_index(id);
-        self.watchers.remove(&id);
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.settings.interest.remove(watcher.span.prefix());
+        }
     }
 
     /// A pseudo-random number in the range `0.0..1.0`.

@@ -155,6 +155,14 @@ var scenarios = map[string]scenario{
 			_, err := c.Put(ctx, fmt.Sprintf("fill/%08d", rand.Int64N(int64(4e6*b.scale))), value1024)
 			return err
 		}},
+	"get-large-64": {clients: 64, ops: 20000,
+		one: func(b *bencher, ctx context.Context, c *clientv3.Client, _ int64) error {
+			r, err := c.Get(ctx, fmt.Sprintf("fill/%08d", rand.Int64N(int64(4e6*b.scale))))
+			if err == nil && len(r.Kvs) != 1 {
+				err = fmt.Errorf("a key is missing")
+			}
+			return err
+		}},
 	// These scenarios print an empty line, and put until their standard input ends.
 	"put-until-eof":    {clients: 1, ops: 1000, one: putOne, during: untilEOF},
 	"put-with-retries": {clients: 1, ops: 1000, one: putWithRetries, during: untilEOF},

@@ -36,6 +36,7 @@ const ROWS: &[(usize, &str, &str)] = &[
     (3, traffic::NAME, "traffic of Kubernetes"),
     (1, traffic::NAME, "traffic of Kubernetes"),
     (1, large_store::NAME, "large store"),
+    (1, large_store::GROWTH, "large store, without etcd"),
     (1, "put-1", "put, 1 client"),
     (1, "put-64", "put, 64 clients"),
     (1, "put-512", "put, 512 clients"),
@@ -169,7 +170,7 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
     }
     let protected = options.protection.tls || options.protection.auth;
     let is_plain = |name: &String| {
-        name.starts_with("memory") || name.starts_with("put-during") || name == large_store::NAME
+        name.starts_with("memory") || name.starts_with("put-during") || name.starts_with(large_store::NAME)
     };
     let is_overload = |name: &String| name.starts_with("overload");
     if options.console && names.iter().any(|name| is_plain(name) || is_overload(name)) {
@@ -190,6 +191,7 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
         // three-member rows.
         let rows = ROWS
             .iter()
+            .filter(|row| row.1 != large_store::GROWTH)
             .filter(|row| size.is_none_or(|size| (row.0 > 1) == (size > 1)))
             .map(|row| (size.unwrap_or(row.0), row.1.to_string()))
             .filter(is_possible);
@@ -225,6 +227,15 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     if options.console {
         return console::compare(&ours, &tool, &rows, options);
     }
+    if rows.iter().any(|row| row.1 == large_store::GROWTH) {
+        return match rows.len() {
+            1 => large_store::growth(&ours, &peers, &options.scale),
+            _ => Err(format!(
+                "{} can't be combined with other rows",
+                large_store::GROWTH
+            )),
+        };
+    }
     println!("| members | work | etcd | Mainstay | ratio | etcd: rate; p99 | Mainstay: rate; p99 |");
     println!("|---|---|---|---|---|---|---|");
     for (members, name) in rows.iter().filter(|row| row.1 != replicas::NAME) {
@@ -237,7 +248,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         } else if let Some(work) = name.strip_prefix("put-during-") {
             binaries.map(|binary| disturbance::measure(binary, &peers, work))
         } else if name == large_store::NAME {
-            binaries.map(|binary| large_store::measure(binary, &peers, &options.scale))
+            binaries.map(|binary| large_store::measure(binary, &peers, &options.scale, false))
         } else if name == traffic::NAME {
             binaries.map(|binary| traffic::measure(binary, &tool, *members))
         } else if name == failover::NAME {
@@ -254,7 +265,10 @@ pub fn run_all(options: &Options) -> Result<(), String> {
                 theirs.detail,
                 theirs.shown(),
                 own.shown(),
-                theirs.value / own.value,
+                match own.is_count() {
+                    true => own.value / theirs.value,
+                    false => theirs.value / own.value,
+                },
                 theirs.note,
                 own.note
             );
@@ -294,6 +308,11 @@ impl Figure {
             unit,
             note: String::new(),
         }
+    }
+
+    /// Whether the figure counts work that was done, so that more is better. All other figures are costs.
+    fn is_count(&self) -> bool {
+        self.unit.starts_with("served")
     }
 
     fn shown(&self) -> String {

@@ -14,7 +14,7 @@ use super::{Figure, Protection, Scratch, Server, field, file_megabytes, free_por
 /// How long we measure put latency without any background work, as a baseline.
 const UNDISTURBED: Duration = Duration::from_secs(5);
 /// The time limit for a new learner to catch up, or for a backup to finish.
-const WORK_SECONDS_MAX: u32 = 300;
+const WORK_SECONDS_MAX: u32 = 1200;
 
 /// Returns the 99th percentile and maximum put latency while the task named by `work` runs. `peers` is the directory
 /// containing etcd's programs.
@@ -45,7 +45,7 @@ pub fn measure(binary: &Path, peers: &Path, work: &str) -> Result<Vec<Figure>, S
         "compaction" => compact(),
         "snapshot" => etcdctl(peers, endpoint, &["snapshot", "save", &snapshot]),
         "list" => etcdctl(peers, endpoint, &["get", "--prefix", "fill/"]),
-        _ => add_learner(binary, peers, &servers[0], &elsewhere.0),
+        _ => add_learner(binary, peers, &servers[0], &elsewhere.0, "11000").map(drop),
     })?;
     latencies(&undisturbed, &disturbed)
 }
@@ -152,8 +152,14 @@ pub(super) fn scenario_during(
     worked.map(|()| text)
 }
 
-/// Adds a learner, and waits until it has the keys.
-fn add_learner(binary: &Path, peers: &Path, leader: &Server, dir: &Path) -> Result<(), String> {
+/// Adds a learner, and waits until it has reached `revision`.
+pub(super) fn add_learner(
+    binary: &Path,
+    peers: &Path,
+    leader: &Server,
+    dir: &Path,
+    revision: &str,
+) -> Result<Server, String> {
     let peer = url(free_port()?, Protection::default());
     etcdctl(
         peers,
@@ -164,9 +170,9 @@ fn add_learner(binary: &Path, peers: &Path, leader: &Server, dir: &Path) -> Resu
     command.arg("--initial-cluster-state=existing");
     let cluster = format!("default={},learner={peer}", leader.peer_url);
     let learner = Server::spawn(command, dir, "learner", &peer, &cluster, Protection::default())?;
-    // The read fails until the learner has the last revision of the data set.
-    let read = ["get", "--consistency=s", "--rev=11000", "fill/"];
-    wait_for("the learner", || etcdctl(peers, &learner.url, &read).is_ok())
+    let read = ["get", "--consistency=s", "--rev", revision, "fill/"];
+    wait_for("the learner", || etcdctl(peers, &learner.url, &read).is_ok())?;
+    Ok(learner)
 }
 
 fn wait_for(subject: &str, is_done: impl Fn() -> bool) -> Result<(), String> {

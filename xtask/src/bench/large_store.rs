@@ -5,15 +5,87 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use super::disturbance::{etcdctl, output, puts_during};
+use super::disturbance::{add_learner, etcdctl, output, puts_during};
 use super::{Figure, Protection, SETTLING_TIME, Scratch, Server, field, file_megabytes, load};
 
 pub const NAME: &str = "large-store";
+pub const GROWTH: &str = "large-store-growth";
 
 const KEYS: f64 = 4e6;
 const KEYS_PER_DELETION: usize = 100_000;
 
-pub fn measure(binary: &Path, peers: &Path, scale: &str) -> Result<Vec<Figure>, String> {
+/// Measures Mainstay alone, including the steps that copy the whole store. Those need twice its size on the disk.
+pub fn growth(binary: &Path, peers: &Path, scale: &str) -> Result<(), String> {
+    println!("| work | Mainstay | note |\n|---|---:|---|");
+    for figure in measure(binary, peers, scale, true)? {
+        let work = figure.detail.trim_start_matches(": ");
+        println!("| {work} | {} | {} |", figure.shown(), figure.note);
+    }
+    Ok(())
+}
+
+/// Takes a backup and adds a member while a client keeps writing.
+fn copy(binary: &Path, peers: &Path, server: &Server, dir: &Path) -> Result<Vec<Figure>, String> {
+    let copies = dir.join("copies");
+    let timed = |detail, work: &dyn Fn() -> Result<(), String>| {
+        std::fs::create_dir(&copies).map_err(|error| error.to_string())?;
+        let start = Instant::now();
+        let latencies = puts_during(Command::new(peers.join("tool")), &server.url, work)?;
+        let figure = Figure {
+            note: format!("slowest put: {:.0} ms", field(&latencies, "max_us")? / 1000.0),
+            ..Figure::new(detail, start.elapsed().as_secs_f64(), "s")
+        };
+        std::fs::remove_dir_all(&copies).map_err(|error| error.to_string())?;
+        Ok::<_, String>(figure)
+    };
+    let backup = timed(": backup", &|| {
+        let mut command = Command::new(binary);
+        command.args([
+            "backup",
+            "now",
+            "--command-timeout=1h",
+            "--endpoints",
+            &server.url,
+        ]);
+        output(command.arg(format!("--backup-target=file://{}", copies.display()))).map(drop)
+    })?;
+    let join = timed(": a new member catches up", &|| {
+        let learner = add_learner(binary, peers, server, &copies, &revision(peers, server)?)?;
+        let id = member_id(peers, &learner)?;
+        etcdctl(peers, &server.url, &["member", "remove", &id])
+    })?;
+    Ok(vec![backup, join])
+}
+
+/// Returns a field of the response header that `server` sends, as text.
+fn header_field(peers: &Path, server: &Server, name: &str) -> Result<String, String> {
+    let mut command = Command::new(peers.join("3.7/etcdctl"));
+    command.args([
+        "--endpoints",
+        &server.url,
+        "get",
+        "none",
+        "--consistency=s",
+        "-w",
+        "fields",
+    ]);
+    let (text, label) = (output(&mut command)?, format!("\"{name}\" : "));
+    let value = text.lines().find_map(|line| line.strip_prefix(&label));
+    value
+        .map(str::to_owned)
+        .ok_or_else(|| format!("no {name} in {text}"))
+}
+
+fn revision(peers: &Path, server: &Server) -> Result<String, String> {
+    header_field(peers, server, "Revision")
+}
+
+fn member_id(peers: &Path, server: &Server) -> Result<String, String> {
+    let id = header_field(peers, server, "MemberID")?.parse::<u64>();
+    Ok(format!("{:x}", id.map_err(|error| error.to_string())?))
+}
+
+pub fn measure(binary: &Path, peers: &Path, scale: &str, is_thorough: bool) -> Result<Vec<Figure>, String> {
     let keys = KEYS
         * scale
             .parse::<f64>()
@@ -61,6 +133,18 @@ pub fn measure(binary: &Path, peers: &Path, scale: &str) -> Result<Vec<Figure>, 
     ))?);
     // Give the member time for the checks that it does in the background.
     std::thread::sleep(SETTLING_TIME.mul_f64(keys / 1e6));
+    if is_thorough {
+        let gets = run(&server, "get-large-64")?;
+        figures.push(Figure {
+            note: format!("{:.0}/s", field(&gets, "ops")? / field(&gets, "seconds")?),
+            ..Figure::new(
+                ": p99 of gets of random keys, 64 clients",
+                field(&gets, "p99_us")? / 1000.0,
+                "ms",
+            )
+        });
+        figures.extend(copy(binary, peers, &server, &dir.0)?);
+    }
 
     let ctl = |args: &[&str]| etcdctl(peers, &server.url, args);
     let key = |number: usize| format!("fill/{number:08}");
@@ -75,9 +159,7 @@ pub fn measure(binary: &Path, peers: &Path, scale: &str) -> Result<Vec<Figure>, 
         "ms",
     ));
 
-    let mut status = Command::new(peers.join("3.7/etcdctl"));
-    status.args(["--endpoints", &server.url, "get", "none", "-w", "json"]);
-    let revision = field(&output(&mut status)?, "revision")?.to_string();
+    let revision = revision(peers, &server)?;
     for (detail, args) in [
         (
             ": compaction after deleting half of the keys",

@@ -14,8 +14,10 @@ use super::{Figure, Protection, Scratch, Server, field, page, start_cluster};
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 
 /// The label and unit of each measurement.
-const FIGURES: [(&str, &str); 6] = [
+const FIGURES: [(&str, &str); 8] = [
+    (": capacity", "served/s"),
     (": p99 at capacity", "ms"),
+    (": at ten times the capacity", "served"),
     (": p99 at ten times the capacity", "ms"),
     (": highest memory", "MB"),
     (": elections", ""),
@@ -90,13 +92,15 @@ fn overload(
     let (latency, counts) = load("-for=4s")?;
     let capacity = field(&counts, "served")? / field(&counts, "seconds")?;
     let memory = leader.status_megabytes("VmHWM:")?;
-    let note = format!("undisturbed: {undisturbed:.1} ms; {capacity:.0} requests/s; {memory:.0} MB");
+    let note = format!("undisturbed: {undisturbed:.1} ms; {memory:.0} MB");
+    values.push((capacity, String::new()));
     values.push((latency, note));
 
     // Send at least one request per second, because the load tool treats a rate of 0 as an instruction to measure the
     // capacity again.
     let (latency, counts) = load(&format!("-rate={}", (10.0 * capacity).max(1.0)))?;
-    values.push((latency, counts.trim().to_owned()));
+    values.push((field(&counts, "served")?, counts.trim().to_owned()));
+    values.push((latency, String::new()));
     values.push((leader.status_megabytes("VmHWM:")?, String::new()));
 
     // Run a round of normal puts and discard the result, to give the member time to revoke leases and free memory.

@@ -328,6 +328,10 @@ func (o *overloader) handleControl(frame http2.Frame) error {
 			o.frame(http2.FramePing, http2.FlagPingAck, 0, frame.Data[:])
 		}
 	case *http2.RSTStreamFrame:
+		if frame.ErrCode == http2.ErrCodeCancel { // etcd does this when a call's deadline has passed.
+			o.end(frame.StreamID, "timed_out")
+			break
+		}
 		// The member may not have read the reset of an earlier stream yet, and then counts it as open.
 		if o.end(frame.StreamID, "refused") && frame.ErrCode != http2.ErrCodeRefusedStream {
 			return fmt.Errorf("the member has reset a stream: %v", frame.ErrCode)

@@ -125,7 +125,9 @@ pub fn measure(binary: &Path, peers: &Path, scale: &str, is_thorough: bool) -> R
     server.kill();
     let _ = writer.wait();
     let start = Instant::now();
-    let server = Server::start(binary, &dir.0, plain)?;
+    let peer_url = std::mem::take(&mut server.peer_url);
+    let mut server = Server::start(binary, &dir.0, plain)?;
+    server.peer_url = peer_url;
     figures.push(with_size(Figure::new(
         ": ready after SIGKILL",
         start.elapsed().as_secs_f64(),

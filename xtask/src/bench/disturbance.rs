@@ -169,13 +169,30 @@ pub(super) fn add_learner(
     let mut command = in_background(binary);
     command.arg("--initial-cluster-state=existing");
     let cluster = format!("default={},learner={peer}", leader.peer_url);
-    let learner = Server::spawn(command, dir, "learner", &peer, &cluster, Protection::default())?;
-    let read = ["get", "--consistency=s", "--rev", revision, "fill/"];
-    wait_for("the learner", || etcdctl(peers, &learner.url, &read).is_ok())?;
-    Ok(learner)
+    let mut learner = Server::spawn(command, dir, "learner", &peer, &cluster, Protection::default())?;
+    let read = [
+        "get",
+        "--consistency=s",
+        "--rev",
+        revision,
+        "fill/",
+        "--command-timeout=1s",
+    ];
+    let mut has_exited = false;
+    wait_for("the learner", || {
+        has_exited = !matches!(learner.child.try_wait(), Ok(None));
+        has_exited || etcdctl(peers, &learner.url, &read).is_ok()
+    })?;
+    match has_exited {
+        true => Err(format!(
+            "the learner has stopped: {}",
+            std::fs::read_to_string(&learner.log_path).unwrap_or_default()
+        )),
+        false => Ok(learner),
+    }
 }
 
-fn wait_for(subject: &str, is_done: impl Fn() -> bool) -> Result<(), String> {
+fn wait_for(subject: &str, mut is_done: impl FnMut() -> bool) -> Result<(), String> {
     for _ in 0..WORK_SECONDS_MAX {
         sleep(Duration::from_secs(1));
         if is_done() {

@@ -125,9 +125,10 @@ pub fn measure(binary: &Path, peers: &Path, scale: &str, is_thorough: bool) -> R
     server.kill();
     let _ = writer.wait();
     let start = Instant::now();
-    let peer_url = std::mem::take(&mut server.peer_url);
-    let mut server = Server::start(binary, &dir.0, plain)?;
-    server.peer_url = peer_url;
+    // A member that is added later has to find this one at its old peer URL.
+    let (peer, cluster) = (&server.peer_url, format!("default={}", server.peer_url));
+    let mut server = Server::spawn(Command::new(binary), &dir.0, "default", peer, &cluster, plain)?;
+    server.wait_until_ready()?;
     figures.push(with_size(Figure::new(
         ": ready after SIGKILL",
         start.elapsed().as_secs_f64(),

@@ -31,6 +31,7 @@ impl gocompat::log::Log for IsActive {
 }
 
 impl RaftHandler for IsActive {
+    fn down(&self, _: MemberId) {}
     fn count(&self, count: Count) {
         if let Count::Active(_, is_active) = count {
             self.0.store(is_active, SeqCst);

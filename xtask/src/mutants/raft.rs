@@ -53,11 +53,12 @@ pub const MUTANTS: &[Mutant] = &[
         "if !self.has_committed_in_term() {",
         "if false {",
     ),
-    mutant(
+    super::mutant(
         "any sender of a read completes the quorum",
         READ_INDEX,
         "self.reached(|peer| pair.contains(&peer.id).into()) == 1",
         "pair[0] != pair[1]",
+        "raft/tests safety::",
     ),
     mutant(
         "count an unapplied membership change as applied when another is proposed",

@@ -533,6 +533,7 @@ impl Cluster {
             988..=989 => self.split(),
             990..=992 => self.nodes.get_mut(&id).unwrap().raft().campaign(),
             993..=996 => self.report(),
+            997 => self.depose_unnoticed(),
             _ => self.stop_removed(),
         }
         if self.nodes[&id].raft.is_some() {
@@ -555,6 +556,28 @@ impl Cluster {
             }
         }
         self.history.saw("split");
+    }
+
+    /// Splits the network, and lets time pass only on the side that doesn't have the leader. If that side elects a
+    /// leader of its own, the other side doesn't notice. Every member then starts a read.
+    fn depose_unnoticed(&mut self) {
+        let up = self.up();
+        let Some(&leader) = up
+            .iter()
+            .find(|id| self.nodes[id].soft_state.role == Role::Leader)
+        else {
+            return;
+        };
+        self.cut.clear();
+        self.split();
+        for _ in 0..25 {
+            for id in up.iter().filter(|id| self.cut.contains(&(leader, **id))) {
+                self.nodes.get_mut(id).unwrap().raft().tick();
+            }
+            self.settle();
+        }
+        up.into_iter().for_each(|id| self.read(id));
+        self.settle();
     }
 
     fn propose(&mut self, id: MemberId) {
@@ -638,6 +661,11 @@ impl Cluster {
             self.nodes.get_mut(&id).unwrap().raft().tick();
         }
         self.report();
+        self.settle();
+    }
+
+    /// Runs everything that can happen without a tick.
+    fn settle(&mut self) {
         let mut busy = true;
         let mut turns = 0;
         while busy {

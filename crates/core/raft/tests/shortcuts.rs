@@ -1,4 +1,4 @@
-//! Tests which messages `Config::shortcuts` leaves out. `safety` checks that doing so is safe.
+//! Tests which messages `Config::shortcuts` leaves out. `safety` runs most of its members with the shortcuts.
 
 use raft::MessageKind::{AppendResponse, Heartbeat, ReadIndex};
 use raft::{ConfState, Entry, Message};
@@ -58,18 +58,32 @@ fn each_follower_acknowledges_a_write_once() {
 }
 
 #[test]
-fn a_lost_acknowledgement_is_repeated() {
-    let mut cluster = cluster(2);
-    cluster.node(1).raft().propose(vec!["a".into()]).unwrap();
-    while cluster.node(1).poll().is_some() {}
-    for append in std::mem::take(&mut cluster.node(1).outbox) {
-        let follower = cluster.node(append.to.0);
-        follower.raft().step(append).unwrap();
-        while follower.poll().is_some() || follower.persist() {}
-        follower.outbox.clear();
+fn an_acknowledgement_that_was_left_out_arrives_once_the_leader_depends_on_it() {
+    let mut cluster = cluster(3);
+    // Member 2 stores two entries, and its acknowledgements are lost. Member 3 only receives the first entry.
+    for (data, receivers) in [("a", &[2, 3][..]), ("b", &[2])] {
+        cluster.node(1).raft().propose(vec![data.into()]).unwrap();
+        while cluster.node(1).poll().is_some() || cluster.node(1).persist() {}
+        let appends = std::mem::take(&mut cluster.node(1).outbox);
+        for append in appends
+            .into_iter()
+            .filter(|append| receivers.contains(&append.to.0))
+        {
+            let follower = cluster.node(append.to.0);
+            follower.raft().step(append).unwrap();
+            while follower.poll().is_some() || follower.persist() {}
+        }
     }
+    cluster.node(2).outbox.clear();
+    // Member 3 commits the first entry and then fails. Member 2 doesn't answer the news of that commit.
+    for acknowledgement in std::mem::take(&mut cluster.node(3).outbox) {
+        cluster.node(1).raft().step(acknowledgement).unwrap();
+    }
+    cluster.node(3).raft = None;
+    cluster.settle();
+    let last = cluster.node(1).raft().last_index();
+    assert_eq!(cluster.node(2).raft().commit_index(), last - 1);
     cluster.node(1).raft().tick();
     cluster.settle();
-    let leader = cluster.node(1).raft();
-    assert_eq!(leader.commit_index(), leader.last_index());
+    assert_eq!(cluster.node(1).raft().commit_index(), last);
 }

@@ -158,12 +158,12 @@ impl Writer<'_> {
             }
         }
         let deleted = self.txn.delete_range(&delete.key, &delete.range_end);
-        for gone in deleted.iter().filter(|gone| gone.previous.leased) {
-            self.leases.detach(&gone.key);
+        for key in &deleted.leased {
+            self.leases.detach(key);
         }
         Ok(Op::DeleteRange {
             revision: self.txn.revision(),
-            deleted: deleted.len() as i64,
+            deleted: deleted.count as i64,
             prev_kvs,
         })
     }

@@ -326,7 +326,7 @@ fn change_at_random(rig: &mut Rig, model: &mut Model, rng: &mut fastrand::Rng) {
         if *is_put {
             let put = txn.put(key.as_bytes(), &vec![0; rng.usize(..300)], LeaseId::NONE);
             rows.push((put.revision, put.record.len() as u64, true));
-        } else if !txn.delete_range(key.as_bytes(), b"").is_empty() {
+        } else if txn.delete_range(key.as_bytes(), b"").count > 0 {
             rows.push((txn.revision(), key.len() as u64 + 2, false));
         }
     }

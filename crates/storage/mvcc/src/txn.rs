@@ -67,13 +67,14 @@ pub struct Put {
     pub record: Bytes,
 }
 
-/// A key that [`WriteTxn::delete_range`] has deleted.
-#[derive(Clone, Debug)]
+/// The result of [`WriteTxn::delete_range`]. It doesn't list every key, because all other writes would have to wait
+/// while that list is built.
+#[derive(Clone, Debug, Default)]
 pub struct Deleted {
-    /// The key.
-    pub key: Bytes,
-    /// The previous state of the key.
-    pub previous: KeyInfo,
+    /// The number of deleted keys.
+    pub count: usize,
+    /// The deleted keys that were attached to a lease, in ascending order.
+    pub leased: Vec<Bytes>,
 }
 
 impl<'a> WriteTxn<'a> {
@@ -142,7 +143,7 @@ impl<'a> WriteTxn<'a> {
 
     /// Deletes all keys of a range in ascending order. [`RangeOptions::range_end`] defines the range. Needs no file
     /// access.
-    pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> Vec<Deleted> {
+    pub fn delete_range(&mut self, key: &[u8], range_end: &[u8]) -> Deleted {
         self.counts.deletes += 1;
         let main = self.begin + 1;
         let Store {
@@ -153,9 +154,12 @@ impl<'a> WriteTxn<'a> {
             pending,
             ..
         } = &mut *self.store;
-        let mut deleted = Vec::new();
-        index.delete_range(KeyRange::new(key, range_end), |key, previous| {
-            let rev = Rev::new(main, (self.changes + deleted.len()) as i64);
+        let (range, mut deleted) = (KeyRange::new(key, range_end), Deleted::default());
+        if !range_end.is_empty() {
+            events.reserve(index.count(range, Revision::MAX) as usize);
+        }
+        index.delete_range(range, |key, previous| {
+            let rev = Rev::new(main, (self.changes + deleted.count) as i64);
             // A deletion needs two encodings: the stored tombstone has only the key, and the watch event has the key
             // followed by the mod revision. The tombstone is a prefix of the event's encoding, so they share one buffer.
             let arena = reserve(arena, key.len() + 2 * (1 + encoded_len_varint(u64::MAX)));
@@ -165,15 +169,17 @@ impl<'a> WriteTxn<'a> {
             let event_kv = arena.split().freeze();
             let record = event_kv.slice(..stored_len);
             pending.bytes += stored_len;
-            let key = record.slice(stored_len - key.len()..);
+            if previous.leased {
+                deleted.leased.push(record.slice(stored_len - key.len()..));
+            }
             recent.push(RevKey { rev, tombstone: true }, record);
             let before = Previous::of(Some(previous), rev);
             events.push(Event::new(rev, EventKind::Delete, event_kv, false, before));
-            deleted.push(Deleted { key, previous });
+            deleted.count += 1;
             index_rev(rev)
         });
-        pending.ops += deleted.len();
-        self.changes += deleted.len();
+        pending.ops += deleted.count;
+        self.changes += deleted.count;
         deleted
     }
 

@@ -163,17 +163,9 @@ impl Run {
                 }
                 let expected = self.model.keys(&key, &end, main);
                 let deleted = txn.delete_range(&key, &end);
-                let keys: Vec<_> = deleted
-                    .iter()
-                    .map(|deleted| (deleted.key.clone(), deleted.previous.version))
-                    .collect();
-                assert_eq!(
-                    keys,
-                    expected
-                        .iter()
-                        .map(|kv| (kv.key.clone(), kv.version))
-                        .collect::<Vec<_>>()
-                );
+                let leased = expected.iter().filter(|kv| kv.lease != 0);
+                assert_eq!(deleted.count, expected.len());
+                assert!(deleted.leased.iter().eq(leased.map(|kv| &kv.key)));
                 for kv in expected {
                     self.model.delete(Rev::new(main, sub), &kv.key);
                     touched.push(kv.key.to_vec());

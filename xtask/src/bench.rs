@@ -248,7 +248,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         } else if let Some(work) = name.strip_prefix("put-during-") {
             binaries.map(|binary| disturbance::measure(binary, &peers, work))
         } else if name == large_store::NAME {
-            binaries.map(|binary| large_store::measure(binary, &peers, &options.scale, false))
+            binaries.map(|binary| large_store::measure(binary, &peers, &options.scale))
         } else if name == traffic::NAME {
             binaries.map(|binary| traffic::measure(binary, &tool, *members))
         } else if name == failover::NAME {
@@ -265,7 +265,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
                 theirs.detail,
                 theirs.shown(),
                 own.shown(),
-                match own.is_count() {
+                match own.more_is_better {
                     true => own.value / theirs.value,
                     false => theirs.value / own.value,
                 },
@@ -298,6 +298,8 @@ struct Figure {
     value: f64,
     unit: &'static str,
     note: String,
+    /// Set for work that was done. All other figures are costs.
+    more_is_better: bool,
 }
 
 impl Figure {
@@ -307,12 +309,8 @@ impl Figure {
             value,
             unit,
             note: String::new(),
+            more_is_better: false,
         }
-    }
-
-    /// Whether the figure counts work that was done, so that more is better. All other figures are costs.
-    fn is_count(&self) -> bool {
-        self.unit.starts_with("served")
     }
 
     fn shown(&self) -> String {

@@ -1,7 +1,7 @@
 //! Follows a large store through its life: it is filled, overwritten, killed under load, half deleted, compacted and
 //! defragmented. At scale 1, it has 4 million keys of 1 KiB.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -14,47 +14,32 @@ pub const GROWTH: &str = "large-store-growth";
 const KEYS: f64 = 4e6;
 const KEYS_PER_DELETION: usize = 100_000;
 
-/// Measures Mainstay alone, including the steps that copy the whole store. Those need twice its size on the disk.
-pub fn growth(binary: &Path, peers: &Path, scale: &str) -> Result<(), String> {
-    println!("| work | Mainstay | note |\n|---|---:|---|");
-    for figure in measure(binary, peers, scale, true)? {
-        let work = figure.detail.trim_start_matches(": ");
-        println!("| {work} | {} | {} |", figure.shown(), figure.note);
-    }
-    Ok(())
+/// Measures the steps that we compare with etcd.
+pub fn measure(binary: &Path, peers: &Path, scale: &str) -> Result<Vec<Figure>, String> {
+    let store = Store::new(binary, peers, scale)?;
+    let (server, mut figures) = store.fill_and_restart()?;
+    figures.extend(store.shrink(&server)?);
+    Ok(figures)
 }
 
-/// Takes a backup and adds a member while a client keeps writing.
-fn copy(binary: &Path, peers: &Path, server: &Server, dir: &Path) -> Result<Vec<Figure>, String> {
-    let copies = dir.join("copies");
-    let timed = |detail, work: &dyn Fn() -> Result<(), String>| {
-        std::fs::create_dir(&copies).map_err(|error| error.to_string())?;
-        let start = Instant::now();
-        let latencies = puts_during(Command::new(peers.join("tool")), &server.url, work)?;
-        let figure = Figure {
-            note: format!("slowest put: {:.0} ms", field(&latencies, "max_us")? / 1000.0),
-            ..Figure::new(detail, start.elapsed().as_secs_f64(), "s")
-        };
-        std::fs::remove_dir_all(&copies).map_err(|error| error.to_string())?;
-        Ok::<_, String>(figure)
+/// Measures Mainstay alone, including the steps that copy the whole store. Those need twice its size on the disk. A run
+/// can take an hour, so the results are printed after each step.
+pub fn growth(binary: &Path, peers: &Path, scale: &str) -> Result<(), String> {
+    let print = |figures: Vec<Figure>| {
+        for figure in figures {
+            let work = figure.detail.trim_start_matches(": ");
+            println!("| {work} | {} | {} |", figure.shown(), figure.note);
+        }
     };
-    let backup = timed(": backup", &|| {
-        let mut command = Command::new(binary);
-        command.args([
-            "backup",
-            "now",
-            "--command-timeout=1h",
-            "--endpoints",
-            &server.url,
-        ]);
-        output(command.arg(format!("--backup-target=file://{}", copies.display()))).map(drop)
-    })?;
-    let join = timed(": a new member catches up", &|| {
-        let learner = add_learner(binary, peers, server, &copies, &revision(peers, server)?)?;
-        let id = member_id(peers, &learner)?;
-        etcdctl(peers, &server.url, &["member", "remove", &id])
-    })?;
-    Ok(vec![backup, join])
+    println!("| work | Mainstay | note |\n|---|---:|---|");
+    let store = Store::new(binary, peers, scale)?;
+    let (server, figures) = store.fill_and_restart()?;
+    print(figures);
+    print(vec![store.read(&server)?]);
+    print(vec![store.back_up(&server)?]);
+    print(vec![store.add_member(&server)?]);
+    print(store.shrink(&server)?);
+    Ok(())
 }
 
 /// Returns a field of the response header that `server` sends, as text.
@@ -85,98 +70,163 @@ fn member_id(peers: &Path, server: &Server) -> Result<String, String> {
     Ok(format!("{:x}", id.map_err(|error| error.to_string())?))
 }
 
-pub fn measure(binary: &Path, peers: &Path, scale: &str, is_thorough: bool) -> Result<Vec<Figure>, String> {
-    let keys = KEYS
-        * scale
+/// The directory of one store, and the programs that work on it.
+struct Store<'a> {
+    binary: &'a Path,
+    peers: &'a Path,
+    scale: &'a str,
+    keys: usize,
+    dir: Scratch,
+}
+
+impl<'a> Store<'a> {
+    fn new(binary: &'a Path, peers: &'a Path, scale: &'a str) -> Result<Store<'a>, String> {
+        let factor = scale
             .parse::<f64>()
             .map_err(|error| format!("--scale: {error}"))?;
-    let (dir, tool, plain) = (Scratch::new()?, peers.join("tool"), Protection::default());
-    let mut server = Server::start(binary, &dir.0, plain)?;
-    let run = |server: &Server, scenario| load(std::slice::from_ref(server), &tool, scenario, scale, plain);
-    let with_size = |figure| {
-        let note = format!("data file: {:.0} MB", file_megabytes(&dir.0)?);
-        Ok::<_, String>(Figure { note, ..figure })
-    };
-    run(&server, "fill-large")?;
-    let puts = run(&server, "put-large-64")?;
-    let mut figures = vec![
-        Figure::new(
-            ": CPU time per put, 64 clients",
-            field(&puts, "cpu_us_per_op")?,
-            "µs",
-        ),
-        Figure::new(": memory", server.anonymous_megabytes()?, "MB"),
-    ];
-
-    let mut writer = Command::new(&tool)
-        .args([
-            "bench",
-            "-scenario",
-            "put-large-64",
-            "-scale",
+        Ok(Store {
+            binary,
+            peers,
             scale,
-            "-endpoint",
-            &server.url,
-        ])
-        .spawn()
-        .map_err(|error| format!("{}: {error}", tool.display()))?;
-    std::thread::sleep(Duration::from_secs(1));
-    let _ = writer.kill();
-    server.kill();
-    let _ = writer.wait();
-    let start = Instant::now();
-    // A member that is added later has to find this one at its old peer URL.
-    let (peer, cluster) = (&server.peer_url, format!("default={}", server.peer_url));
-    let mut server = Server::spawn(Command::new(binary), &dir.0, "default", peer, &cluster, plain)?;
-    server.wait_until_ready()?;
-    figures.push(with_size(Figure::new(
-        ": ready after SIGKILL",
-        start.elapsed().as_secs_f64(),
-        "s",
-    ))?);
-    // Give the member time for the checks that it does in the background.
-    std::thread::sleep(SETTLING_TIME.mul_f64(keys / 1e6));
-    if is_thorough {
-        let gets = run(&server, "get-large-64")?;
-        figures.push(Figure {
-            note: format!("{:.0}/s", field(&gets, "ops")? / field(&gets, "seconds")?),
-            ..Figure::new(
-                ": p99 of gets of random keys, 64 clients",
-                field(&gets, "p99_us")? / 1000.0,
-                "ms",
-            )
-        });
-        figures.extend(copy(binary, peers, &server, &dir.0)?);
+            keys: (KEYS * factor) as usize,
+            dir: Scratch::new()?,
+        })
     }
 
-    let ctl = |args: &[&str]| etcdctl(peers, &server.url, args);
-    let key = |number: usize| format!("fill/{number:08}");
-    let latencies = puts_during(Command::new(&tool), &server.url, || {
-        let mut starts = (0..keys as usize).step_by(2 * KEYS_PER_DELETION);
-        starts.try_for_each(|start| ctl(&["del", "--range", &key(start), &key(start + KEYS_PER_DELETION)]))
-    })?;
-    let slowest = field(&latencies, "max_us")? / 1000.0;
-    figures.push(Figure::new(
-        ": slowest put while deleting 100,000 keys at a time",
-        slowest,
-        "ms",
-    ));
+    fn tool(&self) -> PathBuf {
+        self.peers.join("tool")
+    }
 
-    let revision = revision(peers, &server)?;
-    for (detail, args) in [
-        (
-            ": compaction after deleting half of the keys",
-            &["compact", "--physical", &revision][..],
-        ),
-        (": defragmentation after that", &["defrag"]),
-    ] {
+    fn run(&self, server: &Server, scenario: &str) -> Result<String, String> {
+        load(
+            std::slice::from_ref(server),
+            &self.tool(),
+            scenario,
+            self.scale,
+            Protection::default(),
+        )
+    }
+
+    /// The time since `start`, with the present size of the data file as its note.
+    fn duration(&self, detail: &'static str, start: Instant) -> Result<Figure, String> {
+        Ok(Figure {
+            note: format!("data file: {:.0} MB", file_megabytes(&self.dir.0)?),
+            ..Figure::new(detail, start.elapsed().as_secs_f64(), "s")
+        })
+    }
+
+    fn fill_and_restart(&self) -> Result<(Server, Vec<Figure>), String> {
+        let plain = Protection::default();
+        let mut server = Server::start(self.binary, &self.dir.0, plain)?;
+        self.run(&server, "fill-large")?;
+        let cpu = field(&self.run(&server, "put-large-64")?, "cpu_us_per_op")?;
+        let mut figures = vec![
+            Figure::new(": CPU time per put, 64 clients", cpu, "µs"),
+            Figure::new(": memory", server.anonymous_megabytes()?, "MB"),
+        ];
+
+        let mut writer = Command::new(self.tool())
+            .args(["bench", "-scenario", "put-large-64"])
+            .args(["-scale", self.scale, "-endpoint", &server.url])
+            .spawn()
+            .map_err(|error| format!("{}: {error}", self.tool().display()))?;
+        std::thread::sleep(Duration::from_secs(1));
+        let _ = writer.kill();
+        server.kill();
+        let _ = writer.wait();
         let start = Instant::now();
-        ctl(args)?;
-        figures.push(with_size(Figure::new(
-            detail,
-            start.elapsed().as_secs_f64(),
-            "s",
-        ))?);
+        // A member that is added later has to find this one at its old peer URL.
+        let (peer, cluster) = (&server.peer_url, format!("default={}", server.peer_url));
+        let mut server = Server::spawn(
+            Command::new(self.binary),
+            &self.dir.0,
+            "default",
+            peer,
+            &cluster,
+            plain,
+        )?;
+        server.wait_until_ready()?;
+        figures.push(self.duration(": ready after SIGKILL", start)?);
+        // Give the member time for the checks that it does in the background.
+        std::thread::sleep(SETTLING_TIME.mul_f64(self.keys as f64 / 1e6));
+        Ok((server, figures))
     }
-    Ok(figures)
+
+    fn read(&self, server: &Server) -> Result<Figure, String> {
+        let gets = self.run(server, "get-large-64")?;
+        let p99 = field(&gets, "p99_us")? / 1000.0;
+        Ok(Figure {
+            note: format!("{:.0}/s", field(&gets, "ops")? / field(&gets, "seconds")?),
+            ..Figure::new(": p99 of gets of random keys, 64 clients", p99, "ms")
+        })
+    }
+
+    /// Times `work` while a client keeps writing. The work gets an empty directory, which is removed afterwards.
+    fn copy(
+        &self,
+        detail: &'static str,
+        server: &Server,
+        work: impl Fn(&Path) -> Result<(), String>,
+    ) -> Result<Figure, String> {
+        let copy = self.dir.0.join("copy");
+        std::fs::create_dir(&copy).map_err(|error| error.to_string())?;
+        let start = Instant::now();
+        let latencies = puts_during(Command::new(self.tool()), &server.url, || work(&copy))?;
+        let figure = Figure {
+            note: format!("slowest put: {:.0} ms", field(&latencies, "max_us")? / 1000.0),
+            ..Figure::new(detail, start.elapsed().as_secs_f64(), "s")
+        };
+        std::fs::remove_dir_all(&copy).map_err(|error| error.to_string())?;
+        Ok(figure)
+    }
+
+    fn back_up(&self, server: &Server) -> Result<Figure, String> {
+        self.copy(": backup", server, |copy| {
+            let mut command = Command::new(self.binary);
+            command.args(["backup", "now", "--command-timeout=1h"]);
+            command.args(["--endpoints", &server.url]);
+            output(command.arg(format!("--backup-target=file://{}", copy.display()))).map(drop)
+        })
+    }
+
+    fn add_member(&self, server: &Server) -> Result<Figure, String> {
+        let peers = self.peers;
+        self.copy(": a new member catches up", server, |copy| {
+            let learner = add_learner(self.binary, peers, server, copy, &revision(peers, server)?)?;
+            etcdctl(
+                peers,
+                &server.url,
+                &["member", "remove", &member_id(peers, &learner)?],
+            )
+        })
+    }
+
+    /// Deletes half of the keys, and then compacts and defragments the store.
+    fn shrink(&self, server: &Server) -> Result<Vec<Figure>, String> {
+        let ctl = |args: &[&str]| etcdctl(self.peers, &server.url, args);
+        let key = |number: usize| format!("fill/{number:08}");
+        let latencies = puts_during(Command::new(self.tool()), &server.url, || {
+            let mut starts = (0..self.keys).step_by(2 * KEYS_PER_DELETION);
+            starts
+                .try_for_each(|start| ctl(&["del", "--range", &key(start), &key(start + KEYS_PER_DELETION)]))
+        })?;
+        let slowest = field(&latencies, "max_us")? / 1000.0;
+        let deletion = Figure::new(
+            ": slowest put while deleting 100,000 keys at a time",
+            slowest,
+            "ms",
+        );
+
+        let timed = |detail, args: &[&str]| {
+            let start = Instant::now();
+            ctl(args)?;
+            self.duration(detail, start)
+        };
+        let compact = ["compact", "--physical", &revision(self.peers, server)?];
+        Ok(vec![
+            deletion,
+            timed(": compaction after deleting half of the keys", &compact)?,
+            timed(": defragmentation after that", &["defrag"])?,
+        ])
+    }
 }

@@ -13,16 +13,16 @@ use super::{Figure, Protection, Scratch, Server, field, page, start_cluster};
 /// The memory limit for each member, so that a runaway member exits before it takes the machine down.
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 
-/// The label and unit of each measurement.
-const FIGURES: [(&str, &str); 8] = [
-    (": capacity", "served/s"),
-    (": p99 at capacity", "ms"),
-    (": at ten times the capacity", "served"),
-    (": p99 at ten times the capacity", "ms"),
-    (": highest memory", "MB"),
-    (": elections", ""),
-    (": p99 afterwards", "ms"),
-    (": memory afterwards", "MB"),
+/// The label and unit of each measurement, and whether more is better.
+const FIGURES: [(&str, &str, bool); 8] = [
+    (": capacity", "served/s", true),
+    (": p99 at capacity", "ms", false),
+    (": at ten times the capacity", "served", true),
+    (": p99 at ten times the capacity", "ms", false),
+    (": highest memory", "MB", false),
+    (": elections", "", false),
+    (": p99 afterwards", "ms", false),
+    (": memory afterwards", "MB", false),
 ];
 
 /// Returns the [`FIGURES`]. If a member exits, the remaining values are NaN.
@@ -59,7 +59,8 @@ pub fn measure(binary: &Path, tool: &Path, kind: &str, members: usize) -> Result
         }
     }
     values.resize(FIGURES.len(), (f64::NAN, "a member has exited".to_owned()));
-    let figure = |((detail, unit), (value, note))| Figure {
+    let figure = |((detail, unit, more_is_better), (value, note))| Figure {
+        more_is_better,
         note,
         ..Figure::new(detail, value, unit)
     };

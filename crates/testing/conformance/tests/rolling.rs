@@ -136,3 +136,35 @@ fn clients_do_not_notice_replaced_members_of_etcds_next_release() {
     let (etcd, ours) = (Program::Etcd("3.8"), Program::Mainstay("3.7"));
     roll_with_each_signal(&harness, [etcd, etcd, ours], &there_and_back(2, etcd, ours));
 }
+
+/// Our followers campaign early when their leader dies, and our leaders take shortcuts for reads. etcd's members do
+/// neither, and must not be disturbed by either.
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_mixed_cluster_survives_the_death_of_each_kind_of_leader() {
+    let harness = Harness::find();
+    let (etcd, ours) = (Program::Etcd("3.7"), Program::Mainstay("3.7"));
+    for programs in [[etcd, ours, ours], [etcd, etcd, ours]] {
+        let mut cluster = Cluster::start(&harness, "mixed-failover", &programs, &[]);
+        let endpoints: Vec<String> = cluster.members.iter().map(|member| member.endpoint()).collect();
+        let mut client = CheckingClient::start(&harness, "endurance", &endpoints, &[]);
+        for leader in [0, 2] {
+            cluster.make_leader(leader);
+            client.wait(LED);
+            cluster.stop(leader, Stop::Kill);
+            let (writer, reader) = ((leader + 1) % 3, (leader + 2) % 3);
+            let value = format!("without-{leader}");
+            cluster.ctl_until_success(writer, &["put", "survivor", &value]);
+            assert!(
+                cluster
+                    .ctl_until_success(reader, &["get", "survivor"])
+                    .contains(&value)
+            );
+            cluster.spawn(leader, &[]);
+            cluster.wait(leader);
+            client.check();
+        }
+        client.end();
+        cluster.end();
+    }
+}

@@ -114,6 +114,42 @@ fn the_releases_of_kubeadm_and_mainstay_take_turns_on_one_directory() {
     check("swap-3.6.5", &alternate("3.6.5"));
 }
 
+/// Leaves the member stopped, with an index checkpoint and keys that begin with `over/`.
+fn write_until_checkpoint(harness: &Harness, member: &Member) {
+    let server = member.start(harness, Program::Mainstay("3.7"), &[]);
+    let writes = ["-clients=4", "-keys=100", "-size=100000", "-writes=800"];
+    harness.tool(&[&["overwrite", "-endpoint", &member.endpoint()], &writes[..]].concat());
+    conformance::eventually("a checkpoint", || {
+        server.log().contains("saved an index checkpoint").then_some(())
+    });
+    server.stop(Stop::Term);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn every_tool_knows_of_damage_that_only_the_checkpoint_revealed() {
+    let (harness, member) = (Harness::find(), Member::new("checkpoint-damage"));
+    write_until_checkpoint(&harness, &member);
+    let mut file = std::fs::read(member.db()).expect("the data file");
+    for at in 0..file.len() - 5 {
+        if file[at] == b'o' && file[at..].starts_with(b"over/") {
+            file[at] = b'O';
+        }
+    }
+    std::fs::write(member.db(), file).expect("written");
+    for expected in ["key has changed", "an earlier run found a damaged row"] {
+        let mut server = member.spawn(&harness, Program::Mainstay("3.7"), &[]);
+        assert!(!server.wait().success());
+        assert!(server.log().contains(expected), "{}", server.log());
+    }
+    let dir = member.data().display().to_string();
+    let recover = ["recover", "--plan", "--no-backup", "--", "--data-dir", &dir];
+    for args in [&["utl", "check", &dir][..], &recover] {
+        let (is_fine, text) = conformance::run(&harness.mainstay, args);
+        assert!(!is_fine && text.contains("a damaged row"), "{args:?}: {text}");
+    }
+}
+
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcd_ignores_an_index_checkpoint_and_voids_it() {
@@ -121,13 +157,7 @@ fn etcd_ignores_an_index_checkpoint_and_voids_it() {
     let harness = Harness::find();
     let member = Member::new("swap-checkpoint");
     let (etcd, ours) = (Program::Etcd("3.7"), Program::Mainstay("3.7"));
-    let server = member.start(&harness, ours, &[]);
-    let writes = ["-clients=4", "-keys=100", "-size=100000", "-writes=800"];
-    harness.tool(&[&["overwrite", "-endpoint", &member.endpoint()], &writes[..]].concat());
-    conformance::eventually("a checkpoint", || {
-        server.log().contains("saved an index checkpoint").then_some(())
-    });
-    server.stop(Stop::Term);
+    write_until_checkpoint(&harness, &member);
     let server = member.start(&harness, ours, &[]);
     assert!(server.log().contains(LOADED));
     let before = member.state(&harness, &[]);

@@ -175,7 +175,7 @@ impl Front<'_> {
             .unwrap();
         self.frontend
             .stream_message(token, request.encode_to_vec().into(), now);
-        // The server also runs a round now, which finds the views that were queued before the watcher existed.
+        // Like the server, wake the thread after a stream message, so that it takes the views that are already queued.
         self.driver.fronts[self.number].notify();
         let mut revision = 0;
         while revision < LAST_REVISION {

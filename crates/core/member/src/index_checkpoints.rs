@@ -46,15 +46,14 @@ fn path(config: &Config, number: u32) -> PathBuf {
 
 /// Records that `db` contradicts its checkpoint. See [`mvcc::damage_marker`].
 pub(crate) fn mark_damaged(disk: &dyn Disk, config: &Config, db: &bbolt::Db) -> io::Result<()> {
-    let marker = mvcc::damage_marker(db).ok_or(io::ErrorKind::NotFound)?;
-    let path = config.data_dir.join(marker);
+    let path = mvcc::damage_marker(&config.data_dir, db).ok_or(io::ErrorKind::NotFound)?;
     disk.open(&path, Open::WriteOrCreate)?;
     disk::sync_parent(disk, &path)
 }
 
 /// Refuses a data file in which an earlier run has found damage.
 pub(crate) fn refuse_damaged(disk: &dyn Disk, config: &Config, db: &bbolt::Db) -> Result<(), Error> {
-    match mvcc::damage_marker(db).map(|marker| config.data_dir.join(marker)) {
+    match mvcc::damage_marker(&config.data_dir, db) {
         Some(path) if matches!(disk.metadata(&path), Ok(Some(_))) => Err(Error::damaged(
             &config.db_path(),
             format!(

@@ -1,8 +1,8 @@
 //! Tells other threads which changes a front thread is waiting for, so that they don't wake it for the others.
 //!
-//! Every front thread with a watcher receives every batch of events. Under a light load, waking all of them for each
-//! write would cost more than the write itself. An [`Interest`] only decides *when* the thread looks at a batch, so a
-//! mistake here can delay an event but never lose one.
+//! Every front thread with a watcher receives every batch of events. Under a light load, that would wake all of them for
+//! each write. The filter of watched prefixes only decides *when* a thread looks at a batch, so a mistake in it can delay
+//! an event but never lose one.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst, fence};
 
@@ -14,15 +14,40 @@ const BUCKETS: usize = 1024;
 /// A larger batch means that the member is busy. It then isn't worth examining, since the thread is probably awake.
 const EVENTS_MAX: usize = 16;
 
-/// A counting filter of the key prefixes that one front thread watches. It has false positives, but no false negatives.
+/// A flag with which a front thread asks for new views, without missing one that is published at the same moment.
+///
+/// The front thread sets the flag and then loads the current view. The apply stage publishes a view and then tests the
+/// flag. The two fences ensure that at least one of them sees the other's store.
+#[derive(Debug, Default)]
+pub(crate) struct Subscription(AtomicBool);
+
+impl Subscription {
+    /// Only the front thread may call this.
+    pub(crate) fn set(&self, is_set: bool) {
+        if self.0.load(SeqCst) != is_set {
+            self.0.store(is_set, SeqCst);
+            fence(SeqCst);
+        }
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        fence(SeqCst);
+        self.0.load(SeqCst)
+    }
+}
+
+/// What one front thread is waiting for. The watched prefixes are kept in a counting filter, which has false positives
+/// but no false negatives.
 #[derive(Debug)]
 pub(crate) struct Interest {
+    /// Set while the thread has watchers or waiting reads, and so needs to be sent each new view.
+    pub(crate) views: Subscription,
     /// The number of prefixes of each length.
     lengths: [AtomicU32; PREFIX_BYTES_MAX + 1],
     /// The number of prefixes with each hash.
     buckets: [AtomicU32; BUCKETS],
     /// Set while a read waits for an index to be applied, which any batch may do.
-    is_reading: AtomicBool,
+    pub(crate) reads: Subscription,
 }
 
 impl Default for Interest {
@@ -30,7 +55,8 @@ impl Default for Interest {
         Interest {
             lengths: [const { AtomicU32::new(0) }; _],
             buckets: [const { AtomicU32::new(0) }; _],
-            is_reading: AtomicBool::new(false),
+            views: Subscription::default(),
+            reads: Subscription::default(),
         }
     }
 }
@@ -50,17 +76,9 @@ impl Interest {
         }
     }
 
-    /// Call this before loading the current view, for the same reason as `Shared::want_views`.
-    pub(crate) fn set_reading(&self, is_reading: bool) {
-        if self.is_reading.load(SeqCst) != is_reading {
-            self.is_reading.store(is_reading, SeqCst);
-            fence(SeqCst);
-        }
-    }
-
     /// Whether a read or a watcher may be waiting for this batch.
     pub(crate) fn includes(&self, batch: &EventBatch) -> bool {
-        self.is_reading.load(SeqCst)
+        self.reads.is_set()
             || batch.events.len() > EVENTS_MAX
             || batch.events.iter().any(|event| self.covers(event.key()))
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -116,7 +116,6 @@ pub struct Shared {
     ready: AtomicBool,
     readable: AtomicBool,
     serves_before_ready: AtomicBool,
-    wants_views: Vec<AtomicBool>,
     /// One for each front thread.
     pub(crate) interests: Vec<Arc<Interest>>,
     active: ArcSwap<BTreeMap<MemberId, Instant>>,
@@ -201,7 +200,6 @@ impl Shared {
             serves_before_ready: AtomicBool::new(false),
             active: ArcSwap::default(),
             replica_support: Mutex::default(),
-            wants_views: (0..fronts).map(|_| AtomicBool::new(false)).collect(),
             interests: (0..fronts).map(|_| Arc::default()).collect(),
         }
     }
@@ -359,19 +357,13 @@ impl Shared {
     /// To avoid missing a view, call this before loading the current view. Then either the load returns the new view or
     /// the apply stage sees the flag.
     pub fn want_views(&self, front: usize, wanted: bool) {
-        if let Some(flag) = self.wants_views.get(front) {
-            flag.store(wanted, Ordering::SeqCst);
-            // Keep the caller's next load of the current view from being reordered before the store above. Pairs with
-            // the fence in `wants_views`.
-            fence(Ordering::SeqCst);
+        if let Some(interest) = self.interests.get(front) {
+            interest.views.set(wanted);
         }
     }
 
     pub(crate) fn wants_views(&self, front: usize) -> bool {
-        // Keep the load below from being reordered before the caller's publication of the new view. Pairs with the
-        // fence in `want_views`.
-        fence(Ordering::SeqCst);
-        self.wants_views[front].load(Ordering::SeqCst)
+        self.interests[front].views.is_set()
     }
 
     /// Whether a client of this front thread may be waiting for `batch`. If not, the thread needn't be woken for it, as

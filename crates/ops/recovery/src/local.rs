@@ -334,7 +334,7 @@ impl Local {
 }
 
 fn is_marked_as_damaged(dirs: &Directories, db: &Db) -> Result<bool, Error> {
-    mvcc::damage_marker(db).map_or(Ok(false), |marker| dirs.exists(&dirs.data.join(marker)))
+    mvcc::damage_marker(&dirs.data, db).map_or(Ok(false), |marker| dirs.exists(&marker))
 }
 
 fn last_request_id<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit: LogIndex) -> Option<u64> {

@@ -14,6 +14,7 @@
 //! docs/decisions/index-checkpoints.md.
 
 use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 
 use bbolt::{Snapshot, Wait};
 use bytes::Bytes;
@@ -66,14 +67,14 @@ pub enum CheckpointError {
     Store(#[from] Error),
 }
 
-/// Returns the path, relative to the member's data directory, of the empty file that says that `db` has failed the
-/// comparison with its checkpoint. Every program that judges a data file has to look for that marker, because a scan of
-/// the file alone would accept a row whose key has changed.
+/// Returns the path of the empty file that says that `db`, the data file in `data_dir`, has failed the comparison with
+/// its checkpoint. Every program that judges a data file has to look for that marker, because a scan of the file alone
+/// would accept a row whose key has changed. Returns `None` if `db` names no checkpoint.
 ///
 /// The name contains the file's stamp, so it doesn't apply to a data file from another member or from a backup.
-pub fn damage_marker(db: &bbolt::Db) -> Option<String> {
-    db.stamp()
-        .map(|stamp| format!("member/index/{stamp:016x}.damaged"))
+pub fn damage_marker(data_dir: &Path, db: &bbolt::Db) -> Option<PathBuf> {
+    let stamp = db.stamp()?;
+    Some(data_dir.join(format!("member/index/{stamp:016x}.damaged")))
 }
 
 /// Writes a checkpoint of `view` by passing its blocks to `out`, and returns its checksum. May wait for the disk,

@@ -80,6 +80,7 @@ pub use compaction::{CompactionDone, CompactionNext, CompactionScan};
 pub use error::Error;
 pub use events::{Event, EventBatch, EventKind, History, HistoryLimits};
 pub use hash::{FileStatus, Hash, HashKv, KeyValueHash, hash_kv_of_file, status_of_file};
+pub use index::common_len;
 pub use index::{KeyIndex, KeyInfo};
 pub use range::{RangeOptions, RangeResult, SortOrder, SortTarget, covers};
 pub use reader::Reader;

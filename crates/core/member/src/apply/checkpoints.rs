@@ -79,7 +79,7 @@ impl ApplyStage {
             return self.verify_rows(from, loaded.revision, router);
         }
         let store = self.replica.machine.store();
-        // Accepting writes matters more than a quick restart, so a full disk gets the space back.
+        // Accepting writes matters more than a quick restart, so we delete the checkpoint when the disk is full.
         if self.commits.is_full() && state.discard(store) {
             state.retry_at = Some(self.now + RETRY_AFTER);
         }
@@ -120,12 +120,21 @@ impl ApplyStage {
         let (view, db) = (self.views.load(), self.replica.machine.store().db().clone());
         self.checkpoint_job(router, move |disk, config, log| {
             let verified = mvcc::verify_rows(&view, from, until);
-            // The next start should find the problem before it serves any client.
+            // Any error stops the member. We also want the next start to fail before it serves a client.
             match &verified {
                 Ok(_) => {}
-                // The checkpoint stays, so without the marker, the next run would still find the damage later.
-                Err(mvcc::Error::Corrupt { .. }) => drop(files::mark_damaged(disk, config, &db)),
-                // A page that can't be read also fails a full scan, unless the error was temporary.
+                // A full scan might accept this row, so we leave a marker. If that fails, the next run loads the same
+                // checkpoint and finds the damage in the background again.
+                Err(mvcc::Error::Corrupt { .. }) => {
+                    if let Err(error) = files::mark_damaged(disk, config, &db) {
+                        log.log(
+                            LogLine::warn("failed to mark the data file as damaged")
+                                .with("error", error.to_string()),
+                        );
+                    }
+                }
+                // Removing the checkpoint forces a full scan, which reads the same page and fails unless the error was
+                // temporary.
                 Err(_) => files::sweep(disk, config, None, log),
             }
             CheckpointDone::Verified(verified)

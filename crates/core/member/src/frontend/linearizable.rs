@@ -301,7 +301,7 @@ impl Frontend {
         // Usually the index has been applied already, and then there is no need to involve the apply stage.
         self.serve_applied(&self.views.load());
         if self.reads.wait_for_index() {
-            self.shared.interests[self.config.slot].set_reading(true);
+            self.shared.interests[self.config.slot].reads.set(true);
             self.want_views();
             self.serve_applied(&self.views.load());
         }

@@ -654,7 +654,9 @@ impl Frontend {
         let output = self.outputs.pop_front();
         if output.is_none() {
             self.hub.count(&self.shared.front_counters[self.config.slot]);
-            self.shared.interests[self.config.slot].set_reading(self.reads.wait_for_index());
+            self.shared.interests[self.config.slot]
+                .reads
+                .set(self.reads.wait_for_index());
         }
         if output.is_none() && self.views_wanted && !self.needs_views() {
             self.views_wanted = false;

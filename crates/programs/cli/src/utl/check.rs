@@ -288,7 +288,7 @@ fn examine(dir: &str, files: &Files) -> Result<Report, Failure> {
     check_snapshot_files(files, &mut report)?;
     if let Some(db) = &db {
         check_data_file(files, db, log.as_ref(), &mut report);
-        if mvcc::damage_marker(db).is_some_and(|marker| Path::new(dir).join(marker).exists()) {
+        if mvcc::damage_marker(Path::new(dir), db).is_some_and(|marker| marker.exists()) {
             let found = "the member has found a damaged row in the data file while it was running";
             report.problems.push(problem(&found, true));
         }

@@ -478,7 +478,7 @@ impl Leaf {
 }
 
 /// The length of the common prefix.
-pub(crate) fn common_len(a: &[u8], b: &[u8]) -> usize {
+pub fn common_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 

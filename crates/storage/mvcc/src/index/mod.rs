@@ -22,8 +22,9 @@ use std::sync::Arc;
 use types::Revision;
 
 use branch::{Branch, Node};
+pub(crate) use leaf::VERSION_LIMIT;
+pub use leaf::common_len;
 use leaf::{FirstRevision, Leaf};
-pub(crate) use leaf::{VERSION_LIMIT, common_len};
 
 pub(crate) use builder::{IndexBuilder, Row, SortedBuilder};
 

@@ -25,7 +25,7 @@ impl Span {
             Span::Key(key) => key,
             Span::Range(_, None) => &[],
             Span::Range(start, Some(end)) => {
-                let common = start.iter().zip(end).take_while(|(a, b)| a == b).count();
+                let common = mvcc::common_len(start, end);
                 // Clients watch a prefix by incrementing its last byte, as in the range from `/pods/` to `/pods0`.
                 let is_next = matches!((&start[common..], &end[common..]), ([a, ..], [b]) if b - a == 1);
                 &start[..common + usize::from(is_next)]

@@ -152,14 +152,12 @@ fn a_mixed_cluster_survives_the_death_of_each_kind_of_leader() {
             cluster.make_leader(leader);
             client.wait(LED);
             cluster.stop(leader, Stop::Kill);
-            let (writer, reader) = ((leader + 1) % 3, (leader + 2) % 3);
-            let value = format!("without-{leader}");
-            cluster.ctl_until_success(writer, &["put", "survivor", &value]);
-            assert!(
-                cluster
-                    .ctl_until_success(reader, &["get", "survivor"])
-                    .contains(&value)
-            );
+            for survivor in [(leader + 1) % 3, (leader + 2) % 3] {
+                // The deletion goes through Raft but changes nothing, because the client rejects revisions that it
+                // didn't cause.
+                cluster.ctl_until_success(survivor, &["del", "absent"]);
+                cluster.ctl_until_success(survivor, &["get", "absent"]);
+            }
             cluster.spawn(leader, &[]);
             cluster.wait(leader);
             client.check();

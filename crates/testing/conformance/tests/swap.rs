@@ -144,9 +144,12 @@ fn every_tool_knows_of_damage_that_only_the_checkpoint_revealed() {
     }
     let dir = member.data().display().to_string();
     let recover = ["recover", "--plan", "--no-backup", "--", "--data-dir", &dir];
-    for args in [&["utl", "check", &dir][..], &recover] {
-        let (is_fine, text) = conformance::run(&harness.mainstay, args);
-        assert!(!is_fine && text.contains("a damaged row"), "{args:?}: {text}");
+    for (args, succeeds) in [(&["utl", "check", &dir][..], false), (&recover, true)] {
+        let (succeeded, text) = conformance::run(&harness.mainstay, args);
+        assert!(
+            succeeded == succeeds && text.contains("a damaged row"),
+            "{args:?}: {text}"
+        );
     }
 }
 

@@ -530,7 +530,10 @@ impl Cluster {
                 }
             }
             985..=987 if !self.long_cuts || self.rng.u8(..3) == 0 => self.cut.clear(),
-            988..=989 => self.split(),
+            988..=989 => {
+                let side = self.rng.u64(..);
+                self.split(side);
+            }
             990..=992 => self.nodes.get_mut(&id).unwrap().raft().campaign(),
             993..=996 => self.report(),
             997 => self.depose_unnoticed(),
@@ -545,9 +548,8 @@ impl Cluster {
         }
     }
 
-    /// Splits the network into two random halves.
-    fn split(&mut self) {
-        let side = self.rng.u64(..);
+    /// Splits the network in two. Each member has a bit in `side` that says where it goes.
+    fn split(&mut self, side: u64) {
         for from in 1..self.next_id {
             for to in 1..self.next_id {
                 if (side >> from) & 1 != (side >> to) & 1 {
@@ -558,8 +560,8 @@ impl Cluster {
         self.history.saw("split");
     }
 
-    /// Splits the network, and lets time pass only on the side that doesn't have the leader. If that side elects a
-    /// leader of its own, the other side doesn't notice. Every member then starts a read.
+    /// Cuts the leader and at most one other member off, and lets time pass only for the rest. If they elect a leader
+    /// of their own, the old one doesn't notice. Every member then starts a read.
     fn depose_unnoticed(&mut self) {
         let up = self.up();
         let Some(&leader) = up
@@ -569,7 +571,9 @@ impl Cluster {
             return;
         };
         self.cut.clear();
-        self.split();
+        self.settle();
+        let companion = up[self.rng.usize(..up.len())];
+        self.split(1 << leader.0 | 1 << companion.0);
         for _ in 0..25 {
             for id in up.iter().filter(|id| self.cut.contains(&(leader, **id))) {
                 self.nodes.get_mut(id).unwrap().raft().tick();

@@ -110,8 +110,11 @@ fn an_outage_and_a_halt_are_explained_everywhere() {
     database.postgres.restart(1).unwrap();
     cluster.ctl_until_success(0, &["put", "a", "1"]);
     database.ok("journal export --seal final.db");
-    let halt = finding(&database, &endpoint, "journal-halted");
-    assert!(halt["text"].as_str().unwrap().contains("has sealed it"), "{halt}");
+    // The metrics show the halt at once, but its reason only arrives with the member's next round of checks.
+    eventually("doctor says why the journal is halted", || {
+        let halt = finding(&database, &endpoint, "journal-halted");
+        halt["text"].as_str()?.contains("has sealed it").then_some(())
+    });
     verdict(port, "Halted");
     assert!(page(port, "/readyz?exclude=linearizable_read").contains("the journal is halted"));
     assert_eq!(cluster.members[0].metric("mainstay_journal_halted"), 1);

@@ -334,8 +334,8 @@ fn on_keys() -> Questions {
 fn on_leases() -> Questions {
     let mut all = Questions::new();
     let mut ask = |method: &str, request: &str| all.push(question(method, request));
-    ask("Lease/LeaseGrant", "TTL: 100");
-    ask("Lease/LeaseGrant", "TTL: 100 ID: 11");
+    ask("Lease/LeaseGrant", "TTL: 10000");
+    ask("Lease/LeaseGrant", "TTL: 10000 ID: 11");
     ask("Lease/LeaseLeases", "");
     let mut ids: Vec<i64> = LEASES.iter().map(|(id, _)| *id).collect();
     ids.push(99);
@@ -386,7 +386,7 @@ fn on_members() -> Questions {
         ("Maintenance/Status", ""),
         ("Maintenance/Alarm", ""),
         ("Maintenance/Alarm", "action: ACTIVATE memberID: 7 alarm: NOSPACE"),
-        ("Lease/LeaseGrant", "TTL: 100 ID: 98"),
+        ("Lease/LeaseGrant", "TTL: 10000 ID: 98"),
         ("KV/Put", "key: 'r/1'"),
         ("KV/Txn", "success { request_put { key: 'r/1' } }"),
         ("Auth/UserAdd", "name: 'reader' password: 'p'"),

@@ -118,8 +118,9 @@ fn the_releases_of_kubeadm_and_mainstay_take_turns_on_one_directory() {
 fn write_until_checkpoint(harness: &Harness, member: &Member) {
     let server = member.start(harness, Program::Mainstay("3.7"), &[]);
     let writes = ["-clients=4", "-keys=100", "-size=100000", "-writes=800"];
-    harness.tool(&[&["overwrite", "-endpoint", &member.endpoint()], &writes[..]].concat());
+    // The first checkpoint is skipped if the data file lags so far behind the writes that it still looks small.
     conformance::eventually("a checkpoint", || {
+        harness.tool(&[&["overwrite", "-endpoint", &member.endpoint()], &writes[..]].concat());
         server.log().contains("saved an index checkpoint").then_some(())
     });
     server.stop(Stop::Term);

@@ -108,7 +108,9 @@ impl World {
 
     pub(super) fn freeze(&mut self, node_index: usize, span: Duration) {
         self.log(format!("m{node_index} freezes for {span:?}"));
-        self.nodes[node_index].paused_until = self.now + span;
+        // A second freeze can't end the first one early, because the member's next tick is already postponed.
+        let paused_until = &mut self.nodes[node_index].paused_until;
+        *paused_until = (*paused_until).max(self.now + span);
     }
 
     /// Freezes a member while the others write enough to trim the log past it.

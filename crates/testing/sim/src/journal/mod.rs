@@ -438,7 +438,13 @@ impl World {
             self.reply(node_index, front, token, output);
         }
         if let Some(fatal) = fatal {
-            self.exited(node_index, &format!("{}: {}", fatal.what, fatal.reason));
+            let is_listed =
+                (shared.cluster_info().members.iter()).any(|member| member.id == shared.member_id);
+            self.exited(
+                node_index,
+                &format!("{}: {}", fatal.what, fatal.reason),
+                is_listed,
+            );
         } else if has_stopped {
             self.count(Counter::JournalStops);
             self.log(format!("m{node_index} has stopped"));
@@ -482,13 +488,15 @@ impl World {
         (self.state).check_cluster_state(id, index, &shared.cluster_info(), running.member.leases(), auth)
     }
 
-    /// A member may only exit for a reason that is true.
-    fn exited(&mut self, node_index: usize, reason: &str) {
+    /// A member may only exit for a reason that is true. `is_listed` says whether it was in its own member list.
+    fn exited(&mut self, node_index: usize, reason: &str, is_listed: bool) {
         let process = self.processes[node_index];
         let text = format!("m{node_index} exits with an error: {reason}");
         if reason.contains("has been removed") && process.may_be_removed {
             self.count(Counter::JournalMembersEvicted);
         } else if !(reason.contains("out of date") && process.has_stale_start
+            // An upgrade doesn't wait for a process of the old release that hasn't joined yet.
+            || reason.contains("invalid downgrade") && !is_listed
             || reason.contains("similar ID"))
         {
             return self.fail(text);

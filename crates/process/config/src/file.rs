@@ -268,7 +268,7 @@ fn as_in_etcd(flag: &str, kind: Kind, value: &Yaml) -> Yaml {
             _ => value.clone(),
         },
         // Accept whole numbers in floating-point notation, because Helm writes large numbers with an exponent.
-        (Kind::Int | Kind::Uint | Kind::Uint32 | Kind::Span, Yaml::Real(_)) => {
+        (Kind::Int | Kind::Size | Kind::Uint | Kind::Uint32 | Kind::Span, Yaml::Real(_)) => {
             let whole = value
                 .as_f64()
                 .filter(|number| number.fract() == 0.0 && number.abs() < i64::MAX as f64);
@@ -289,6 +289,7 @@ fn kind_name(kind: Kind) -> &'static str {
         Kind::Bool => "true or false",
         Kind::Uint | Kind::Uint32 => "a whole number of 0 or more",
         Kind::Int => "a whole number",
+        Kind::Size => "a number of bytes, or a size such as 8GiB",
         Kind::Span => "a duration such as 100ms, or a number of nanoseconds",
         Kind::Set | Kind::List | Kind::Urls | Kind::Origins => "a text or a list of texts",
         _ => "a text",

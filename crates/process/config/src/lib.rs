@@ -53,6 +53,7 @@ pub use tracing::Tracing;
 pub use usage::{USAGE, arch, command};
 pub use value::ALL_GATES;
 use value::Value;
+pub use value::parse_size;
 
 /// The server's validated settings, with all defaults filled in.
 #[derive(Clone, Debug)]
@@ -431,20 +432,6 @@ fn not_yet(given: &Given) -> Option<&'static str> {
         }
         _ => None,
     }
-}
-
-/// Parses a size such as `512MiB`, `4GB` or a number of bytes.
-pub fn parse_size(text: &str) -> Option<u64> {
-    let units = [
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("MB", 1_000_000),
-        ("GB", 1_000_000_000),
-        ("", 1),
-    ];
-    units
-        .into_iter()
-        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
 }
 
 /// The smallest `--client-memory-limit`, in bytes, with which a member can serve a request of `max_request_bytes`, even

@@ -278,7 +278,7 @@ const MEMBER: [Flag; 30] = section("Member", [
     ("max-snapshots", UINT, "5", USED, "Number of snapshot files to keep, or 0 to keep all. Deprecated since etcd 3.6."),
     ("max-wals", UINT, "5", USED, "Number of WAL files to keep, or 0 to keep all."),
     ("memory-mlock", BOOL, "false", NO_EFFECT, "Has no effect, because Mainstay doesn't map the data file into memory."),
-    ("quota-backend-bytes", INT, "0", USED, "Refuse writes once this many bytes of the data file are in use. 0 means 2 GiB, and a negative value means no limit."),
+    ("quota-backend-bytes", Kind::Size, "0", USED, "Refuse writes once this much of the data file is in use, given in bytes or as in 8GiB. 0 means 2 GiB, and a negative value means no limit."),
     ("backend-bbolt-freelist-type", TEXT, "map", NO_EFFECT, "Has no effect, because Mainstay has only one type of freelist."),
     ("backend-batch-interval", SPAN, "0s", USED, "Commit pending writes to the data file at least this often. 0 means 100ms, or 1s for a steady trickle."),
     ("backend-batch-limit", INT, "0", USED, "Commit pending writes to the data file once there are this many. 0 means 10000."),

@@ -16,6 +16,8 @@ pub enum Kind {
     Uint32,
     /// A signed number.
     Int,
+    /// A signed number of bytes, or a size with a unit such as `8GiB`.
+    Size,
     /// Any text.
     Text,
     /// A duration in Go's syntax, such as `1h30m` or `100ms`.
@@ -52,7 +54,7 @@ pub enum Value {
     Bool(bool),
     /// The value of a `Kind::Uint` flag.
     Uint(u64),
-    /// The value of a `Kind::Int` flag.
+    /// The value of a `Kind::Int` or `Kind::Size` flag.
     Int(i64),
     /// The value of a `Kind::Text` or `Kind::OneOf` flag.
     Text(String),
@@ -66,6 +68,20 @@ pub enum Value {
     Gates(Vec<(&'static str, bool)>),
     /// The value of a `Kind::Nothing` flag.
     Nothing,
+}
+
+/// Parses a size such as `512MiB`, `4GB` or a number of bytes.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let units = [
+        ("MiB", 1 << 20),
+        ("GiB", 1 << 30),
+        ("MB", 1_000_000),
+        ("GB", 1_000_000_000),
+        ("", 1),
+    ];
+    units
+        .into_iter()
+        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
 }
 
 /// Converts a number of nanoseconds to a `Duration`. A negative number becomes zero.
@@ -84,6 +100,10 @@ pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
             .map(Value::Uint)
             .map_err(|error| uint32_error(text, error)),
         Kind::Int => parse_int(text).map(Value::Int).map_err(NumberError::text),
+        Kind::Size => parse(Kind::Int, text).or_else(|error| {
+            let size = parse_size(text).and_then(|size| i64::try_from(size).ok());
+            size.map(Value::Int).ok_or(error)
+        }),
         Kind::Text => Ok(Value::Text(text.to_string())),
         Kind::Span => parse_duration(text)
             .map(Value::Span)

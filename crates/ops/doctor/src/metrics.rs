@@ -141,6 +141,11 @@ impl Metrics {
         self.sum("mainstay_build_info").is_some()
     }
 
+    /// The release of Mainstay that the member runs. `None` for etcd.
+    pub fn mainstay_version(&self) -> Option<&str> {
+        self.labels("mainstay_build_info", "version").next()
+    }
+
     /// Whether these are the metrics of a journal's member.
     pub fn has_journal(&self) -> bool {
         self.sum("mainstay_journal_connected").is_some()

@@ -14,6 +14,14 @@ use crate::host::{Host, Space};
 /// behind a load balancer. Passwords are sent with HTTP basic authentication, because a normal login needs a quorum.
 pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 
+/// The gRPC method that translates between times and revisions, for `mainstay undo`. It authenticates like
+/// [`EXAMINE_METHOD`], and takes its arguments from the metadata.
+///
+/// `at` is a time in Unix seconds, and `revisions` lists up to 16 revisions, separated by commas. The response is a JSON
+/// object in which `revision` is the store's revision at that time, and `times` has the Unix second of each listed
+/// revision. Whatever the member doesn't remember is null.
+pub const TIMES_METHOD: &str = "/mainstay.Doctor/Times";
+
 /// How much a client may learn about a member. Everybody is root while authentication is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -126,11 +126,13 @@ pub struct Growth {
 impl Usage {
     /// Starts collecting statistics.
     pub fn new(host: Box<dyn Host>, timeline: Arc<Timeline>) -> Usage {
+        let mut tables = Tables::default();
+        tables.origins.timed_since = host.unix_ms(host.now()) / 1000 + 1;
         Usage {
             space: Mutex::new(space::Counter::new(host.view().revision, host.now())),
             host,
             timeline,
-            tables: Mutex::default(),
+            tables: Mutex::new(tables),
             metrics: Mutex::default(),
         }
     }
@@ -158,8 +160,11 @@ impl Usage {
     /// Locks the tables, after merging in the latest reports from the front threads and the timeline.
     fn collected(&self) -> MutexGuard<'_, Tables> {
         let mut tables = lock(&self.tables);
-        tables.origins.add_applied(&self.timeline.take_authors());
         let (before, now) = (tables.collected_at, self.host.now());
+        let authors = self.timeline.take_authors();
+        tables
+            .origins
+            .add_applied(&authors, now, |at| self.host.unix_ms(at));
         if now < before + COLLECT_PAUSE {
             return tables;
         }
@@ -205,7 +210,14 @@ impl Usage {
 
     /// The time, author and cause of a revision, as far as this member remembers them.
     pub fn origin(&self, revision: Revision) -> Origin {
-        self.collected().origins.get(revision, |at| self.host.unix_ms(at))
+        self.collected().origins.get(revision)
+    }
+
+    /// The store's revision at the beginning of the Unix second `time`, or `None` if this member doesn't know it. Where
+    /// only minutes are remembered, this is the revision at the beginning of that minute.
+    pub fn revision_at(&self, time: u64) -> Option<Revision> {
+        let newest = self.host.view().revision;
+        self.collected().origins.last_before(time, newest)
     }
 
     /// Returns the space used by each prefix, refreshing it first if the CPU budget allows. A long scan continues in

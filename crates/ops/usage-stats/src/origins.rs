@@ -6,7 +6,6 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::clock::Instant;
 use member::Cause;
@@ -25,8 +24,8 @@ const CLIENTS_MAX: usize = 2048;
 /// The facts about a revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// When this member applied the revision, in Unix milliseconds. The time is accurate to within two seconds, or to
-    /// within a minute for older revisions.
+    /// When this member applied the revision, in Unix milliseconds. The time is rounded down to the second, or to the
+    /// minute for older revisions.
     pub time: Option<u64>,
     /// The client that wrote the revision. Its address and user agent are only known on the member that received the
     /// request.
@@ -66,7 +65,10 @@ impl<T: PartialEq> Runs<T> {
 
 #[derive(Default)]
 pub(crate) struct Origins {
-    /// When each revision was applied, in seconds on the member's clock.
+    /// The Unix second from which on every revision has a time. The member doesn't know when it applied the revisions
+    /// before its start, and records no times while it catches up.
+    pub(crate) timed_since: u64,
+    /// When each revision was applied, in Unix seconds.
     seconds: Runs<u64>,
     /// When each revision was applied, rounded down to the minute. More revisions share each value than in `seconds`,
     /// so a list of the same length reaches further back.
@@ -77,11 +79,19 @@ pub(crate) struct Origins {
 }
 
 impl Origins {
-    pub(crate) fn add_applied(&mut self, authors: &[Authored]) {
+    pub(crate) fn add_applied(
+        &mut self,
+        authors: &[Authored],
+        now: Instant,
+        unix_ms: impl Fn(Instant) -> u64,
+    ) {
         for author in authors {
-            if let Some(seconds) = author.at.map(|at| at.since_start().as_secs()) {
+            let seconds = unix_ms(author.at.unwrap_or(now)) / 1000;
+            if author.at.is_some() {
                 self.seconds.add(&author.revisions, seconds);
                 self.minutes.add(&author.revisions, seconds / 60 * 60);
+            } else {
+                self.timed_since = seconds + 1;
             }
             // Show no author for the end of a lease. The leader revokes expired leases as root, so showing that user
             // would be misleading.
@@ -125,11 +135,26 @@ impl Origins {
         self.clients.get(client).cloned()
     }
 
-    pub(crate) fn get(&self, revision: Revision, unix_ms: impl Fn(Instant) -> u64) -> Origin {
+    /// The last revision that was certainly applied before the Unix second `time`. `newest` is the store's revision.
+    pub(crate) fn last_before(&self, time: u64, newest: Revision) -> Option<Revision> {
+        let lists = [(&self.seconds.0, 1), (&self.minutes.0, 60)];
+        lists.into_iter().find_map(|(runs, unit)| {
+            let next = runs.partition_point(|run| run.2 + unit <= time);
+            let last = runs.get(next).map_or(newest, |run| run.0 - 1);
+            // Revisions that arrived in a snapshot have no time, so we can't tell on which side of `time` they are.
+            let is_known = match next.checked_sub(1) {
+                Some(previous) => runs[previous].1 >= last,
+                None => time >= self.timed_since && runs.len() + 1 < RUNS_MAX,
+            };
+            is_known.then_some(last)
+        })
+    }
+
+    pub(crate) fn get(&self, revision: Revision) -> Origin {
         let seconds = self.seconds.get(revision).or(self.minutes.get(revision));
         let (user, cause) = self.users.get(revision).unwrap_or(&(None, Cause::Request));
         Origin {
-            time: seconds.map(|seconds| unix_ms(Instant::from_start(Duration::from_secs(*seconds)))),
+            time: seconds.map(|seconds| seconds * 1000),
             by: self.writers.get(revision).or(user.as_ref()).map(|client| Client {
                 // Prefer the user from the Raft entry. The thread that received the request doesn't know its user if
                 // the request had to wait for its token to be checked.

@@ -22,6 +22,8 @@ const BATCHES_MAX: usize = 512;
 /// The maximum number of author records that may wait to be collected. Beyond it, revisions are recorded with a time
 /// but no author.
 const AUTHORS_MAX: usize = 4096;
+/// Revisions that are applied within this span share one author record, and so one time.
+const MERGE_SPAN: Duration = Duration::from_millis(10);
 
 /// The recent reports from the WAL, commit and apply stages.
 #[derive(Default)]
@@ -95,13 +97,15 @@ impl Timeline {
         let (index, revision) = (batch.index, batch.revision);
         push(&mut reports.applied, Applied { index, revision, at });
         for author in batch.authors {
-            let (user, cause) = match reports.authors.len() + 1 < AUTHORS_MAX {
-                true => (cut(&author.user, NAME_BYTES_MAX), author.cause),
-                false => (&[][..], Cause::Request),
+            let is_full = reports.authors.len() + 1 >= AUTHORS_MAX;
+            let (user, cause) = match is_full {
+                false => (cut(&author.user, NAME_BYTES_MAX), author.cause),
+                true => (&[][..], Cause::Request),
             };
             if let Some(last) = reports.authors.last_mut()
                 && *last.revisions.end() + 1 == author.first
                 && (last.user(), last.cause, last.at.is_some()) == (user, cause, is_ready)
+                && (is_full || last.at.is_none_or(|first| at < first + MERGE_SPAN))
             {
                 last.revisions = *last.revisions.start()..=author.last;
             } else if reports.authors.len() < AUTHORS_MAX {

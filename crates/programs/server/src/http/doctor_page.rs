@@ -13,7 +13,7 @@ use doctor::{Access, ClockOffset, Finding, Listed, Metrics, PageFacts, Scope, Wi
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response};
 use serde_json::json;
-use types::MemberId;
+use types::{MemberId, Revision};
 
 use super::{Body, journal_facts, metrics_page};
 use crate::front_thread::{Common, Front};
@@ -36,6 +36,8 @@ const CONSOLE_WAIT_MAX: Duration = Duration::from_millis(500);
 const READING_EVERY: Duration = Duration::from_secs(60);
 /// Stored metric readings older than this are discarded, because they no longer reflect the member's current state.
 const READING_AGE_MAX: Duration = Duration::from_secs(10 * 60);
+/// The most revisions whose times one call can ask for.
+const TIMES_MAX: usize = 16;
 
 /// The body of `/doctor`. `None` if the checks do not finish in time.
 pub async fn page(common: &Arc<Common>, has_details: bool) -> Option<Bytes> {
@@ -51,12 +53,7 @@ pub async fn page(common: &Arc<Common>, has_details: bool) -> Option<Bytes> {
 
 /// Responds to [`doctor::EXAMINE_METHOD`]. It works without a quorum, since that is when an operator needs it most.
 pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::Connection) -> Response<Body> {
-    let authorization = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let authorization = authorization.unwrap_or_default().to_owned();
-    let lane = match authorization.is_empty() {
-        true => console::Lane::Quick,
-        false => console::Lane::Password,
-    };
+    let (authorization, lane) = authorization(headers);
     let checked = crate::console::run(front, lane, None, move |local| {
         let access = local.common.console.access(local, &connection, &authorization);
         let is_root = matches!(access, Ok(Access::Root));
@@ -100,6 +97,49 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
         .backup_formats(&common.shared, own_format);
     page["backup_format"] = json!(backup::Format::agreed(formats.into_values()) as u64);
     page["now_ms"] = json!(crate::clock::unix_ms());
+    grpc_response(&page)
+}
+
+/// Responds to [`doctor::TIMES_METHOD`].
+pub async fn times(
+    front: &Rc<Front>,
+    headers: &HeaderMap,
+    connection: console::Connection,
+) -> Response<Body> {
+    let (authorization, lane) = authorization(headers);
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let at: Option<u64> = text("at").and_then(|at| at.parse().ok());
+    let listed = text("revisions").unwrap_or_default().split(',').take(TIMES_MAX);
+    let revisions: Vec<Revision> = listed.map_while(|text| text.parse().ok()).map(Revision).collect();
+    let page = crate::console::run(front, lane, None, move |local| {
+        let access = local
+            .common
+            .console
+            .access(local, &connection, &authorization)
+            .ok()?;
+        let usage = local
+            .common
+            .usage
+            .as_ref()
+            .filter(|_| access > Access::Anonymous)?;
+        let time = |revision: &Revision| usage.origin(*revision).time.map(|ms| ms / 1000);
+        Some(json!({
+            "revision": at.and_then(|at| usage.revision_at(at)),
+            "times": revisions.iter().map(time).collect::<Vec<_>>(),
+        }))
+    });
+    grpc_response(&page.await.flatten().unwrap_or_else(|| json!({})))
+}
+
+/// A call's credentials, and the lane on which they may be checked.
+fn authorization(headers: &HeaderMap) -> (String, console::Lane) {
+    match headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()) {
+        None | Some("") => (String::new(), console::Lane::Quick),
+        Some(value) => (value.to_owned(), console::Lane::Password),
+    }
+}
+
+fn grpc_response(page: &serde_json::Value) -> Response<Body> {
     let page = page.to_string();
     let length = u32::try_from(page.len()).unwrap_or(u32::MAX).to_be_bytes();
     let mut response = Response::new(Body::full([&[0][..], &length, page.as_bytes()].concat()));

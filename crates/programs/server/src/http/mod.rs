@@ -72,7 +72,7 @@ pub enum HttpRoutes {
     },
     /// Only metrics and health checks, for `--listen-metrics-urls`.
     Metrics,
-    /// Serves only [`doctor::EXAMINE_METHOD`], which is available on every gRPC listener.
+    /// Serves only [`doctor::EXAMINE_METHOD`] and [`doctor::TIMES_METHOD`], which are available on every gRPC listener.
     Doctor {
         common_name: Option<Arc<str>>,
         client: Option<IpAddr>,
@@ -189,7 +189,10 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
                 common_name,
                 memory: memory.clone(),
             };
-            doctor_page::call(&front, request.headers(), connection).await
+            match request.uri().path() {
+                doctor::TIMES_METHOD => doctor_page::times(&front, request.headers(), connection).await,
+                _ => doctor_page::call(&front, request.headers(), connection).await,
+            }
         }
         HttpRoutes::Metrics => endpoint(&front, &request).await.unwrap_or_else(not_found),
     };

@@ -1,17 +1,18 @@
 //! Reconstructs the changes to a key range from a series of snapshots and replayed events. Compaction removes deleted
 //! keys without a trace, so a key also counts as deleted if it is in one snapshot but not in the next.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
-use types::Revision;
+use mvcc::Record;
+use types::{LeaseId, Revision};
 
 use crate::snapshot::{KeyRange, Snapshot};
 
-/// The state of a search: the last revision seen, and the keys that existed at that revision.
+/// The state of a search: the last revision seen, and the keys that existed at that revision with their leases.
 #[derive(Default)]
 pub struct History {
     revision: Revision,
-    keys: BTreeSet<Vec<u8>>,
+    keys: BTreeMap<Vec<u8>, LeaseId>,
 }
 
 /// One change of a key.
@@ -26,6 +27,8 @@ pub struct Change {
     /// A revision at which the value can be read from the backups. For a put, this is the written value. For a
     /// deletion, it is the key's last known value.
     pub readable_at: Option<Revision>,
+    /// The lease that the key had at `readable_at`, or 0.
+    pub lease: LeaseId,
 }
 
 /// The kind of a change.
@@ -45,20 +48,16 @@ impl History {
             .filter(|key| mvcc::covers(range.0, range.1, key))?
             .to_vec();
         let (kind, readable_at) = match event.kind {
-            mvcc::EventKind::Put => {
-                self.keys.insert(key.clone());
-                (ChangeKind::Put, self.revision)
-            }
-            mvcc::EventKind::Delete => {
-                self.keys.remove(&key);
-                (ChangeKind::Delete, self.revision - 1)
-            }
+            mvcc::EventKind::Put => (ChangeKind::Put, self.revision),
+            mvcc::EventKind::Delete => (ChangeKind::Delete, self.revision - 1),
         };
+        let lease = track(&mut self.keys, &key, kind, event.kv()).unwrap_or_default();
         Some(Change {
             key,
             revision: Some(self.revision),
             kind,
             readable_at: Some(readable_at),
+            lease,
         })
     }
 
@@ -69,9 +68,9 @@ impl History {
             *self = History::default();
         }
         let oldest = snapshot.content.compact_revision;
-        let (mut keys, mut changes) = (BTreeSet::new(), Vec::new());
+        let (mut keys, mut changes) = (BTreeMap::new(), Vec::new());
         let mut vanished = self.keys.clone();
-        snapshot.scan(range, |at, key, _| {
+        snapshot.scan(range, |at, key, pair| {
             let revision = at.rev.main;
             vanished.remove(key);
             let (kind, readable_at) = match at.tombstone {
@@ -79,30 +78,44 @@ impl History {
                 true if revision > oldest => (ChangeKind::Delete, Some(revision - 1)),
                 true => (
                     ChangeKind::Delete,
-                    self.keys.contains(key).then_some(self.revision),
+                    self.keys.contains_key(key).then_some(self.revision),
                 ),
             };
-            match kind {
-                ChangeKind::Put => keys.insert(key.to_vec()),
-                ChangeKind::Delete => keys.remove(key),
-            };
+            let lease = track(&mut keys, key, kind, pair).or(self.keys.get(key).copied());
             if revision > self.revision {
                 changes.push(Change {
                     key: key.to_vec(),
                     revision: Some(revision),
                     kind,
                     readable_at,
+                    lease: lease.unwrap_or_default(),
                 });
             }
         })?;
         let readable_at = Some(self.revision);
-        let vanished = vanished.into_iter().map(|key| Change {
+        let vanished = vanished.into_iter().map(|(key, lease)| Change {
             key,
             revision: None,
             kind: ChangeKind::Delete,
             readable_at,
+            lease,
         });
         (self.revision, self.keys) = (snapshot.content.revision, keys);
         Ok(vanished.chain(changes).collect())
     }
+}
+
+/// Applies a change to `keys`. Returns the lease that the key has after a put, or had before a deletion.
+fn track(
+    keys: &mut BTreeMap<Vec<u8>, LeaseId>,
+    key: &[u8],
+    kind: ChangeKind,
+    pair: &[u8],
+) -> Option<LeaseId> {
+    if kind == ChangeKind::Delete {
+        return keys.remove(key);
+    }
+    let lease = Record::decode(pair).map(|record| record.lease);
+    keys.insert(key.to_vec(), lease.unwrap_or_default());
+    lease
 }

@@ -128,6 +128,16 @@ impl Snapshot {
     ///
     /// Fails if the snapshot does not have the revision, or if the local file cannot be read.
     pub fn range(&self, range: KeyRange<'_>, revision: Revision) -> Result<Vec<Vec<u8>>, mvcc::Error> {
+        self.range_where(range, revision, &|_| true)
+    }
+
+    /// Like [`Snapshot::range`], but only for the keys that `is_wanted` accepts.
+    pub fn range_where(
+        &self,
+        range: KeyRange<'_>,
+        revision: Revision,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Vec<Vec<u8>>, mvcc::Error> {
         if revision < self.content.compact_revision {
             return Err(mvcc::Error::Compacted);
         }
@@ -137,7 +147,7 @@ impl Snapshot {
         let mut pairs = BTreeMap::new();
         self.scan(range, |at, key, pair| {
             match at.tombstone {
-                _ if at.rev.main > revision => None,
+                _ if at.rev.main > revision || !is_wanted(key) => None,
                 true => pairs.remove(key),
                 false => pairs.insert(key.to_vec(), pair.to_vec()),
             };

@@ -179,6 +179,16 @@ impl Value {
         }
     }
 
+    /// The fields of a document as JSON, in which a masked part is its placeholder. `None` for any other value.
+    pub fn document(&self) -> Option<serde_json::Value> {
+        if !matches!(self.format, Format::Kubernetes | Format::Json | Format::Yaml) {
+            return None;
+        }
+        serde_json::to_value(self.tree.as_ref()?)
+            .ok()
+            .filter(serde_json::Value::is_object)
+    }
+
     /// The program that has probably written a Kubernetes object: the reporter of an Event, the holder of a Lease, or
     /// the newest manager in `managedFields`. `None` if the object names none, or if the name is masked.
     pub fn writer(&self) -> Option<String> {

@@ -3,6 +3,7 @@
 //! Commands and flags are declared in constant tables, from which we build a clap parser. etcd's tools use Go's pflag,
 //! which accepts flags anywhere on the line, so we move the command's words to the front before clap sees them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::builder::Styles;
@@ -26,6 +27,8 @@ pub(crate) enum Kind {
     Int,
     /// A Go duration, `1m30s`.
     Duration,
+    /// A number of seconds, or a duration, which is rounded up to seconds. Read it with [`Parsed::int`].
+    Seconds,
 }
 
 /// One flag.
@@ -36,6 +39,18 @@ pub(crate) struct Flag {
     pub(crate) kind: Kind,
     pub(crate) default: &'static str,
     pub(crate) help: &'static str,
+    /// Set for an old spelling that still works, but that the help no longer shows.
+    is_hidden: bool,
+}
+
+/// What a flag's value looks like, for the help and for errors.
+pub(crate) struct ValueForm {
+    pub(crate) flags: &'static [&'static str],
+    /// The word that stands for the value in the help, such as `URL`.
+    pub(crate) placeholder: &'static str,
+    pub(crate) example: &'static str,
+    /// Says what is wrong with a value of a text flag, if anything.
+    pub(crate) check: fn(&str) -> Option<String>,
 }
 
 /// A flag without a short form.
@@ -46,6 +61,7 @@ pub(crate) const fn flag(name: &'static str, kind: Kind, default: &'static str, 
         kind,
         default,
         help,
+        is_hidden: false,
     }
 }
 
@@ -77,13 +93,21 @@ impl Flag {
         }
     }
 
+    pub(crate) const fn hidden(self) -> Flag {
+        Flag {
+            is_hidden: true,
+            ..self
+        }
+    }
+
     /// Converts the flag to a clap argument. Set `is_page` if the argument is for a help page or a completion script,
     /// and not for parsing. It then shows a boolean flag simply as `--flag`, without the optional `=true`.
     fn arg(&self, is_page: bool) -> Arg {
         let arg = Arg::new(self.name)
             .long(self.name)
             .short(self.short)
-            .help(self.help);
+            .help(self.help)
+            .hide(self.is_hidden);
         if is_page && self.default == "false" {
             return arg.action(ArgAction::SetTrue);
         }
@@ -120,8 +144,16 @@ impl Flag {
             Kind::Duration => arg
                 .value_name("duration")
                 .value_parser(gocompat::parse_duration_flag),
+            Kind::Seconds => arg.value_name("duration").value_parser(parse_seconds),
         }
     }
+}
+
+fn parse_seconds(text: &str) -> Result<i64, &'static str> {
+    let of_duration = || Some(gocompat::parse_duration(text)?.saturating_add(999_999_999) / 1_000_000_000);
+    let seconds = text.parse().ok().or_else(of_duration);
+    let seconds = seconds.filter(|_| !text.starts_with('-'));
+    seconds.ok_or("give a number of seconds, or a duration such as 90s, 5m or 24h")
 }
 
 /// The definition of a command: its name, its flags and its help text.
@@ -168,6 +200,10 @@ pub(crate) struct Tool {
     pub(crate) synonyms: &'static [(&'static str, &'static str)],
     /// The prefix of the environment variables that set global flags, such as `ETCDCTL` in `ETCDCTL_ENDPOINTS`.
     pub(crate) env_prefix: Option<&'static str>,
+    /// Whether a flag takes precedence over its environment variable. For etcd's tools, setting both is an error.
+    pub(crate) flags_override: bool,
+    /// The forms of the flags' values. Empty for etcd's tools, whose errors must stay as they are.
+    pub(crate) values: &'static [ValueForm],
     /// The other tool, which we suggest if the user types one of its commands here.
     pub(crate) sibling: &'static Tool,
 }
@@ -181,6 +217,8 @@ pub(crate) struct Parsed {
     /// The number of `args` before `--`, or `None` if there is no `--`.
     pub(crate) separator: Option<usize>,
     flags: ArgMatches,
+    /// Values from a named context, which take the place of a flag's variable or default. `None` unsets the flag.
+    replaced: BTreeMap<&'static str, Option<String>>,
 }
 
 /// clap's ID for the positional arguments.
@@ -219,7 +257,7 @@ impl Tool {
         // It is an error to set a global flag both on the command line and in an environment variable. As in etcd, this
         // only applies to commands that connect to a cluster.
         let connects = !matches!(command.path, ["version"] | ["snapshot", "status" | "restore"]);
-        for flag in self.globals.iter().filter(|_| connects) {
+        for flag in self.globals.iter().filter(|_| connects && !self.flags_override) {
             if let (Some(ValueSource::CommandLine), Some(variable)) =
                 (flags.value_source(flag.name), self.variable(flag))
             {
@@ -233,12 +271,73 @@ impl Tool {
         let mut args: Vec<String> = flags.remove_many(ARGS).into_iter().flatten().collect();
         let separator = behind.map(|_| args.len());
         args.extend(behind.into_iter().flatten().cloned());
-        Ok(Parsed {
+        let parsed = Parsed {
             command: *command,
             args,
             separator,
             flags,
-        })
+            replaced: BTreeMap::new(),
+        };
+        self.check_values(&parsed)?;
+        Ok(parsed)
+    }
+
+    /// Whether the first word of `args` that is neither a flag nor a flag's value names one of the commands.
+    pub(crate) fn has_command(&self, args: &[String]) -> bool {
+        let (words, _) = self.split(args);
+        (self.commands.iter()).any(|command| command.path.first() == words.first())
+    }
+
+    fn form(&self, flag: &str) -> Option<&ValueForm> {
+        self.values.iter().find(|form| form.flags.contains(&flag))
+    }
+
+    fn check_values(&self, parsed: &Parsed) -> Result<(), clap::Error> {
+        let flags = self.globals.iter().chain(parsed.command.flags);
+        for Flag { name, .. } in flags.filter(|flag| flag.kind == Kind::Text && parsed.given(flag.name)) {
+            let value = parsed.text(name);
+            if let Some(problem) = self.form(name).and_then(|form| (form.check)(value)) {
+                let tip = self.example(name).unwrap_or_default();
+                let text = format!("invalid value '{value}' for '--{name}': {problem}\n\n  tip: {tip}");
+                return Err(clap::Error::raw(ErrorKind::ValueValidation, text));
+            }
+        }
+        Ok(())
+    }
+
+    /// A tip that shows a flag with a valid value.
+    fn example(&self, name: &str) -> Option<String> {
+        let of_commands = self.commands.iter().flat_map(|command| command.flags);
+        let flag = self
+            .globals
+            .iter()
+            .chain(of_commands)
+            .find(|flag| flag.name == name)?;
+        let value = match (self.form(name), flag.kind) {
+            (Some(form), _) => form.example,
+            _ if self.values.is_empty() => return None,
+            (_, Kind::Bool) => "true",
+            (_, Kind::Int) => "100",
+            (_, Kind::Duration | Kind::Seconds) => "30s",
+            _ => Some(flag.default).filter(|value| !value.is_empty())?,
+        };
+        Some(format!("for example, write --{name}={value}"))
+    }
+
+    /// The clap argument for one of this tool's flags.
+    fn arg(&self, flag: &Flag, is_page: bool) -> Arg {
+        let arg = flag.arg(is_page);
+        let plain = arg
+            .get_value_names()
+            .and_then(<[_]>::first)
+            .map(|name| name.to_uppercase());
+        match plain.filter(|_| !self.values.is_empty()) {
+            Some(plain) => arg.value_name(
+                self.form(flag.name)
+                    .map_or(plain, |form| form.placeholder.to_owned()),
+            ),
+            None => arg,
+        }
     }
 
     /// Splits a command line into the words that name the command (such as `lease grant`) and all other arguments.
@@ -312,13 +411,28 @@ impl Tool {
                 error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
                 error
             }
+            ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
+                // clap describes the flag as `--name <VALUE>` or `--name[=<VALUE>]`.
+                let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+                let name = flag.as_deref().and_then(|flag| flag.split([' ', '[']).next());
+                if let Some(tip) = name.and_then(|name| self.example(name.trim_start_matches('-'))) {
+                    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+                }
+                error
+            }
             ErrorKind::UnknownArgument => {
                 let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidArg) else {
                     return error;
                 };
                 let tip = match name.as_str() {
+                    "--output" | "-o" if words == ["export"] => "give the file's name after the prefix",
                     "--json" | "--output" | "-o" => "use '-w json'",
-                    _ if words == ["lock"] => "write '--' before a command that has options",
+                    "--prefix" if matches!(words, ["undo" | "ls" | "tree" | "export"]) => {
+                        "the argument is always a prefix, so leave out '--prefix'"
+                    }
+                    _ if matches!(words, ["lock" | "elect"]) => {
+                        "write '--' before a command that has options"
+                    }
                     "--ttl" => LEASE_TIP,
                     "--value-only" => "use '--print-value-only'",
                     _ if name
@@ -349,7 +463,7 @@ impl Tool {
 
     fn clap_with(&self, program: &str, is_page: bool, commands: &[Command]) -> clap::Command {
         let globals = self.globals.iter().map(|flag| {
-            let arg = flag.arg(is_page).global(true);
+            let arg = self.arg(flag, is_page).global(true);
             match self.variable(flag) {
                 // This flag is set by an environment variable. Use the variable's name as clap's value name, so that an
                 // error about an invalid value mentions the variable.
@@ -397,19 +511,28 @@ impl Tool {
 
     fn subcommand(&self, program: &str, is_page: bool, command: &Command) -> clap::Command {
         let (path, examples) = (command.path.join(" "), self.examples(program, command.path));
+        // The help of `mainstay` itself has no room for the client's options.
+        let options = if program == crate::OWN_NAME {
+            "options"
+        } else {
+            "--help"
+        };
         clap::Command::new(command.path[command.path.len() - 1])
             .about(command.help)
             .override_usage(format!("{program} {path} {}", command.usage))
-            .args(command.flags.iter().map(|flag| flag.arg(is_page)))
+            .args(command.flags.iter().map(|flag| self.arg(flag, is_page)))
             .arg(Arg::new(ARGS).num_args(0..).hide(true))
             .after_help(format!(
-                "{examples}'{program} --help' lists the options that all commands accept."
+                "{examples}'{program} {options}' lists the options that all commands accept."
             ))
     }
 
     /// The other tool's name in the style that the user typed, such as `mainstay utl` for `mainstay ctl`.
     fn sibling_of(&self, program: &str) -> String {
-        program.replace(&self.name[4..], &self.sibling.name[4..])
+        match program {
+            crate::OWN_NAME => format!("{program} {}", &self.sibling.name[4..]),
+            _ => program.replace(&self.name[4..], &self.sibling.name[4..]),
+        }
     }
 
     /// The examples of a command, with a heading.
@@ -477,23 +600,50 @@ impl Parsed {
 
     /// The value of a flag, or its default.
     pub(crate) fn text(&self, name: &str) -> &str {
-        self.value::<String>(name).map_or("", String::as_str)
+        let replaced = self.replaced.get(name).map(Option::as_ref);
+        replaced.unwrap_or(self.value(name)).map_or("", String::as_str)
+    }
+
+    /// Gives a text, list or boolean flag another value, unless the flag is on the command line. `None` unsets it.
+    pub(crate) fn replace(&mut self, name: &'static str, value: Option<String>) {
+        if !self.is_on_command_line(name) {
+            self.replaced.insert(name, value);
+        }
+    }
+
+    pub(crate) fn is_on_command_line(&self, name: &str) -> bool {
+        self.source(name) == Some(ValueSource::CommandLine)
+    }
+
+    /// Where a flag's value comes from. `None` if the command doesn't have the flag.
+    fn source(&self, name: &str) -> Option<ValueSource> {
+        let is_known = self.flags.try_contains_id(name).unwrap_or(false);
+        is_known.then(|| self.flags.value_source(name)).flatten()
     }
 
     /// All values of a flag that takes a list.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
+        if self.replaced.contains_key(name) {
+            return self.text(name).split(',').map(str::to_owned).collect();
+        }
         let values = self.flags.try_get_many(name).ok().flatten();
         values.into_iter().flatten().cloned().collect()
     }
 
-    /// Whether the flag or its environment variable was set.
+    /// Whether the flag was set, be it on the command line, by its environment variable or by a named context.
     pub(crate) fn given(&self, name: &str) -> bool {
-        self.flags.value_source(name) > Some(ValueSource::DefaultValue)
+        match self.replaced.get(name) {
+            Some(value) => value.is_some(),
+            None => self.source(name) > Some(ValueSource::DefaultValue),
+        }
     }
 
     /// The value of a boolean flag.
     pub(crate) fn is(&self, name: &str) -> bool {
-        self.value(name).copied().unwrap_or_default()
+        match self.replaced.contains_key(name) {
+            true => self.text(name) == "true",
+            false => self.value(name).copied().unwrap_or_default(),
+        }
     }
 
     /// The value of a numeric flag.
@@ -529,6 +679,8 @@ mod tests {
         examples: &[("get", "  tool get a")],
         synonyms: &[("ls", "get --prefix")],
         env_prefix: None,
+        flags_override: false,
+        values: &[],
         sibling: &SIBLING,
     };
 
@@ -540,6 +692,8 @@ mod tests {
         examples: &[],
         synonyms: &[],
         env_prefix: None,
+        flags_override: false,
+        values: &[],
         sibling: &TOOL,
     };
 

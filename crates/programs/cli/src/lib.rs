@@ -5,8 +5,8 @@
 //!
 //! Start with `ctl` and `utl`, which hold the commands that etcd also has. Each begins with a table of its commands,
 //! from which `flags` builds the parser, the help and the shell completion. `ops` holds the commands that Mainstay
-//! adds: `backup`, `journal`, `recover`, `member replace`, `doctor`, `migrate check`, `top`, `console` and `certs`. The
-//! remaining modules are shared helpers, mostly for formatting output.
+//! adds, such as `undo`, `backup` and `doctor`, and `ctl::own` lists those that exist only under the name `mainstay`.
+//! The remaining modules are shared helpers, mostly for formatting output.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -30,15 +30,36 @@ mod moment;
 mod ops;
 mod progress;
 mod table;
+mod terminal;
 mod text;
 mod utl;
 
 use std::io::{self, StdoutLock, Write};
 use std::process::ExitCode;
 
-/// Runs `etcdctl`. `program` is the name that the user typed: `etcdctl` or `mainstay ctl`.
+pub use ctl::own::SYNONYMS;
+pub use ctl::supervise::{LAUNCH, launch};
+
+/// The name under which the client doesn't imitate etcdctl.
+pub const OWN_NAME: &str = "mainstay";
+
+/// Runs the client. `program` is the name that the user typed: `mainstay`, `mainstay ctl` or `etcdctl`.
 pub fn ctl(program: &str, args: &[String]) -> ExitCode {
-    finish(check_arguments().and_then(|()| ctl::run(program, args)))
+    let result = check_arguments().and_then(|()| ctl::run(program, args));
+    finish_with(result, |label| match program.starts_with(OWN_NAME) {
+        true => terminal::paint_for(&io::stderr(), terminal::BAD, label),
+        false => label.to_owned(),
+    })
+}
+
+/// Whether the arguments of `mainstay` name one of the client's commands. Flags may come before the command.
+pub fn is_client_command(args: &[String]) -> bool {
+    ctl::own::OWN_TOOL.has_command(args)
+}
+
+/// The client's commands as they appear directly below `mainstay`, for its help and completion.
+pub fn client_commands() -> clap::Command {
+    ctl::own::OWN_TOOL.clap(OWN_NAME, true)
 }
 
 /// Runs `etcdutl`. `program` is the name that the user typed: `etcdutl` or `mainstay utl`.
@@ -80,7 +101,8 @@ fn check_arguments() -> Result<(), Failure> {
 /// `ctl`, `utl` and `certs` as subcommands of `mainstay`, for its help and completion.
 pub fn commands() -> [clap::Command; 3] {
     [
-        ctl::TOOL.clap("mainstay ctl", true).name("ctl"),
+        (ctl::own::OWN_TOOL.clap("mainstay ctl", true).name("ctl"))
+            .about("Runs the client's commands with the output and exit codes of etcdctl"),
         utl::TOOL.clap("mainstay utl", true).name("utl"),
         ops::certs::command(),
     ]
@@ -130,11 +152,15 @@ fn write_stdout(write: impl FnOnce(&mut StdoutLock<'_>) -> io::Result<()>) {
 }
 
 fn finish(result: Result<(), Failure>) -> ExitCode {
+    finish_with(result, str::to_owned)
+}
+
+fn finish_with(result: Result<(), Failure>, paint: impl Fn(&str) -> String) -> ExitCode {
     let Err(failure) = result else {
         return ExitCode::SUCCESS;
     };
     if !failure.text.is_empty() {
-        note!("Error: {}", failure.text);
+        note!("{} {}", paint("Error:"), failure.text);
     }
     if !failure.tip.is_empty() {
         note!("\n  tip: {}", failure.tip);
@@ -204,6 +230,7 @@ impl Failure {
         // `lock` passes on the exit code of the user's command. That code may happen to equal `EXIT_INVALID_INPUT`, so
         // for `lock` it doesn't indicate a usage error.
         let is_about_usage = match command.path {
+            _ if self.text.is_empty() && matches!(command.path, ["lock" | "elect"]) => false,
             ["lock"] => self.code == EXIT_BAD_ARGS,
             _ => [EXIT_BAD_ARGS, EXIT_INVALID_INPUT].contains(&self.code),
         };

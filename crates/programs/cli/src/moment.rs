@@ -20,6 +20,14 @@ pub(crate) const BEFORE_CHANGE: Flag = text_flag(
 /// How far in the future a time may be. Anything later probably has the wrong date or time zone.
 const FUTURE_SECONDS_MAX: i64 = 60;
 
+/// Says what is wrong with a time, if anything.
+pub(crate) fn problem(text: &str) -> Option<String> {
+    let problem = "give a time with its zone, such as 2026-12-18T09:30:00Z, or a period such as 10m";
+    Moment::parse(text, backup::now())
+        .err()
+        .map(|_| problem.to_owned())
+}
+
 /// The point in time that the flags select, or `None` if none of them was given.
 pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
     let mut given = [AT, REVISION, BEFORE, BEFORE_CHANGE]

@@ -1,6 +1,7 @@
 //! Texts in Go's formats: quoted strings, durations and sizes.
 
 pub(crate) use gocompat::{duration, human_bytes as bytes, of_system, quote};
+use types::LeaseId;
 
 /// Parses a Go string literal at the start of `text`. Returns the string and the rest of the text.
 pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
@@ -48,6 +49,14 @@ pub(crate) fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
 /// A key or value as `--hex` prints it: `\x61\x62`.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
+}
+
+/// A lease ID as Go's `%016x` prints it. Clients may choose negative IDs.
+pub(crate) fn hex_lease_id(id: LeaseId) -> String {
+    match id.0 < 0 {
+        true => format!("-{:015x}", id.0.unsigned_abs()),
+        false => format!("{id:016x}"),
+    }
 }
 
 /// Splits a line into words. Single and double quotes keep words together. Returns `None` if a word is not UTF-8.

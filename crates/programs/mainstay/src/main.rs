@@ -25,35 +25,113 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, Command};
 use signal_hook::consts::{SIGALRM, SIGUSR1, SIGUSR2, SIGXFSZ};
 
-const EXAMPLES: &str =
-    "  mainstay                          Run a member on localhost:2379, with data in ./default.etcd
-  mainstay ctl put greeting hello   Write a key (in another terminal)
-  mainstay ctl get greeting         Read it back
-  mainstay dev                      Run a temporary three-member cluster until Ctrl-C
+const EXAMPLES: &str = "  mainstay                      Run a member on localhost:2379
+  mainstay put greeting hello   Write a key (in another terminal)
+  mainstay get greeting         Read it back
+  mainstay undo app/            Bring back the keys last deleted under app/
 
-'mainstay server --help' lists the server's flags, which also work without the word 'server'.
-When you run it through a link named etcd, etcdctl or etcdutl, the binary acts as that program.";
+'mainstay COMMAND --help' describes a command, and 'mainstay options' lists the
+options for connecting. Through a link named etcd, etcdctl or etcdutl, the
+binary acts as that program.";
 
-/// The `mainstay ctl` subcommands that also work at the top level, such as `mainstay doctor`, with their descriptions.
-const SHORTCUTS: [(&str, &str); 7] = [
+/// The help page: each task with its commands. A command has a summary that fits on one line of 80 columns.
+const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
-        "doctor",
-        "Checks a cluster for problems and explains how to fix them",
+        "Work with keys",
+        &[
+            ("get", "Read a key or a range of keys"),
+            ("put", "Write a key"),
+            ("del", "Delete a key or a range of keys"),
+            (
+                "undo",
+                "Bring back deleted or overwritten keys or a Kubernetes namespace",
+            ),
+            ("ls", "List the keys and folders under a prefix"),
+            ("tree", "Show the keys under a prefix as a tree"),
+            ("watch", "Print changes as they happen"),
+            ("txn", "Run a transaction"),
+            ("export", "Save the keys under a prefix as JSON or YAML"),
+            ("import", "Write the keys from such a file"),
+        ],
     ),
-    ("backup", "Creates, verifies and reads backups"),
     (
-        "recover",
-        "Recovers from quorum loss, restores a backup, or repairs this machine's member",
+        "Coordinate programs",
+        &[
+            ("lock", "Run a command while holding a lock"),
+            ("elect", "Run a command while leading an election"),
+            ("lease", "Grant, renew and revoke leases"),
+        ],
     ),
     (
-        "migrate",
-        "Checks whether a cluster of etcd is ready for Mainstay",
+        "Look at a cluster",
+        &[
+            ("status", "Show health, members, space and the last backup"),
+            ("doctor", "Find problems and explain how to fix them"),
+            ("top", "Show which keys and clients cause the load"),
+            ("console", "Open the web console"),
+            (
+                "context",
+                "Save connection settings under a name, and switch between them",
+            ),
+            ("endpoint", "Query single members"),
+            ("check", "Measure performance with a test load"),
+        ],
     ),
-    ("member", "Lists, adds, removes and replaces members"),
-    ("snapshot", "Saves, inspects and restores snapshots"),
     (
-        "journal",
-        "Creates a journal in PostgreSQL, and moves data in and out of it",
+        "Back up and recover",
+        &[
+            ("backup", "Create, verify and read backups"),
+            (
+                "recover",
+                "Recover from quorum loss, restore a backup, or repair a member",
+            ),
+            ("snapshot", "Save, inspect and restore snapshots"),
+            ("make-mirror", "Copy keys to another cluster continuously"),
+        ],
+    ),
+    (
+        "Maintain a cluster",
+        &[
+            ("member", "List, add, remove and replace members"),
+            ("move-leader", "Hand the leadership to another member"),
+            ("compaction", "Discard old history"),
+            ("defrag", "Return free space to the file system"),
+            ("alarm", "List and clear alarms"),
+            ("migrate", "Check whether an etcd cluster is ready for Mainstay"),
+            ("downgrade", "Prepare a cluster for an older release"),
+            (
+                "journal",
+                "Create a journal in PostgreSQL, and move data in and out of it",
+            ),
+        ],
+    ),
+    (
+        "Control access",
+        &[
+            ("auth", "Turn authentication on and off"),
+            ("user", "Manage users"),
+            ("role", "Manage roles and their permissions"),
+            ("certs", "Create and renew TLS certificates"),
+        ],
+    ),
+    (
+        "Run servers",
+        &[
+            ("server", "Run a member with etcd's flags (the default command)"),
+            ("dev", "Run a temporary cluster on this machine"),
+            ("gateway", "Run a TCP proxy"),
+            ("grpc-proxy", "Run a gRPC proxy"),
+        ],
+    ),
+    (
+        "Use other tools",
+        &[
+            ("ctl", "Run a command with the output and exit codes of etcdctl"),
+            ("utl", "Work on a stopped member's files, as etcdutl does"),
+            ("completion", "Print a shell completion script"),
+            ("man", "Write the man pages"),
+            ("version", "Print the version"),
+        ],
     ),
 ];
 
@@ -71,7 +149,7 @@ fn main() -> ExitCode {
         ("etcdutl", _) => cli::utl(name, rest),
         ("etcd", _) => serve(program, rest),
         (_, Some("ctl")) => cli::ctl("mainstay ctl", &rest[1..]),
-        (_, Some(word)) if SHORTCUTS.iter().any(|(name, _)| *name == word) => cli::ctl("mainstay ctl", rest),
+        (_, Some(cli::LAUNCH)) => cli::launch(&rest[1..]),
         (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
         (_, Some("certs")) => cli::certs(&rest[1..]),
         (_, Some("helm-hook")) => helm_hook::run(rest),
@@ -88,7 +166,12 @@ fn main() -> ExitCode {
             let flags = server.get_arguments().filter(|flag| flag.get_id() != "help");
             cli::complete(parts().args(flags), &rest[1..])
         }
-        (_, Some(word)) if !word.starts_with('-') || matches!(word, "-h" | "--help") => explain(rest),
+        (_, Some("-h" | "--help" | "help" | "completion")) => explain(rest),
+        // Looking for a command means building the client's tables, which a server with only flags can skip.
+        _ if rest.iter().any(|arg| !arg.starts_with('-')) && cli::is_client_command(rest) => {
+            cli::ctl(cli::OWN_NAME, rest)
+        }
+        (_, Some(word)) if !word.starts_with('-') => explain(rest),
         _ => serve(program, rest),
     }
 }
@@ -114,18 +197,21 @@ fn serve(program: &str, args: &[String]) -> ExitCode {
 /// Builds the command tree of the whole binary, for help and shell completion.
 fn parts() -> Command {
     let [ctl, utl, certs] = cli::commands();
-    let shortcuts = SHORTCUTS.map(|(name, about)| {
-        let globals = ctl.get_arguments().filter(|flag| flag.is_global_set()).cloned();
-        let command = ctl.find_subcommand(name).expect("a shortcut is a command of ctl");
-        command.clone().about(about).args(globals)
-    });
-    let styles = Styles::styled();
-    let heading = styles.get_header();
+    let client = cli::client_commands();
+    let globals = || {
+        client
+            .get_arguments()
+            .filter(|flag| flag.is_global_set())
+            .cloned()
+    };
+    let commands = client
+        .get_subcommands()
+        .filter(|command| !["completion", "version"].contains(&command.get_name()));
     Command::new("mainstay")
         .about("An etcd-compatible key-value store, with its server and tools in one binary")
-        .after_help(format!("{heading}Examples:{heading:#}\n{EXAMPLES}"))
+        .help_template(help_page())
+        .subcommands(commands.map(|command| command.clone().args(globals())))
         .subcommands([config::command(), ctl, utl])
-        .subcommands(shortcuts)
         .subcommand(certs)
         .subcommands([proxy::gateway::command(), proxy::grpc::command(), dev::command()])
         .subcommand(
@@ -145,15 +231,24 @@ fn parts() -> Command {
         .max_term_width(100)
 }
 
+/// The template of `mainstay --help`. clap can't group subcommands under headings by itself.
+fn help_page() -> String {
+    let styles = Styles::styled();
+    let (heading, literal) = (styles.get_header(), styles.get_literal());
+    let mut page = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (task, commands) in TASKS {
+        page += &format!("\n{heading}{task}:{heading:#}\n");
+        for (name, summary) in *commands {
+            page += &format!("  {literal}{name:13}{literal:#}{summary}\n");
+        }
+    }
+    format!("{page}\n{heading}Examples:{heading:#}\n{EXAMPLES}")
+}
+
 /// Handles any command line that `main` hasn't dispatched. This runs `dev` or `man`, prints help, or suggests the right
 /// command after a mistake.
 fn explain(args: &[String]) -> ExitCode {
     let parts = parts();
-    let mut tips: Vec<StyledStr> = parts
-        .get_subcommands()
-        .filter(|part| part.find_subcommand(&args[0]).is_some() && parts.find_subcommand(&args[0]).is_none())
-        .map(|part| format!("'mainstay {} {}' exists", part.get_name(), args[0]).into())
-        .collect();
     let synonyms = [
         ("clt", "ctl"),
         ("client", "ctl"),
@@ -161,10 +256,23 @@ fn explain(args: &[String]) -> ExitCode {
         ("start", "server"),
         ("run", "server"),
         ("serve", "server"),
-        ("status", "ctl endpoint status"),
     ];
-    let meant = synonyms.iter().filter(|(word, _)| *word == args[0]);
-    tips.extend(meant.map(|(_, part)| format!("use 'mainstay {part}'").into()));
+    let meant = synonyms
+        .iter()
+        .chain(cli::SYNONYMS)
+        .filter(|(word, _)| *word == args[0]);
+    let mut tips: Vec<StyledStr> = meant
+        .map(|(_, part)| format!("use 'mainstay {part}'").into())
+        .collect();
+    if tips.is_empty() && parts.find_subcommand(&args[0]).is_none() {
+        let groups = parts
+            .get_subcommands()
+            .filter(|part| part.find_subcommand(&args[0]).is_some());
+        tips.extend(groups.map(|part| format!("'mainstay {} {}' exists", part.get_name(), args[0]).into()));
+        let names = parts.get_subcommands().map(Command::get_name);
+        let similar = names.filter(|name| strsim::osa_distance(name, &args[0]) == 1);
+        tips.extend(similar.map(|name| format!("did you mean 'mainstay {name}'?").into()));
+    }
     let line = std::iter::once("mainstay").chain(args.iter().map(String::as_str));
     match parts.clone().try_get_matches_from(line) {
         Err(mut error) => {
@@ -191,5 +299,27 @@ fn explain(args: &[String]) -> ExitCode {
             // `main` has already dispatched all other subcommands.
             _ => ExitCode::SUCCESS,
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_help_lists_every_command_once_and_fits_in_80_columns() {
+        let mut listed: Vec<_> = TASKS
+            .iter()
+            .flat_map(|task| task.1)
+            .map(|command| command.0)
+            .collect();
+        let mut parts = parts();
+        let page = parts.render_help().to_string();
+        assert_eq!(page.lines().find(|line| line.chars().count() > 80), None);
+        let mut known: Vec<_> = parts.get_subcommands().map(Command::get_name).collect();
+        known.retain(|name| !["help", "options"].contains(name));
+        listed.sort_unstable();
+        known.sort_unstable();
+        assert_eq!(listed, known);
     }
 }

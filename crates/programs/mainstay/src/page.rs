@@ -8,11 +8,13 @@ const HEAD: &str = "\
 # Commands
 
 Mainstay is a single binary with four names. Called `etcd`, `etcdctl` or `etcdutl`, usually through a link, it acts as
-that program, so your scripts keep working. Called `mainstay`, it offers the same programs as `mainstay server`,
-`mainstay ctl` and `mainstay utl`. You can leave out `ctl` before `backup`, `doctor`, `member`, `migrate` and `recover`.
+that program, so your scripts keep working. Called `mainstay`, it has the commands on this page. They include all of
+etcdctl's, with a few improvements that [The command line](../guides/command-line.md) describes.
 
 The server's flags have [their own page](flags.md). This page is generated from the source code.
 ";
+
+const TABLE: &str = "| Flag | Default | Description |\n|---|---|---|\n";
 
 /// Escapes text so that Markdown doesn't take it for HTML, emphasis or the end of a table cell.
 fn escape(text: &str) -> String {
@@ -28,44 +30,57 @@ fn row(flag: &Arg) -> Option<String> {
         None | Some("" | "0" | "false") => String::new(),
         Some(value) => format!("`{value}`"),
     };
-    let help = escape(&flag.get_help()?.to_string());
+    let help = escape(&flag.get_help().filter(|_| !flag.is_hide_set())?.to_string());
     Some(format!(
         "| {short}`--{}` | {default} | {help} |\n",
         flag.get_long()?
     ))
 }
 
-fn describe(command: &Command, path: &str, level: usize, out: &mut String) {
-    if level == 2 || !command.has_subcommands() {
+fn describe(command: &Command, path: &str, out: &mut String) {
+    let is_ctl = path == "mainstay ctl";
+    if is_ctl || !command.has_subcommands() || command.get_arguments().next().is_some() {
         let about = escape(&command.get_about().map(ToString::to_string).unwrap_or_default());
         let usage = command.clone().bin_name(path).render_usage().to_string();
         let usage = match command.get_name() {
             "gateway" | "grpc-proxy" => format!("{path} start [OPTIONS]"),
             _ => usage.trim_start_matches("Usage: ").trim_end().to_owned(),
         };
-        *out += &format!(
-            "\n{} {path}\n\n{about}.\n\n```text\n{usage}\n```\n",
-            "#".repeat(level)
-        );
+        *out += &format!("\n### {path}\n\n{about}.\n\n```text\n{usage}\n```\n");
+        if is_ctl {
+            return;
+        }
         let rows: String = command.get_arguments().filter_map(row).collect();
         if !rows.is_empty() && command.get_name() != "server" {
             if command.has_subcommands() {
                 *out += &format!("\nAll `{path}` commands accept these flags:\n");
             }
-            *out += &format!("\n| Flag | Default | Description |\n|---|---|---|\n{rows}");
+            *out += &format!("\n{TABLE}{rows}");
         }
     }
     for inner in command.get_subcommands() {
-        describe(inner, &format!("{path} {}", inner.get_name()), 3, out);
+        describe(inner, &format!("{path} {}", inner.get_name()), out);
     }
 }
 
 #[test]
 fn the_page_of_commands_is_up_to_date() {
     let mut page = HEAD.to_owned();
-    for part in super::parts().get_subcommands() {
-        if super::SHORTCUTS.iter().all(|(name, _)| *name != part.get_name()) {
-            describe(part, &format!("mainstay {}", part.get_name()), 2, &mut page);
+    let (parts, client) = (super::parts(), cli::client_commands());
+    let rows: String = client.get_arguments().filter_map(row).collect();
+    page += &format!(
+        "\n## Options for connecting\n\nEvery command that talks to a cluster accepts these flags:\n\n{TABLE}{rows}"
+    );
+    for (task, commands) in super::TASKS {
+        page += &format!("\n## {task}\n");
+        for (name, _) in *commands {
+            let of_client = client
+                .find_subcommand(name)
+                .filter(|_| !["completion", "version"].contains(name));
+            let command = of_client
+                .or(parts.find_subcommand(name))
+                .expect("the help lists only commands");
+            describe(command, &format!("mainstay {name}"), &mut page);
         }
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/commands.md");

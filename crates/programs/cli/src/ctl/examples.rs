@@ -1,5 +1,80 @@
 //! The examples shown in `--help`, keyed by command name. The empty name stands for `etcdctl` itself.
 
+/// Examples for the name `mainstay`, which take precedence over those below.
+pub(super) const OWN_EXAMPLES: &[(&str, &str)] = &[
+    (
+        "status",
+        "  etcdctl status
+  etcdctl status --context=production -w json
+
+The exit code is 0 if the cluster is healthy, 7 if it is degraded, and 1 if it is unavailable.",
+    ),
+    (
+        "undo",
+        "  etcdctl undo app/                  # undoes the last deletion under app/
+  etcdctl undo app/ --at=\"10m ago\"   # also puts back overwritten values
+  etcdctl undo --namespace=shop      # restores a deleted Kubernetes namespace
+
+The old values come from the cluster's history or, once that is compacted, from its backups. \
+Keys that were created in the meantime stay, and keys whose lease has ended are skipped.",
+    ),
+    (
+        "ls",
+        "  etcdctl ls
+  etcdctl ls app/ --recursive -w json",
+    ),
+    (
+        "export",
+        "  etcdctl export app/ app.yaml
+  etcdctl export app/ | jq -r '.keys[].key'
+
+Keys with a lease are left out.",
+    ),
+    (
+        "import",
+        "  etcdctl import app.yaml
+  etcdctl export app/ | etcdctl import - --to=staging/app/ --yes
+
+The file is JSON or YAML with this structure. Binary data goes into key_base64 or value_base64.
+
+  prefix: app/
+  keys:
+    - key: app/greeting
+      value: hello",
+    ),
+    (
+        "context set",
+        "  etcdctl context set production --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --user=root
+  etcdctl status --context=production
+  etcdctl context use production
+
+Contexts are saved in ~/.config/mainstay/contexts.json, without passwords.",
+    ),
+    (
+        "put",
+        "  etcdctl put greeting hello
+  etcdctl put config < config.json   # reads the value from the file
+  etcdctl put maintenance on --ttl=15m
+  etcdctl put -- temperature -5      # after --, a value may begin with a dash",
+    ),
+    (
+        "lock",
+        "  mainstay lock backup                        # holds the lock until Ctrl-C
+  mainstay lock backup -- ./backup.sh --all   # holds it while the command runs
+
+The command gets a fencing token in MAINSTAY_FENCING_TOKEN. If the lock is lost, 'mainstay lock' \
+stops the command and exits with code 75. Otherwise it exits with the command's code.",
+    ),
+    (
+        "elect",
+        "  etcdctl elect scheduler -- ./scheduler   # runs the command while this host leads
+  etcdctl elect scheduler --listen         # prints each leader
+
+The command gets a fencing token in MAINSTAY_FENCING_TOKEN. If the leadership is lost, the command is \
+stopped and the exit code is 75.",
+    ),
+];
+
 pub(super) const EXAMPLES: &[(&str, &str)] = &[
     (
         "",
@@ -130,7 +205,7 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
     (
         "backup get",
         "  etcdctl backup find app/ --prefix --deleted             # shows the value for --rev
-  etcdctl backup get app/ --prefix --rev=41 --put --yes   # creates the keys that are missing",
+  etcdctl backup get app/ --prefix --rev=41",
     ),
     (
         "journal create",

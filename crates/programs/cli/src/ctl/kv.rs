@@ -331,6 +331,9 @@ pub(super) fn put_request(parsed: &Parsed) -> Result<pb::PutRequest, Failure> {
 
 pub(super) async fn del(context: &Context) -> Result<(), Failure> {
     let request = del_request(&context.parsed)?;
+    if context.program.starts_with(crate::OWN_NAME) {
+        super::own::confirm_deletion(context, &request).await?;
+    }
     if let [from, to, ..] = context.args()
         && !context.parsed.is("range")
     {

@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::connection::{CallError, Connection};
-use super::print::{Format, hex_lease_id};
+use super::print::Format;
 use super::{Context, decode};
 use crate::flags::{Command, command, parse_int, parse_radix, switch};
+use crate::text::hex_lease_id;
 use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
 use client::{Client, Identity};
 use types::LeaseId;
@@ -233,7 +234,7 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
     }
     // Allow as much time for the first renewal as etcd's client does (client/v3/lease.go, firstKeepAliveTimeout).
     let first = context.config(Vec::new()).dial_timeout + Duration::from_secs(1);
-    keep(&connection, id, first, |lease| print_renewed(context, lease)).await?;
+    keep(&connection, id, first, |lease, _| print_renewed(context, lease)).await?;
     if context.printer.format == Format::Simple {
         say!("lease {} expired or revoked.", hex_lease_id(id));
         return Err(Failure::new(EXIT_ERROR, ""));
@@ -241,8 +242,8 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
     Err(Failure::from(api::error::LEASE_NOT_FOUND))
 }
 
-/// Renews a lease at intervals of a third of its TTL, until the lease is gone. Each response is passed to `see`. If the
-/// member is lost, renewals continue at another member.
+/// Renews a lease at intervals of a third of its TTL, until the lease is gone. Each response is passed to `see`, with
+/// the time at which its request was sent. If the member is lost, renewals continue at another member.
 ///
 /// If the first renewal doesn't succeed within `first`, we assume that the lease has expired (etcd:
 /// client/v3/lease.go).
@@ -250,14 +251,16 @@ pub(super) async fn keep(
     connection: &Connection<'_>,
     id: LeaseId,
     first: Duration,
-    mut see: impl FnMut(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
+    mut see: impl FnMut(&pb::LeaseKeepAliveResponse, Instant) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut lives_until = Instant::now() + first;
     let may_log_in = matches!(connection.context.identity, Some(Identity::User(..)));
     loop {
         let patience = (lives_until - Instant::now()) / 3;
         let renewed = connection.retry_anywhere(patience, async |client| {
-            renew(client, id).await.map_err(|status| {
+            let sent = Instant::now();
+            let renewed = renew(client, id).await;
+            renewed.map(|lease| Some((lease?, sent))).map_err(|status| {
                 let is_old_token = [INVALID_AUTH_TOKEN, AUTH_OLD_REVISION]
                     .iter()
                     .any(|old| old.message == status.message);
@@ -269,13 +272,13 @@ pub(super) async fn keep(
                 }
             })
         });
-        let Some(lease) = tokio::time::timeout_at(lives_until, renewed)
+        let Some((lease, sent)) = tokio::time::timeout_at(lives_until, renewed)
             .await
             .unwrap_or(Ok(None))?
         else {
             return Ok(());
         };
-        see(&lease)?;
+        see(&lease, sent)?;
         let lives = Duration::from_secs(u64::try_from(lease.ttl).unwrap_or(1));
         lives_until = Instant::now() + lives;
         tokio::time::sleep(lives / 3).await;

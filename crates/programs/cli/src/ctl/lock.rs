@@ -1,4 +1,4 @@
-//! The commands `lock` and `elect`. Both run until a signal stops them.
+//! The commands `lock` and `elect` as etcdctl has them. `supervise` has the variants of the name `mainstay`.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command as Process, ExitStatus, Stdio};
@@ -37,10 +37,10 @@ pub(super) const ELECT: Command = command(
 .flags(&[switch("listen", "Print each new leader instead of standing for election").short('l')]);
 
 /// The lease TTL for `elect`, and for `lock` with `--ttl=0` (etcd: concurrency/session.go).
-const SESSION_SECONDS: i64 = 60;
+pub(super) const SESSION_SECONDS: i64 = 60;
 
 /// How long a command that has lost its lock may take to exit before it is killed.
-const STOP_MAX: Duration = Duration::from_secs(5);
+pub(super) const STOP_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     let Some((name, command)) = context.args().split_first() else {
@@ -94,7 +94,7 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
 
 /// Waits until we hold the lock. Returns the result of reading our own key, and the revision at which we acquired the
 /// lock. The read finds no key if our lease has expired. A signal aborts the wait and removes us from the lock's queue.
-async fn hold(
+pub(super) async fn hold(
     context: &Context,
     connection: &Connection<'_>,
     entry: &QueueEntry,
@@ -150,17 +150,10 @@ async fn run(
         .env("ETCD_LOCK_REV", revision.to_string())
         .spawn()
         .map_err(failure)?;
-    // Wait for the child to exit without reaping it (`NOWAIT`). Its process ID then can't be reused by another process
-    // while we may still send signals to it.
-    let (pid, options) = (
-        Pid::from_child(&child),
-        WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
-    );
-    let exited =
-        tokio::task::spawn_blocking(move || retry_on_intr(|| waitid(WaitId::Pid(pid), options)).map(drop));
+    let pid = Pid::from_child(&child);
     tokio::select! {
         biased;
-        _ = exited => return child.wait().map(Some).map_err(failure),
+        () = exit_of(pid) => return child.wait().map(Some).map_err(failure),
         () = lost => {}
     }
     note!(
@@ -171,6 +164,15 @@ async fn run(
     // the command couldn't be stopped.
     child.kill().map_err(failure)?;
     child.wait().map(|_| None).map_err(failure)
+}
+
+/// Waits for a child to exit, without reaping it. Its process ID then can't be reused by another process while we may
+/// still send signals to it.
+pub(super) async fn exit_of(child: Pid) {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    let wait = move || retry_on_intr(|| waitid(WaitId::Pid(child), options)).map(drop);
+    // After an error, the caller's own wait for the child reports it.
+    let _ = tokio::task::spawn_blocking(wait).await;
 }
 
 /// Converts the exit status of the user's command into our own result, so that we exit with the same code (etcd:

@@ -13,11 +13,13 @@ mod lease;
 mod lock;
 mod member;
 mod mirror;
+pub(crate) mod own;
 mod password;
 pub(crate) mod print;
 mod process_tree;
 mod queue;
 pub(crate) mod snapshot;
+pub(crate) mod supervise;
 mod txn;
 mod watch;
 
@@ -27,14 +29,16 @@ use std::time::Duration;
 
 use api::error::{Code, USER_NOT_FOUND};
 use api::etcdserverpb::{StatusRequest, StatusResponse};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use client::{Client, Config, Identity, Keepalive, Security, prefix_end, srv};
 use tokio::time::Instant;
 
 use crate::completion::{self, COMPLETION};
 use crate::flags::{Command, Kind, Parsed, Tool, WRITE_OUT, command, flag, switch, text_flag};
-use crate::ops::{backup, console, doctor, journal, recover, replace, top};
+use crate::ops::{backup, console, contexts, doctor, journal, list, recover, replace, top, transfer, undo};
 use crate::text::duration;
-use crate::{Cause, EXIT_ERROR, Failure, utl};
+use crate::{Cause, EXIT_ERROR, Failure, OWN_NAME, utl};
 use print::Printer;
 
 const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
@@ -64,6 +68,8 @@ pub(crate) static TOOL: Tool = Tool {
         ("health", "endpoint health"),
     ],
     env_prefix: Some("ETCDCTL"),
+    flags_override: false,
+    values: &[],
     sibling: &utl::TOOL,
     globals: &[
         flag(
@@ -235,14 +241,19 @@ const OPTIONS: Command = command(&["options"], "", "Lists the options that all c
 
 /// Runs one command line.
 pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
-    let parsed = TOOL.parse(program, args)?;
+    let is_own = program.starts_with(OWN_NAME);
+    let tool = if is_own { &*own::OWN_TOOL } else { &TOOL };
+    let mut parsed = tool.parse(program, args)?;
+    if let ["context", command] = parsed.command.path {
+        return contexts::run(&parsed, command);
+    }
     if parsed.command.path == VERSION.path {
         TOOL.say_version();
         return Ok(());
     }
     if parsed.command.path == OPTIONS.path {
         let page = "The following options can be passed to any command:\n\n{options}";
-        TOOL.clap(program, true).help_template(page).print_help()?;
+        tool.clap(program, true).help_template(page).print_help()?;
         return Ok(());
     }
     if parsed.command.path == COMPLETION.path {
@@ -256,12 +267,17 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
         return utl::execute(program, &parsed);
     }
     warn_of_star(program, &parsed);
+    let name = is_own
+        .then(|| contexts::apply(&mut parsed))
+        .transpose()?
+        .flatten();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let context = Context {
         program: program.to_owned(),
-        printer: Printer::new(&parsed)?,
+        name,
+        printer: Printer::new(&parsed, program == OWN_NAME)?,
         security: security(&parsed)?,
         identity: identity(&parsed)?,
         endpoints: endpoints(&parsed)?,
@@ -270,6 +286,7 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
     let done = match context.parsed.command.path {
         ["backup", command] => backup::run(&context, &runtime, command),
         ["journal", command] => journal::run(&context, &runtime, command),
+        ["undo"] => undo::run(&context, &runtime),
         ["recover"] => recover::run(&context, &runtime),
         _ => runtime.block_on(dispatch(&context)),
     };
@@ -304,7 +321,24 @@ fn warn_of_star(program: &str, parsed: &Parsed) {
 }
 
 async fn dispatch(context: &Context) -> Result<(), Failure> {
-    match context.parsed.command.path {
+    let parsed = &context.parsed;
+    // `mainstay ctl elect` may use what etcdctl lacks, and then has no output of etcdctl's to match.
+    let is_new_election = || {
+        parsed.given("ttl")
+            || parsed
+                .separator
+                .is_some_and(|at| at > 0 && at < parsed.args.len())
+    };
+    let supervises_election =
+        context.is_native() || context.program.starts_with(OWN_NAME) && is_new_election();
+    match parsed.command.path {
+        ["status"] => doctor::status::status(context).await,
+        ["ls" | "tree"] => list::run(context).await,
+        ["export"] => transfer::export(context).await,
+        ["import"] => transfer::import(context).await,
+        ["put"] if parsed.given("ttl") => own::put_with_ttl(context).await,
+        ["lock"] if context.is_native() => supervise::lock(context).await,
+        ["elect"] if supervises_election && !parsed.is("listen") => supervise::elect(context).await,
         ["get"] => kv::get(context).await,
         ["put"] => kv::put(context).await,
         ["del"] => kv::del(context).await,
@@ -350,8 +384,10 @@ async fn dispatch(context: &Context) -> Result<(), Failure> {
 /// What every command needs: the parsed flags, the output format and the connection settings.
 #[derive(Clone)]
 pub(crate) struct Context {
-    /// The name that the user typed: `etcdctl` or `mainstay ctl`.
+    /// The name that the user typed: `etcdctl`, `mainstay ctl` or `mainstay`.
     pub(crate) program: String,
+    /// The named context that the endpoints come from.
+    pub(crate) name: Option<String>,
     pub(crate) parsed: Parsed,
     pub(crate) printer: Printer,
     pub(crate) security: Security,
@@ -437,6 +473,45 @@ fn identity(parsed: &Parsed) -> Result<Option<Identity>, Failure> {
 impl Context {
     pub(crate) fn args(&self) -> &[String] {
         &self.parsed.args
+    }
+
+    /// Whether the user typed the command directly after `mainstay`, so that it need not match etcdctl.
+    pub(crate) fn is_native(&self) -> bool {
+        self.program == OWN_NAME
+    }
+
+    /// Names the cluster, so that a user who is asked a question can see that it is the right one.
+    pub(crate) fn place(&self) -> String {
+        let first = self.endpoints.first().map(|url| config::without_credentials(url));
+        let first = first.unwrap_or_default();
+        self.name
+            .as_ref()
+            .map_or(first.clone(), |name| format!("{name} ({first})"))
+    }
+
+    /// Calls one of Mainstay's own methods at one endpoint, which works without a leader. Returns `None` if the endpoint
+    /// doesn't answer in time, or runs a release without that method.
+    pub(crate) async fn call_extension(
+        &self,
+        endpoint: &str,
+        method: &str,
+        metadata: &[(&str, &str)],
+    ) -> Option<serde_json::Value> {
+        let config = Config {
+            identity: None,
+            ..self.config(vec![endpoint.to_owned()])
+        };
+        let authorization = self.identity.as_ref().map(authorization);
+        let authorization = authorization.as_deref().map(|value| ("authorization", value));
+        let metadata: Vec<_> = metadata.iter().copied().chain(authorization).collect();
+        let call = async {
+            let client = Client::connect(&config, None).await?;
+            let mut stream = client.stream(method, &metadata).await?;
+            // The member may answer before it has read the request.
+            let _ = stream.send(&()).and_then(|()| stream.finish());
+            Ok(stream.next().await?)
+        };
+        serde_json::from_slice(&within(self.timeout(), call).await.ok()??).ok()
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -627,6 +702,14 @@ impl Context {
                 Err(timed_out().with_tip(tip))
             }
         }
+    }
+}
+
+/// The `authorization` metadata with which Mainstay's own methods authenticate.
+pub(crate) fn authorization(identity: &Identity) -> String {
+    match identity {
+        Identity::User(name, password) => format!("Basic {}", BASE64.encode(format!("{name}:{password}"))),
+        Identity::Token(token) => format!("Bearer {token}"),
     }
 }
 

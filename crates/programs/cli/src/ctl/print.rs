@@ -1,6 +1,6 @@
 //! Prints responses in the formats `simple`, `fields`, `json`, `protobuf` and `table`.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use api::etcdserverpb::{ResponseHeader, response_op::Response};
 use api::{etcdserverpb as pb, mvccpb};
@@ -10,7 +10,8 @@ use types::LeaseId;
 
 use super::decode;
 use crate::flags::Parsed;
-use crate::text::{hex, quote};
+use crate::terminal::{BAD, GOOD, NAME, paint};
+use crate::text::{hex, hex_lease_id, quote};
 use crate::{EXIT_BAD_FEATURE, Failure, json, say_bytes, table, write_stdout};
 
 /// An output format.
@@ -29,10 +30,12 @@ pub(crate) struct Printer {
     pub(crate) format: Format,
     pub(super) hex: bool,
     pub(super) value_only: bool,
+    /// Whether to print readable JSON and to use colour, instead of matching etcdctl byte for byte.
+    is_friendly: bool,
 }
 
 impl Printer {
-    pub(super) fn new(parsed: &Parsed) -> Result<Printer, Failure> {
+    pub(super) fn new(parsed: &Parsed, is_native: bool) -> Result<Printer, Failure> {
         let format = match parsed.text("write-out") {
             "simple" => Format::Simple,
             "fields" => Format::Fields,
@@ -45,14 +48,27 @@ impl Printer {
             format,
             hex: parsed.is("hex"),
             value_only: parsed.is("print-value-only"),
+            is_friendly: is_native
+                && matches!(
+                    parsed.command.path,
+                    ["get" | "put" | "del" | "txn" | "watch" | "lock" | "elect"]
+                ),
         })
+    }
+
+    fn json(&self, value: Value) {
+        match self.is_friendly {
+            false => say!("{}", json::line(&value)),
+            true if std::io::stdout().is_terminal() => say!("{:#}", json::readable(value)),
+            true => say!("{}", json::readable(value)),
+        }
     }
 
     /// Prints a response as JSON or protobuf, which needs no command-specific code. Returns `false` for `simple` and
     /// `fields`, which the caller prints itself.
     pub(super) fn raw(&self, name: &str, answer: &[u8]) -> Result<bool, Failure> {
         match self.format {
-            Format::Json => say!("{}", json::line(&json::message(name, answer)?)),
+            Format::Json => self.json(json::message(name, answer)?),
             Format::Protobuf => write_stdout(|stdout| stdout.write_all(answer)),
             Format::Table => return Err(self.unsupported()),
             Format::Simple | Format::Fields => return Ok(false),
@@ -131,7 +147,7 @@ impl Printer {
     pub(super) fn txn(&self, answer: &[u8]) -> Result<(), Failure> {
         if self.format == Format::Json {
             let txn: pb::TxnResponse = decode(answer)?;
-            say!("{}", json::line(&txn_json(&txn)?));
+            self.json(txn_json(&txn)?);
             return Ok(());
         }
         if self.raw("TxnResponse", answer)? {
@@ -173,7 +189,7 @@ impl Printer {
                     "Created": message.created,
                     "CancelReason": message.cancel_reason,
                 });
-                say!("{}", json::line(&shown));
+                self.json(shown);
                 return Ok(());
             }
             Format::Fields => self.header(message.header.as_ref()),
@@ -188,7 +204,10 @@ impl Printer {
                 event.prev_kv.iter().for_each(|kv| self.kv_fields("Prev", kv));
                 self.kv_fields("", kv);
             } else {
-                say!("{kind}");
+                match self.is_friendly {
+                    true => say!("{}", paint(if event.r#type == 0 { GOOD } else { BAD }, kind)),
+                    false => say!("{kind}"),
+                }
                 event.prev_kv.iter().for_each(|kv| self.kv(kv));
                 self.kv(kv);
             }
@@ -205,8 +224,10 @@ impl Printer {
                 bytes.clone()
             }
         };
-        if !self.value_only {
-            say_bytes(&shown(&kv.key));
+        match str::from_utf8(&shown(&kv.key)) {
+            _ if self.value_only => {}
+            Ok(key) if self.is_friendly => say!("{}", paint(NAME, key)),
+            _ => say_bytes(&shown(&kv.key)),
         }
         say_bytes(&shown(&kv.value));
     }
@@ -295,14 +316,6 @@ fn txn_json(txn: &pb::TxnResponse) -> Result<Value, Failure> {
         shown.insert("responses".into(), Value::Array(responses));
     }
     Ok(Value::Object(shown))
-}
-
-/// A lease ID as Go's `%016x` prints it. Clients may choose negative IDs.
-pub(super) fn hex_lease_id(id: LeaseId) -> String {
-    match id.0 < 0 {
-        true => format!("-{:015x}", id.0.unsigned_abs()),
-        false => format!("{id:016x}"),
-    }
 }
 
 #[cfg(test)]

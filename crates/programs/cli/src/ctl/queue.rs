@@ -45,7 +45,7 @@ impl Session {
     /// Renews the lease. Returns when the lease is gone or can no longer be renewed.
     pub(super) async fn keep(&self, connection: &Connection<'_>) {
         // Ignore why the renewals ended. Whatever the reason, the lease expires and takes our key in the queue with it.
-        drop(lease::keep(connection, self.lease, self.ttl, |_| Ok(())).await);
+        drop(lease::keep(connection, self.lease, self.ttl, |_, _| Ok(())).await);
     }
 }
 
@@ -129,6 +129,25 @@ impl QueueEntry {
             .kvs
             .retain(|kv| Revision(kv.create_revision) == self.revision);
         Ok(found)
+    }
+
+    /// Returns once our key has been deleted, given that it existed at the revision `seen`.
+    pub(super) async fn until_deleted(&self, connection: &Connection<'_>, mut seen: Revision) {
+        loop {
+            let mut watch = Watch::new(connection, self.key.clone(), Bytes::new(), seen + 1).await;
+            while let Ok((_, events)) = watch.next().await {
+                if events.iter().any(is_delete) {
+                    return;
+                }
+            }
+            // The watch has failed, probably because it had to resume at a compacted revision.
+            match self.read(connection).await {
+                Ok(own) if own.kvs.is_empty() => return,
+                Ok(own) => seen = Revision(own.header.unwrap_or_default().revision),
+                Err(_) => {}
+            }
+            tokio::time::sleep(super::RECONNECT_PAUSE).await;
+        }
     }
 
     /// Deletes the key.

@@ -4,8 +4,15 @@
 pub(crate) mod backup;
 pub(crate) mod certs;
 pub(crate) mod console;
+pub(crate) mod contexts;
 pub(crate) mod doctor;
+mod document;
 pub(crate) mod journal;
+mod keys;
+pub(crate) mod list;
+mod plan;
 pub(crate) mod recover;
 pub(crate) mod replace;
 pub(crate) mod top;
+pub(crate) mod transfer;
+pub(crate) mod undo;

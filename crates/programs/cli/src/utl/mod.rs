@@ -60,6 +60,8 @@ pub(crate) static TOOL: Tool = Tool {
     ],
     env_prefix: None,
     synonyms: &[],
+    flags_override: false,
+    values: &[],
     sibling: &ctl::TOOL,
     globals: &[
         WRITE_OUT,

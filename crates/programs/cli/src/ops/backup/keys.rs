@@ -19,7 +19,7 @@ use crate::ctl::{Context, decode};
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
 use crate::progress::Progress;
-use crate::text::quote;
+use crate::terminal::{count, shown};
 
 /// Limits the results of `find`, which are buffered in memory at about a kilobyte each.
 const CHANGES_MAX: usize = 500_000;
@@ -49,7 +49,7 @@ pub(crate) const FIND: Command = command(
 pub(crate) const GET: Command = command(
     &["backup", "get"],
     "[options] <key> [range_end]",
-    "Reads keys from a backup or a past state, and can restore deleted keys to the cluster",
+    "Reads keys from a backup or a past state. To put them back into the cluster, use 'mainstay undo'",
 )
 .flags(&[
     TARGET,
@@ -69,14 +69,17 @@ pub(crate) const GET: Command = command(
         "Like --revision, but can also be combined with --from",
     ),
     switch("print-value-only", "Print the values without their keys"),
+    // These two flags came before `mainstay undo`, and are kept for the scripts that use them.
     switch(
         "put",
         "Show which of these keys are missing from the cluster. Add --yes to restore them",
-    ),
+    )
+    .hidden(),
     switch(
         "yes",
         "With --put, create the missing keys, without their leases. Existing keys are never changed",
-    ),
+    )
+    .hidden(),
 ]);
 
 pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
@@ -111,6 +114,7 @@ pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
             "No change was found up to {newest}. For a later one, run 'mainstay backup now' first. For an older one, use a longer --since."
         );
     }
+    merge_deletions(&mut rows);
     print_rows(
         backups.context,
         &["before", "revision", "change", "get with", "key"],
@@ -122,6 +126,19 @@ pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
             "the list may be incomplete. {}",
             damage.join(" ")
         ))),
+    }
+}
+
+/// Shows a deletion of many keys as one row. JSON output still has an entry for each key.
+fn merge_deletions(rows: &mut [(Value, Vec<String>)]) {
+    const KEY: usize = 4;
+    for group in rows.chunk_by_mut(|one, next| one.0["change"] == "deleted" && one.1[..KEY] == next.1[..KEY])
+    {
+        let total = count(group.len(), "key");
+        if let [first, .., last] = group {
+            first.1[KEY] = format!("{} ... {} ({total})", first.1[KEY], last.1[KEY]);
+            group[1..].iter_mut().for_each(|row| row.1.clear());
+        }
     }
 }
 
@@ -264,7 +281,7 @@ fn select(backups: &Backups<'_>) -> Result<(Snapshot, Revision), Failure> {
 }
 
 /// The newest backup whose history contains `revision`, preferring verified backups.
-fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) -> Option<&'a Entry> {
+pub(super) fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) -> Option<&'a Entry> {
     let fitting = backups.inventory.catalog.complete().filter(|(entry, manifest)| {
         (manifest.content.compact_revision..=entry.id.revision).contains(&revision)
     });
@@ -338,12 +355,4 @@ async fn create(context: &Context, client: &Client, kv: &KeyValue, writes: bool)
         failure: Vec::new(),
     };
     Ok(decode::<pb::TxnResponse>(&context.call(client, "KV/Txn", &txn).await?)?.succeeded)
-}
-
-/// A key as text. It is quoted if it has spaces or unusual bytes.
-fn shown(key: &[u8]) -> String {
-    match key.iter().all(u8::is_ascii_graphic) {
-        true => String::from_utf8_lossy(key).into_owned(),
-        false => quote(key),
-    }
 }

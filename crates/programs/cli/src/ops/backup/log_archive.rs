@@ -8,7 +8,7 @@ use crate::Failure;
 use crate::text::bytes;
 
 impl Backups<'_> {
-    pub(super) fn with_restorer<T>(
+    pub(crate) fn with_restorer<T>(
         &self,
         work: impl FnOnce(&Restorer<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -45,7 +45,7 @@ impl Backups<'_> {
 
     /// Restores the data as of `moment`, and prints any notes from the restore. Fails if the restore can't get all the
     /// way to `moment`.
-    pub(super) fn restore(&self, moment: &Moment) -> Result<Restored, Failure> {
+    pub(crate) fn restore(&self, moment: &Moment) -> Result<Restored, Failure> {
         let restored = self
             .with_restorer(|restorer| restorer.restore(moment))?
             .complete()?;

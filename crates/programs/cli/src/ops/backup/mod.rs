@@ -1,4 +1,4 @@
-//! The `backup` commands. They access the backup target directly, so only `now` and `get --put` need a running cluster.
+//! The `backup` commands. They access the backup target directly, so only `now` needs a running cluster.
 //!
 //! Access to the target is blocking, so these commands run outside the async runtime and enter it only for requests to
 //! a member.
@@ -12,9 +12,10 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 
 use backup::age::Identity;
-use backup::{Archive, Entry, Error, Inventory, Location, Snapshot};
+use backup::{Archive, Entry, Error, Inventory, Location, Moment, Snapshot};
 use serde_json::Value;
 use tokio::runtime::Runtime;
+use types::Revision;
 
 use crate::ctl::Context;
 use crate::ctl::print::Format;
@@ -34,8 +35,8 @@ const CLOCK_SECONDS_MAX: i64 = 300;
 
 pub(crate) const TARGET: Flag = text_flag(
     "backup-target",
-    "URL of the directory or bucket that holds the backups (default: ETCD_BACKUP_TARGET, or the setting of \
-     this machine's member)",
+    "URL of the directory or bucket that holds the backups (default: ETCD_BACKUP_TARGET, or the members' \
+     own setting)",
 );
 pub(crate) const CLUSTER_ID: Flag = text_flag(
     "cluster-id",
@@ -43,7 +44,7 @@ pub(crate) const CLUSTER_ID: Flag = text_flag(
 );
 pub(crate) const IDENTITY: Flag =
     text_flag("identity", "File with the private key that decrypts the backups");
-const WORK_DIR: Flag = text_flag(
+pub(crate) const WORK_DIR: Flag = text_flag(
     "backup-work-dir",
     "Directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or else TMPDIR)",
 );
@@ -85,7 +86,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
 }
 
 /// The backups of the cluster that the flags select.
-struct Backups<'a> {
+pub(crate) struct Backups<'a> {
     context: &'a Context,
     archive: Archive,
     inventory: Inventory,
@@ -94,7 +95,10 @@ struct Backups<'a> {
 
 impl Backups<'_> {
     fn open(context: &Context) -> Result<Backups<'_>, Failure> {
-        let location = location(context)?;
+        let (location, own_id) = location(context)?;
+        if let Some(id) = own_id.filter(|_| !context.parsed.given(CLUSTER_ID.name)) {
+            return Backups::at(context, location, id);
+        }
         let is_ambiguous = context.parsed.text(CLUSTER_ID.name).is_empty() && location.clusters()?.len() > 1;
         let latest = is_ambiguous.then(|| location.latest_clusters()).transpose()?;
         let cluster_id = match latest.as_deref() {
@@ -106,6 +110,40 @@ impl Backups<'_> {
             }
             _ => choose_cluster(context, &location)?,
         };
+        Backups::at(context, location, cluster_id)
+    }
+
+    /// Opens the backups of a running cluster. Unless `--cluster-id` asks for it, this never falls back on the backups of
+    /// another cluster, whose keys would then be written to this one.
+    pub(crate) fn of_cluster(context: &Context, cluster_id: u64) -> Result<Backups<'_>, Failure> {
+        let (location, _) = location(context)?;
+        if context.parsed.given(CLUSTER_ID.name) {
+            let chosen = choose_cluster(context, &location)?;
+            return Backups::at(context, location, chosen);
+        }
+        if !location.clusters()?.contains(&cluster_id) {
+            return Err(failed(format!(
+                "{} has no backups of this cluster, {cluster_id:016x}",
+                location.url
+            ))
+            .with_tip("if the cluster was recovered, give its former ID with --cluster-id"));
+        }
+        Backups::at(context, location, cluster_id)
+    }
+
+    pub(crate) fn newest_revision(&self) -> Option<Revision> {
+        self.inventory.newest().map(|point| point.revision)
+    }
+
+    /// Loads a state whose history includes `revision`.
+    pub(crate) fn state_with(&self, revision: Revision) -> Result<Snapshot, Failure> {
+        match self.restore(&Moment::Revision(revision)) {
+            Ok(restored) => Ok(restored.snapshot),
+            Err(failure) => self.fetch_for_use(keys::with_revision(self, revision).ok_or(failure)?),
+        }
+    }
+
+    fn at(context: &Context, location: Location, cluster_id: u64) -> Result<Backups<'_>, Failure> {
         let archive = Archive { location, cluster_id };
         let inventory = archive.inventory()?;
         if let Some(entry) = inventory
@@ -188,17 +226,41 @@ pub(crate) fn setting(context: &Context, flag: &str) -> String {
     }
 }
 
-fn location(context: &Context) -> Result<Location, Failure> {
+/// Opens the backup target. If we had to ask the cluster for it, the cluster's ID is returned too.
+fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
     let mut url = setting(context, TARGET.name);
     if let Some((settings, origin)) = installed_settings(context) {
         note!("The target comes from {origin}.");
         url = settings.target;
     }
-    if url.is_empty() {
+    if !url.is_empty() {
+        return Ok((Location::open(&url)?, None));
+    }
+    let Some((url, cluster_id)) = target_of_cluster(context)? else {
         return Err(Failure::bad_args("no target is given")
             .with_tip("set --backup-target or ETCD_BACKUP_TARGET, for example to file:///var/backups/etcd"));
+    };
+    // The same path may be another directory on this machine, so insist on finding this cluster's backups there.
+    let location = Location::open(&url)?;
+    if url.starts_with("file:") && !location.clusters().is_ok_and(|all| all.contains(&cluster_id)) {
+        return Err(failed(format!(
+            "the members' target is {url}, but it has none of their backups on this machine"
+        ))
+        .with_tip("run the command on a member's machine, or give --backup-target"));
     }
-    Ok(Location::open(&url)?)
+    note!("The target comes from the cluster: {url}");
+    Ok((location, Some(cluster_id)))
+}
+
+/// Asks the endpoints for their backup target and cluster ID. A member only tells root.
+fn target_of_cluster(context: &Context) -> Result<Option<(String, u64)>, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    Ok(context.endpoints.iter().find_map(|endpoint| {
+        let page = runtime.block_on(context.call_extension(endpoint, doctor::EXAMINE_METHOD, &[]))?;
+        serde_json::from_value(page["facts"]["host"]["backup_target"].clone()).ok()
+    }))
 }
 
 /// The rate limit for a new backup. Like [`encrypt_to`], it falls back to the installed member's setting.
@@ -219,11 +281,11 @@ fn encrypt_to(context: &Context) -> String {
 }
 
 /// Returns the backup settings of the member installed on this machine, and where they were found. Returns `None` if
-/// the operator has specified a backup target.
+/// the operator has specified a backup target, or works with a named context, which may be for another cluster.
 ///
 /// A server that was started by hand doesn't count as installed, because it may belong to a test or to another user.
 fn installed_settings(context: &Context) -> Option<(config::Backup, String)> {
-    if !setting(context, TARGET.name).is_empty() {
+    if !setting(context, TARGET.name).is_empty() || context.name.is_some() {
         return None;
     }
     let member = installation::find(&installation::Search::new(&[], doctor_host::default_host)).ok()?;

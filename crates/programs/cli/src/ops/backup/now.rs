@@ -55,7 +55,7 @@ const URL_TRIES: usize = 8;
 const SHARED_URL_TRIES: usize = 60;
 
 pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
-    let (mut location, encrypt_to) = (location(context)?, encrypt_to(context));
+    let (mut location, encrypt_to) = (location(context)?.0, encrypt_to(context));
     if let Some(limit) = RateLimit::parse(&rate_limit(context))? {
         location = limit.apply(location, Arc::default());
     }

@@ -26,7 +26,7 @@ use crate::{Cause, EXIT_ERROR, Failure};
 
 /// How long a member may take to respond, unless `--command-timeout` is given. During an outage, the whole command
 /// takes a little over twice this long.
-const PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 /// How long to wait for the locally installed member before contacting its peers as well.
 const HEAD_START: Duration = Duration::from_millis(200);
 /// How long we observe the members' metrics during an outage, when the operator is in a hurry. This is just long enough
@@ -130,14 +130,49 @@ async fn find_cluster(
     Err(own.failure(&tip))
 }
 
-async fn examine(
-    context: &Context,
-    mut sweep: Sweep,
-    start: Instant,
-    Pace { window, patience }: Pace,
-) -> Result<Cluster, Failure> {
+/// Collects only what `status` shows, without an observation window. Also returns whether a linearizable read
+/// succeeded. This takes at most one and a half times `patience` if any of the endpoints responds promptly.
+pub(super) async fn glance(
+    context: Context,
+    member: Option<Installation>,
+    patience: Duration,
+) -> Result<(Cluster, bool), Failure> {
+    let start = Instant::now();
+    let (context, mut sweep, _) = find_cluster(context, member, start, patience).await?;
+    let (mut cluster, mut contacts) = identify(&context, &mut sweep)?;
+    let limited = |_| {
+        (patience * 5 / 4)
+            .saturating_sub(start.elapsed())
+            .max(patience / 4)
+    };
+    let observed = contacts
+        .iter_mut()
+        .map(|contact| observe(&context, contact, start, patience, &limited));
+    let observations = join_all(observed).await;
+    for (contact, seen) in contacts.iter().zip(&observations) {
+        if let Some(member) = cluster.members.iter_mut().find(|member| member.id == contact.id) {
+            add_facts(member, contact, seen);
+            // The first reading will do if the second one came too late.
+            let twice = |before: Metrics| Window {
+                after: before.clone(),
+                before,
+            };
+            member.metrics = member.metrics.take().or(contact.metrics.clone().map(twice));
+        }
+    }
+    let has_quorum = observations.iter().any(|seen| seen.has_quorum);
+    judge_silent_members(&mut cluster, &sweep, &contacts, has_quorum);
+    if let (None, Some(contact)) = (&cluster.alarms, contacts.first()) {
+        let alarms = timeout(limited(patience), pages::alarms(&context, &contact.url));
+        cluster.alarms = alarms.await.ok().flatten();
+    }
+    Ok((cluster, has_quorum))
+}
+
+/// Builds the member list from a sweep, and takes the contacts that belong to that cluster out of the sweep.
+fn identify(context: &Context, sweep: &mut Sweep) -> Result<(Cluster, Vec<Contact>), Failure> {
     let cluster_id = sweep.cluster_id(context)?;
-    let (mut contacts, foreign): (Vec<_>, Vec<_>) = std::mem::take(&mut sweep.contacts)
+    let (contacts, foreign): (Vec<_>, Vec<_>) = std::mem::take(&mut sweep.contacts)
         .into_iter()
         .partition(|contact| contact.cluster_id.is_none_or(|id| Some(id) == cluster_id));
     let mut cluster = listed(&contacts);
@@ -178,7 +213,16 @@ async fn examine(
             ));
         }
     }
+    Ok((cluster, contacts))
+}
 
+async fn examine(
+    context: &Context,
+    mut sweep: Sweep,
+    start: Instant,
+    Pace { window, patience }: Pace,
+) -> Result<Cluster, Failure> {
+    let (mut cluster, mut contacts) = identify(context, &mut sweep)?;
     let has_leader = cluster
         .voters()
         .any(|member| member.status.as_ref().is_some_and(|status| status.leader != 0));
@@ -447,6 +491,7 @@ impl Sweep {
         {
             return failures.swap_remove(at);
         }
+        let has_timed_out = failures.iter().any(|failure| failure.cause == Cause::TimedOut);
         let texts: Vec<String> = failures.into_iter().map(|failure| failure.text).collect();
         Failure::new(
             EXIT_ERROR,
@@ -456,6 +501,11 @@ impl Sweep {
             ),
         )
         .with_tip(tip)
+        .with_cause(if has_timed_out {
+            Cause::TimedOut
+        } else {
+            Cause::Other
+        })
     }
 
     /// Explains why the member couldn't be reached at its advertised URLs.

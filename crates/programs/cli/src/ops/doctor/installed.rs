@@ -43,6 +43,22 @@ pub(crate) fn connection(context: &Context) -> (Context, Option<Installation>) {
     }
 }
 
+/// Like [`connection`], for the commands of daily work. They should reach the same cluster as `get` does wherever that
+/// works, so they ignore servers that were started by hand, and say nothing if they find no installation.
+pub(crate) fn daily_connection(context: &Context) -> (Context, Option<Installation>) {
+    let search = || installation::find(&Search::new(&[], doctor_host::default_host)).ok();
+    let is_installed =
+        |member: &Installation| !matches!(member.kind, installation::Kind::Process { pid: Some(_) });
+    match (!has_endpoints(context))
+        .then(search)
+        .flatten()
+        .filter(is_installed)
+    {
+        Some(member) => (reaching(context, &member.config), Some(member)),
+        None => (context.clone(), None),
+    }
+}
+
 pub(super) fn has_endpoints(context: &Context) -> bool {
     ["endpoints", "discovery-srv"]
         .iter()

@@ -13,18 +13,19 @@ pub(crate) mod migrate;
 pub(crate) mod pages;
 pub(crate) mod preflight;
 mod reach;
+pub(crate) mod status;
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal;
 use std::path::Path;
 
-use clap::builder::styling::{AnsiColor, Style};
+use clap::builder::styling::Style;
 use doctor::{Check, Cluster, Finding, Member, Report, Scope, Severity, Step};
 use serde_json::json;
 
 use crate::ctl::Context;
 use crate::ctl::print::Format;
 use crate::flags::{Command, Flag, Kind, Parsed, command, flag, switch, text_flag};
+use crate::terminal::{BAD, WARNING, fit, paint};
 use crate::{EXIT_ERROR, Failure, json, utl};
 
 pub(crate) const DOCTOR: Command = command(
@@ -262,20 +263,15 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
 }
 
 fn print_findings(findings: &[Finding]) {
-    let has_colour =
-        std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
     for finding in findings {
         let style = match finding.severity {
-            Severity::Error if has_colour => AnsiColor::Red.on_default().bold(),
-            Severity::Warning if has_colour => AnsiColor::Yellow.on_default().bold(),
+            Severity::Error => BAD,
+            Severity::Warning => WARNING,
             _ => Style::new(),
         };
         let severity = finding.severity.name().to_uppercase();
-        say!(
-            "{style}{severity:<9}{style:#}{} [{}]",
-            finding.text,
-            finding.check
-        );
+        let text = fit(&format!("{} [{}]", finding.text, finding.check), 9);
+        say!("{}{text}", paint(style, format!("{severity:<9}")));
         print_steps(&finding.steps);
     }
 }
@@ -283,7 +279,7 @@ fn print_findings(findings: &[Finding]) {
 fn print_steps(steps: &[Step]) {
     for step in steps {
         match step.command.is_empty() {
-            true => say!("         {}", step.text),
+            true => say!("         {}", fit(&step.text, 9)),
             // Print the explanation as a shell comment after the command, so that the operator can paste both together.
             false => say!("         $ {}    # {}", step.command, step.text),
         }

@@ -5,8 +5,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use api::error::{AUTH_FAILED, AUTH_NOT_ENABLED, PERMISSION_DENIED, USER_EMPTY};
 use api::etcdserverpb as pb;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use client::{Client, Identity, REQUIRE_LEADER};
 use doctor::{Access, ClockOffset, EXAMINE_METHOD, Listed, Metrics, PageFacts};
@@ -265,12 +263,7 @@ impl Contact {
     }
 
     async fn examine(&self, identity: Option<&Identity>) -> Result<Value, Failure> {
-        let authorization = identity.map(|identity| match identity {
-            Identity::User(name, password) => {
-                format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
-            }
-            Identity::Token(token) => format!("Bearer {token}"),
-        });
+        let authorization = identity.map(crate::ctl::authorization);
         let metadata = Vec::from_iter(authorization.as_deref().map(|value| ("authorization", value)));
         let page = self.call(EXAMINE_METHOD, &(), &metadata).await?;
         let page = serde_json::from_slice::<Value>(&page)

@@ -319,7 +319,7 @@ impl Recovery<'_> {
                  now (here: {stop}), and run this command on each"
             ),
             Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
-                format!("stop all members first: {stop}. 'mainstay backup get KEY --put' brings keys back without that")
+                format!("stop all members first: {stop}. 'mainstay undo PREFIX' brings keys back without that")
             }
             Refusal::HasLeader if needs_data => {
                 format!("the other members are running. To move the files here aside and copy the data from them, run: {join}")

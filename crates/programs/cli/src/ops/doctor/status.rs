@@ -1,0 +1,369 @@
+//! `mainstay status`, an overview of the cluster that fits in 80 columns and takes less than a second.
+
+use std::time::Duration;
+
+use api::etcdserverpb::{AlarmType, StatusResponse};
+use clap::builder::styling::Style;
+use doctor::{Cluster, Member};
+use serde_json::{Value, json};
+
+use super::{EXIT_FINDINGS, collect, installed};
+use crate::ctl::Context;
+use crate::ctl::print::Format;
+use crate::flags::{Command, command};
+use crate::terminal::{BAD, FAINT, GOOD, WARNING, ago, count, paint, wrap};
+use crate::text::bytes;
+use crate::{Cause, EXIT_ERROR, Failure, table};
+
+pub(crate) const STATUS: Command = command(
+    &["status"],
+    "[options]",
+    "Shows the cluster's health, members, space and last backup",
+);
+
+const COLUMNS: usize = 80;
+/// How long a member may take to respond, unless `--command-timeout` is given.
+const PATIENCE: Duration = Duration::from_millis(600);
+/// The share of the quota from which on we warn.
+const NEARLY_FULL: f64 = 0.9;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Healthy,
+    Degraded,
+    Unavailable,
+}
+
+pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
+    if !context.args().is_empty() {
+        return Err(Failure::bad_args("status takes no arguments"));
+    }
+    if ![Format::Simple, Format::Table, Format::Json].contains(&context.printer.format) {
+        return Err(context
+            .printer
+            .unsupported()
+            .with_tip("use -w json, or leave out -w"));
+    }
+    let (context, member) = installed::daily_connection(context);
+    let patience = if context.parsed.given("command-timeout") {
+        context.timeout()
+    } else {
+        PATIENCE
+    };
+    let (mut cluster, has_quorum) = match collect::glance(context.clone(), member.clone(), patience).await {
+        // If not even one member responded, the cluster may just be far away.
+        Err(failure) if failure.cause == Cause::TimedOut && !context.parsed.given("command-timeout") => {
+            collect::glance(context.clone(), member, collect::PATIENCE).await?
+        }
+        result => result?,
+    };
+    cluster.members.sort_by_key(Member::label);
+    let overview = Overview::new(&cluster, has_quorum);
+    match context.printer.format {
+        Format::Json => say!("{}", overview.json()),
+        _ => overview.print(&context),
+    }
+    match overview.verdict {
+        Verdict::Healthy => Ok(()),
+        Verdict::Degraded => Err(Failure::new(EXIT_FINDINGS, "")),
+        Verdict::Unavailable => Err(Failure::new(EXIT_ERROR, "")),
+    }
+}
+
+struct Overview<'a> {
+    cluster: &'a Cluster,
+    leader: Option<&'a Member>,
+    verdict: Verdict,
+    /// Sentences that explain the verdict.
+    problems: Vec<String>,
+}
+
+fn metric(member: &Member, name: &str) -> Option<f64> {
+    member.metrics.as_ref()?.now(name)
+}
+
+/// The bytes that count against a member's quota, and that quota. Unlike etcd, Mainstay doesn't count free pages.
+fn usage(member: &Member) -> Option<(u64, Option<u64>)> {
+    let status = member.status.as_ref()?;
+    let used = if member.is_mainstay() == Some(true) {
+        status.db_size_in_use
+    } else {
+        status.db_size
+    };
+    let of_metrics = || metric(member, "etcd_server_quota_backend_bytes").map(|quota| quota as i64);
+    let quota = Some(status.db_size_quota)
+        .filter(|quota| *quota != 0)
+        .or_else(of_metrics);
+    Some((
+        used.unsigned_abs(),
+        quota.filter(|quota| *quota > 0).map(i64::unsigned_abs),
+    ))
+}
+
+fn share((used, quota): (u64, Option<u64>)) -> f64 {
+    quota.map_or(0.0, |quota| used as f64 / quota as f64)
+}
+
+fn revision(status: &StatusResponse) -> i64 {
+    status.header.map_or(0, |header| header.revision)
+}
+
+fn version(member: &Member) -> Option<String> {
+    let status = member.status.as_ref()?;
+    Some(
+        match member
+            .metrics
+            .as_ref()
+            .map(|metrics| metrics.after.mainstay_version())
+        {
+            Some(Some(version)) => format!("Mainstay {version}"),
+            Some(None) => format!("etcd {}", status.version),
+            None => format!("API {}", status.version),
+        },
+    )
+}
+
+impl<'a> Overview<'a> {
+    fn new(cluster: &'a Cluster, has_quorum: bool) -> Overview<'a> {
+        // Believe the most advanced member, because a leader that is cut off may not know of its successor.
+        let statuses = cluster.members.iter().filter_map(|member| member.status.as_ref());
+        let known = statuses.filter(|status| ![0, u64::MAX].contains(&status.leader));
+        let newest = known.max_by_key(|status| (status.raft_term, status.raft_applied_index));
+        let leader =
+            (cluster.members.iter()).find(|member| Some(member.id.0) == newest.map(|status| status.leader));
+        let follows = |member: &&Member| member.status.as_ref().is_some_and(|status| status.leader != 0);
+        let voters = cluster.voters().count();
+        let has_leader = leader.is_some_and(|leader| leader.status.is_some());
+        let is_led =
+            !cluster.has_journal && has_leader && cluster.voters().filter(follows).count() > voters / 2;
+        let has_alarm = |kind| cluster.alarms.iter().flatten().any(|(_, alarm)| *alarm == kind);
+        let mut problems = Vec::new();
+        if !has_quorum && !is_led {
+            let responding = cluster.voters().filter(|member| member.status.is_some()).count();
+            problems.push(match responding > voters / 2 {
+                _ if cluster.has_journal => "No member can use the journal, so reads and writes fail.".to_owned(),
+                true => "No leader responds, so reads and writes fail.".to_owned(),
+                false => format!(
+                    "Only {responding} of {voters} voters responded, and a quorum is {}, so reads and writes fail.",
+                    voters / 2 + 1
+                ),
+            });
+        }
+        if has_alarm(AlarmType::Nospace) {
+            problems.push("The database is full (alarm NOSPACE), so writes are refused.".to_owned());
+        }
+        if has_alarm(AlarmType::Corrupt) {
+            problems.push("A member's data is corrupt (alarm CORRUPT).".to_owned());
+        }
+        let is_unavailable = !problems.is_empty();
+        let mut overview = Overview {
+            cluster,
+            leader: leader.filter(|_| has_quorum || is_led),
+            verdict: Verdict::Healthy,
+            problems,
+        };
+        if !is_unavailable {
+            overview.find_degradation(has_quorum);
+        }
+        overview.verdict = match overview.problems.is_empty() {
+            _ if is_unavailable => Verdict::Unavailable,
+            true => Verdict::Healthy,
+            false => Verdict::Degraded,
+        };
+        overview
+    }
+
+    fn find_degradation(&mut self, has_quorum: bool) {
+        for member in &self.cluster.members {
+            let problem = match &member.status {
+                None if member.name.is_empty() => "was added, but hasn't started",
+                None if !member.is_connected => "doesn't respond",
+                Some(status) if status.leader == 0 => "has lost contact with the leader",
+                _ => continue,
+            };
+            self.problems.push(format!("{} {problem}.", member.label()));
+        }
+        if !has_quorum {
+            self.problems
+                .push("There is a leader, but a read didn't finish in time.".to_owned());
+        }
+        if self.space().map_or(0.0, share) >= NEARLY_FULL {
+            self.problems.push("The database is nearly full.".to_owned());
+        }
+        if self.highest("mainstay_backup_failing").is_some() {
+            self.problems.push("Backups are failing.".to_owned());
+        }
+    }
+
+    fn highest(&self, name: &str) -> Option<i64> {
+        (self.cluster.members.iter())
+            .filter_map(|member| Some(metric(member, name)? as i64))
+            .max()
+    }
+
+    /// The usage of the member that is closest to its quota.
+    fn space(&self) -> Option<(u64, Option<u64>)> {
+        let usages = self.cluster.members.iter().filter_map(usage);
+        usages.max_by(|one, other| share(*one).total_cmp(&share(*other)).then(one.0.cmp(&other.0)))
+    }
+
+    fn role(&self, member: &Member) -> Option<&'static str> {
+        match member.is_learner {
+            _ if !member.is_up() => None,
+            true if member.id.is_replica() => Some("replica"),
+            true => Some("learner"),
+            false if self.leader.is_some_and(|leader| leader.id == member.id) => Some("leader"),
+            false => Some(if self.leader.is_some() {
+                "follower"
+            } else {
+                "voter"
+            }),
+        }
+    }
+
+    fn state(member: &Member) -> (&'static str, Style) {
+        match &member.status {
+            Some(status) if status.leader == 0 => ("no leader", WARNING),
+            Some(_) => ("up", GOOD),
+            None if member.name.is_empty() => ("unstarted", WARNING),
+            None if member.is_connected => ("up*", GOOD),
+            None => ("down", BAD),
+        }
+    }
+
+    fn backup(&self) -> String {
+        let time = |name| self.highest(name).filter(|time| *time > 0);
+        let newest = time("mainstay_backup_last_timestamp_seconds");
+        let last = match (newest, self.highest("mainstay_backup_info")) {
+            (Some(time), _) if self.highest("mainstay_backup_last_verified_timestamp_seconds") == newest => {
+                format!("{}, verified", ago(time))
+            }
+            (Some(time), _) => format!("{}, not verified", ago(time)),
+            (None, Some(_)) => "none yet".to_owned(),
+            _ if self.cluster.members.iter().all(|member| member.metrics.is_none()) => "unknown".to_owned(),
+            _ if self
+                .cluster
+                .members
+                .iter()
+                .all(|member| member.is_mainstay() != Some(true)) =>
+            {
+                "unknown, because etcd makes none itself".to_owned()
+            }
+            _ => "not configured (the members need --backup-target)".to_owned(),
+        };
+        match self
+            .highest("mainstay_backup_log_lag_seconds")
+            .filter(|_| newest.is_some())
+        {
+            Some(0) => last + "; the log archive is current",
+            Some(lag) => format!(
+                "{last}; the log archive is {} behind",
+                count(lag as usize, "second")
+            ),
+            None => last,
+        }
+    }
+
+    fn print(&self, context: &Context) {
+        let (word, style) = match self.verdict {
+            Verdict::Healthy => ("Healthy", GOOD),
+            Verdict::Degraded => ("Degraded", WARNING),
+            Verdict::Unavailable => ("Unavailable", BAD),
+        };
+        let line = |title: &str, text: &str| {
+            say!("{}{}", paint(FAINT, format!("{title:9}")), wrap(text, 9, COLUMNS))
+        };
+        say!("{}{}", paint(FAINT, "Health   "), paint(style, word));
+        if !self.problems.is_empty() {
+            line("", &self.problems.join(" "));
+        }
+        line("Cluster", &context.place());
+        let nobody = if self.verdict == Verdict::Unavailable {
+            "none"
+        } else {
+            "unknown"
+        };
+        line("Leader", &self.leader.map_or(nobody.to_owned(), Member::label));
+        if let Some(space @ (used, quota)) = self.space() {
+            let text = quota.map_or(format!("{}, without a quota", bytes(used)), |quota| {
+                let filled = (share(space).min(1.0) * 20.0).round() as usize;
+                let bar = "█".repeat(filled) + &"░".repeat(20 - filled);
+                format!(
+                    "{bar} {} of {} ({:.0}%)",
+                    bytes(used),
+                    bytes(quota),
+                    share(space) * 100.0
+                )
+            });
+            line("Space", &text);
+        }
+        line("Backup", &self.backup());
+        let rows = self.cluster.members.iter().map(|member| {
+            let of_status = |cell: fn(&StatusResponse) -> String| member.status.as_ref().map(cell);
+            let cells = [
+                Some(console_values::shorten(&member.label(), 20)),
+                Some(Overview::state(member).0.to_owned()),
+                self.role(member).map(str::to_owned),
+                version(member).map(|version| console_values::shorten(&version, 15)),
+                of_status(|status| bytes(status.db_size.unsigned_abs())),
+                of_status(|status| revision(status).to_string()),
+            ];
+            cells.map(|cell| cell.unwrap_or("-".to_owned())).to_vec()
+        });
+        let table = table::aligned(
+            &["member", "state", "role", "version", "size", "revision"],
+            rows.collect(),
+        );
+        let mut lines = table.lines();
+        say!("\n{}", paint(FAINT, lines.next().unwrap_or_default()));
+        for (line, member) in lines.zip(&self.cluster.members) {
+            let (state, style) = Overview::state(member);
+            say!(
+                "{}",
+                line.replacen(&format!("  {state}"), &format!("  {}", paint(style, state)), 1)
+            );
+        }
+        if (self.cluster.members.iter()).any(|member| member.status.is_none() && member.is_connected) {
+            say!("\n* Its peers reach it, but its client URL doesn't respond from here.");
+        }
+        if self.verdict != Verdict::Healthy {
+            say!("\n'mainstay doctor' explains what is wrong and how to fix it.");
+        }
+    }
+
+    fn json(&self) -> Value {
+        let members = self.cluster.members.iter().map(|member| {
+            json!({
+                "name": member.name,
+                "id": format!("{:x}", member.id),
+                "up": member.is_up(),
+                "role": self.role(member),
+                "version": version(member),
+                "client_urls": member.client_urls,
+                "size_bytes": member.status.as_ref().map(|status| status.db_size),
+                "revision": member.status.as_ref().map(revision),
+                "error": member.status.is_none().then_some(&member.error),
+            })
+        });
+        let time = |name| {
+            self.highest(name)
+                .filter(|time| *time > 0)
+                .map(backup::format_time)
+        };
+        json!({
+            "health": match self.verdict {
+                Verdict::Healthy => "healthy",
+                Verdict::Degraded => "degraded",
+                Verdict::Unavailable => "unavailable",
+            },
+            "problems": self.problems,
+            "leader": self.leader.map(Member::label),
+            "used_bytes": self.space().map(|space| space.0),
+            "quota_bytes": self.space().and_then(|space| space.1),
+            "last_backup": time("mainstay_backup_last_timestamp_seconds"),
+            "last_verified_backup": time("mainstay_backup_last_verified_timestamp_seconds"),
+            "log_archive_lag_seconds": self.highest("mainstay_backup_log_lag_seconds"),
+            "members": members.collect::<Vec<_>>(),
+        })
+    }
+}

@@ -1,0 +1,307 @@
+//! The file format of `export` and `import`, as JSON and as YAML.
+//!
+//! ```yaml
+//! prefix: "app/"
+//! keys:
+//!   - key: "app/greeting"
+//!     value: "hello"
+//!   - key: "app/logo"
+//!     value_base64: "iVBORw0KGgo="
+//! ```
+//!
+//! In YAML, every scalar is taken as the text that it spells, so `value: 010` stores three bytes and `value: no` two.
+
+use std::io::{self, Write};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use yaml_rust2::parser::{Event, Parser};
+
+use crate::json::insert_bytes;
+use crate::terminal::shown;
+
+/// A key and its value.
+pub(super) type Pair = (Vec<u8>, Vec<u8>);
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Document {
+    /// What all keys begin with. A file that was written by hand need not say.
+    pub(super) prefix: Option<String>,
+    /// Sorted by key, without duplicates.
+    pub(super) pairs: Vec<Pair>,
+}
+
+#[derive(Deserialize)]
+#[serde(
+    deny_unknown_fields,
+    expecting = "a list of keys, as 'mainstay export' writes it"
+)]
+struct Fields {
+    prefix: Option<String>,
+    keys: Vec<Item>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an entry with a key and a value")]
+struct Item {
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+}
+
+impl Document {
+    /// Parses JSON if the text begins with a brace, and YAML otherwise. An error says what is wrong and where.
+    pub(super) fn parse(bytes: &[u8]) -> Result<Document, String> {
+        let text = str::from_utf8(bytes).map_err(|_| "the file is not UTF-8 text")?;
+        let text = text.trim_start_matches('\u{feff}');
+        let fields: Result<Fields, _> = match text.trim_start().chars().next() {
+            None => return Err("the file is empty".to_owned()),
+            Some('{') => serde_json::from_str(text),
+            Some(_) => serde_json::from_value(parse_yaml(text)?),
+        };
+        let Fields { prefix, keys } = fields.map_err(|error| error.to_string())?;
+        let pairs = keys.into_iter().zip(1..).map(|(item, number)| {
+            let pair = || {
+                let key = either("key", item.key, item.key_base64)?;
+                let prefix = prefix.as_deref().unwrap_or_default();
+                if key.is_empty() {
+                    return Err("the key is empty".to_owned());
+                } else if !key.starts_with(prefix.as_bytes()) {
+                    return Err(format!(
+                        "the key {} doesn't begin with the file's prefix, {prefix}",
+                        shown(&key)
+                    ));
+                }
+                Ok((key, either("value", item.value, item.value_base64)?))
+            };
+            pair().map_err(|problem| format!("entry {number}: {problem}"))
+        });
+        let mut pairs: Vec<Pair> = pairs.collect::<Result<_, _>>()?;
+        pairs.sort();
+        match pairs.windows(2).find(|two| two[0].0 == two[1].0) {
+            Some(two) => Err(format!("the key {} appears twice", shown(&two[0].0))),
+            None => Ok(Document { prefix, pairs }),
+        }
+    }
+
+    /// Writes one line for each key, so that two exports are easy to compare.
+    pub(super) fn write_json(&self, out: &mut dyn Write) -> io::Result<()> {
+        write!(
+            out,
+            "{{\n  \"prefix\": {},\n  \"keys\": [",
+            Value::from(self.prefix.clone())
+        )?;
+        for (at, pair) in self.pairs.iter().enumerate() {
+            let fields: Vec<_> = fields(pair)
+                .iter()
+                .map(|(name, text)| format!("\"{name}\": {text}"))
+                .collect();
+            write!(
+                out,
+                "{}\n    {{{}}}",
+                if at > 0 { "," } else { "" },
+                fields.join(", ")
+            )?;
+        }
+        writeln!(out, "\n  ]\n}}")
+    }
+
+    pub(super) fn write_yaml(&self, out: &mut dyn Write) -> io::Result<()> {
+        if let Some(prefix) = &self.prefix {
+            writeln!(out, "prefix: {}", quoted(prefix))?;
+        }
+        writeln!(out, "keys:{}", if self.pairs.is_empty() { " []" } else { "" })?;
+        for pair in &self.pairs {
+            for ((name, text), start) in fields(pair).iter().zip(["  - ", "    "]) {
+                let text = text.as_str().unwrap_or_default();
+                writeln!(
+                    out,
+                    "{start}{name}: {}",
+                    block(text).unwrap_or_else(|| quoted(text))
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn fields((key, value): &Pair) -> Map<String, Value> {
+    let mut fields = Map::new();
+    insert_bytes(&mut fields, "key", key);
+    insert_bytes(&mut fields, "value", value);
+    fields
+}
+
+fn either(name: &str, text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, String> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into_bytes()),
+        (None, Some(base64)) => {
+            (BASE64.decode(base64)).map_err(|_| format!("{name}_base64 is not valid base64"))
+        }
+        _ => Err(format!("it needs exactly one of {name} and {name}_base64")),
+    }
+}
+
+/// Whether YAML parsers would reject the character, or take it for a line break (YAML 1.1, sections 5.1 and 5.4).
+fn needs_escape(character: char) -> bool {
+    character.is_control()
+        || matches!(
+            character,
+            '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}'
+        )
+}
+
+/// A double-quoted YAML scalar, which is a JSON string with a few more escapes.
+fn quoted(text: &str) -> String {
+    let escape = |character| match needs_escape(character) {
+        true => format!("\\u{:04x}", u32::from(character)),
+        false => character.to_string(),
+    };
+    Value::from(text).to_string().chars().map(escape).collect()
+}
+
+/// A literal block scalar, for text of several lines. `None` if the text has white space that a block could lose.
+fn block(text: &str) -> Option<String> {
+    let body = text.strip_suffix('\n').unwrap_or(text);
+    let is_plain = |line: &str| !line.contains(needs_escape) && line.trim_end() == line;
+    if !body.contains('\n') || body.trim() != body || !body.split('\n').all(is_plain) {
+        return None;
+    }
+    let lines = body
+        .split('\n')
+        .map(|line| format!("\n{}{line}", if line.is_empty() { "" } else { "      " }));
+    Some(format!(
+        "{}{}",
+        if body == text { "|-" } else { "|" },
+        lines.collect::<String>()
+    ))
+}
+
+fn parse_yaml(text: &str) -> Result<Value, String> {
+    let mut parser = Parser::new_from_str(text);
+    let mut documents = Vec::new();
+    loop {
+        match next(&mut parser)? {
+            (Event::StreamStart | Event::DocumentStart | Event::DocumentEnd, _) => {}
+            (Event::StreamEnd, _) => break,
+            first => documents.push(node(first, &mut parser, 0)?),
+        }
+    }
+    let [document] = documents
+        .try_into()
+        .map_err(|_| "the file must have exactly one YAML document")?;
+    Ok(document)
+}
+
+type Events<'a> = Parser<std::str::Chars<'a>>;
+
+/// The next event and its line number.
+fn next(parser: &mut Events<'_>) -> Result<(Event, usize), String> {
+    let (event, mark) = parser.next_token().map_err(|error| error.to_string())?;
+    Ok((event, mark.line()))
+}
+
+fn node((first, line): (Event, usize), parser: &mut Events<'_>, depth: usize) -> Result<Value, String> {
+    let mut value = match first {
+        Event::Scalar(text, _, _, None) => return Ok(text.into()),
+        _ if depth > 2 => {
+            return Err(format!(
+                "line {line}: a value must be text, so put it in quotes or after a |"
+            ));
+        }
+        Event::SequenceStart(_, None) => Value::Array(Vec::new()),
+        Event::MappingStart(_, None) => Value::Object(Map::new()),
+        _ => return Err(format!("line {line}: aliases and tags are not supported")),
+    };
+    loop {
+        match (next(parser)?, &mut value) {
+            ((Event::SequenceEnd | Event::MappingEnd, _), _) => return Ok(value),
+            (event, Value::Array(items)) => items.push(node(event, parser, depth + 1)?),
+            ((Event::Scalar(name, ..), _), Value::Object(fields)) if !fields.contains_key(&name) => {
+                fields.insert(name, node(next(parser)?, parser, depth + 1)?);
+            }
+            ((_, line), _) => {
+                return Err(format!(
+                    "line {line}: a field appears twice, or has no simple name"
+                ));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_keys_and_values_survive_both_formats() {
+        let pieces = [
+            "a", " ", "\n", "\n", "\r", "\t", "\"", "\\", "#", ": ", "- ", "---", "...", "|", "é", "\u{85}",
+            "\u{a0}", "\u{2028}", "\u{feff}", "\u{ffff}", "\u{7f}", "🦀", "\0", "null", "010",
+        ];
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut random = || match rng.u8(..8) {
+            0 => (0..rng.usize(..6)).map(|_| rng.u8(..)).collect::<Vec<u8>>(),
+            _ => (0..rng.usize(..7))
+                .flat_map(|_| rng.choice(pieces).unwrap().bytes())
+                .collect(),
+        };
+        for _ in 0..5000 {
+            let pairs = [b"p0", b"p1"].map(|start| ([&start[..], &random()].concat(), random()));
+            let document = Document {
+                prefix: Some("p".to_owned()),
+                pairs: pairs.to_vec(),
+            };
+            for write in [Document::write_json, Document::write_yaml] {
+                let mut file = Vec::new();
+                write(&document, &mut file).unwrap();
+                assert_eq!(
+                    Document::parse(&file).as_ref(),
+                    Ok(&document),
+                    "{}",
+                    String::from_utf8_lossy(&file)
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn yaml_scalars_are_taken_as_they_are_spelled() {
+        for spelled in ["010", "no", "1.50", "null", "~", ""] {
+            let document = Document::parse(format!("keys:\n- key: a\n  value: {spelled}\n").as_bytes());
+            assert_eq!(document.unwrap().pairs, [(b"a".to_vec(), spelled.into())]);
+        }
+    }
+
+    #[test]
+    fn an_error_says_what_is_wrong_with_a_file() {
+        for (file, expected) in [
+            (" ", "is empty"),
+            (r#"{"keys": [{"key": "a", "value": "x"}"#, "line 1"),
+            (r#"{"keys": [{"key": "a", "value": 5}]}"#, "expected a string"),
+            (
+                r#"{"keys": [{"key": "a", "vaule": ""}]}"#,
+                "unknown field `vaule`",
+            ),
+            ("keys: [{key: a}]", "entry 1: it needs exactly one of value"),
+            ("keys: [{key: '', value: x}]", "the key is empty"),
+            ("keys: [{key: a, value_base64: '*'}]", "not valid base64"),
+            (
+                "keys: [{key: a, value: x}, {key_base64: YQ==, value: y}]",
+                "a appears twice",
+            ),
+            ("keys: [{key: a, value: x, value: y}]", "appears twice"),
+            ("keys: [{key: a, value: {x: y}}]", "must be text"),
+            ("prefix: b\nkeys: [{key: a, value: x}]", "doesn't begin with"),
+            ("prefix: &p a\nkeys: *p", "aliases"),
+            ("keys: []\n---\nkeys: []", "one YAML document"),
+            ("just some words", "as 'mainstay export' writes it"),
+        ] {
+            let error = Document::parse(file.as_bytes()).unwrap_err();
+            assert!(error.contains(expected), "{file}: {error}");
+        }
+    }
+}

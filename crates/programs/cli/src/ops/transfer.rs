@@ -1,0 +1,181 @@
+//! The commands `export` and `import`, which copy the keys under a prefix to a readable file and back.
+
+use std::collections::BTreeMap;
+use std::io::{BufWriter, IsTerminal, Read, Write};
+use std::path::Path;
+
+use api::mvccpb::KeyValue;
+
+use super::contexts::replace_file;
+use super::document::Document;
+use super::keys;
+use super::plan::{self, DRY_RUN, Plan, YES};
+use crate::ctl::Context;
+use crate::flags::{Command, command, switch, text_flag};
+use crate::terminal::{count, shown};
+use crate::{EXIT_INVALID_INPUT, Failure, write_stdout};
+
+pub(crate) const EXPORT: Command = command(
+    &["export"],
+    "[options] <prefix> [file]",
+    "Writes the keys under a prefix to a JSON or YAML file, or to standard output",
+)
+.flags(&[text_flag(
+    "format",
+    "json or yaml (default: yaml if the file's name ends in .yaml or .yml, otherwise json)",
+)]);
+
+pub(crate) const IMPORT: Command = command(
+    &["import"],
+    "[options] <file>",
+    "Writes the keys from an exported file to the cluster, after showing what would change",
+)
+.flags(&[
+    text_flag(
+        "to",
+        "Put the keys under this prefix, in place of the one that they were exported from",
+    ),
+    switch(
+        "prune",
+        "Also delete the keys under the prefix that are not in the file, unless they have a lease",
+    ),
+    DRY_RUN,
+    YES,
+]);
+
+pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
+    let (prefix, file) = match context.args() {
+        [prefix] => (prefix, "-"),
+        [prefix, file] => (prefix, file.as_str()),
+        _ => {
+            return Err(Failure::bad_args(
+                "give a prefix, or \"\" for all keys, and optionally a file",
+            ));
+        }
+    };
+    let write = match context.parsed.text("format") {
+        "yaml" => Document::write_yaml,
+        "" if file.ends_with(".yaml") || file.ends_with(".yml") => Document::write_yaml,
+        _ => Document::write_json,
+    };
+    let (client, mut pairs, mut leased) = (context.connect().await?, Vec::new(), 0);
+    let request = keys::under(prefix.as_bytes(), 0);
+    let revision = keys::scan(context, &client, request, |kv| match kv.lease {
+        0 => pairs.push((kv.key.to_vec(), kv.value.to_vec())),
+        _ => leased += 1,
+    })
+    .await?;
+    let document = Document {
+        prefix: Some(prefix.clone()),
+        pairs,
+    };
+    let write = |out: &mut dyn Write| {
+        let mut out = BufWriter::new(out);
+        write(&document, &mut out).and_then(|()| out.flush())
+    };
+    let path = Path::new(file);
+    if file == "-" {
+        write_stdout(|stdout| write(stdout));
+    } else {
+        let written = match path.metadata() {
+            // A pipe or a device must not be replaced.
+            Ok(metadata) if !metadata.is_file() => {
+                std::fs::File::create(path).and_then(|mut file| write(&mut file))
+            }
+            _ => replace_file(path, |file| write(file)),
+        };
+        written.map_err(|error| Failure::of_file(path, &error))?;
+        note!(
+            "Exported {} at revision {revision} to {file}.",
+            count(document.pairs.len(), "key")
+        );
+    }
+    if leased > 0 {
+        note!(
+            "Left out {} with a lease, because an imported copy would never expire.",
+            count(leased, "key")
+        );
+    } else if document.pairs.is_empty() {
+        note!("Warning: no key begins with {}.", shown(prefix.as_bytes()));
+    }
+    Ok(())
+}
+
+pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
+    let (parsed, [file]) = (&context.parsed, context.args()) else {
+        return Err(Failure::bad_args(
+            "give the file to import, or - for standard input",
+        ));
+    };
+    plan::check_flags(context)?;
+    let mut text = Vec::new();
+    let (file, read) = match file.as_str() {
+        "-" if std::io::stdin().is_terminal() => {
+            return Err(Failure::bad_args("standard input is a terminal, not a file"));
+        }
+        "-" => ("standard input", std::io::stdin().read_to_end(&mut text)),
+        file => (
+            file,
+            std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut text)),
+        ),
+    };
+    read.map_err(|error| Failure::of_file(Path::new(file), &error))?;
+    let invalid = |problem: String| {
+        Failure::new(EXIT_INVALID_INPUT, format!("{file}: {problem}"))
+            .with_tip("nothing was changed. 'mainstay import --help' shows the format")
+    };
+    let Document {
+        mut prefix,
+        mut pairs,
+    } = Document::parse(&text).map_err(invalid)?;
+    if parsed.given("to") {
+        let (old, new) = (prefix.unwrap_or_default(), parsed.text("to"));
+        for (key, _) in &mut pairs {
+            key.splice(..old.len(), new.bytes());
+        }
+        if pairs.iter().any(|(key, _)| key.is_empty()) {
+            return Err(invalid(
+                "with this value of --to, a key would be empty".to_owned(),
+            ));
+        }
+        prefix = Some(new.to_owned());
+    }
+    let request = match (&prefix, pairs.first().zip(pairs.last())) {
+        (Some(prefix), _) if parsed.is("prune") => Some(keys::under(prefix.as_bytes(), 0)),
+        (None, _) if parsed.is("prune") => {
+            return Err(invalid("--prune needs a file that names its prefix".to_owned()));
+        }
+        (_, ends) => ends.map(|((first, _), (last, _))| api::etcdserverpb::RangeRequest {
+            range_end: keys::after(last),
+            ..keys::only(first, 0)
+        }),
+    };
+    let (client, mut present) = (context.connect().await?, BTreeMap::new());
+    if let Some(request) = request {
+        let is_listed = |key: &[u8]| pairs.binary_search_by(|pair| pair.0.as_slice().cmp(key)).is_ok();
+        keys::scan(context, &client, request, |kv| {
+            if parsed.is("prune") || is_listed(&kv.key) {
+                present.insert(kv.key.clone(), kv);
+            }
+        })
+        .await?;
+    }
+    let mut plan = Plan::default();
+    plan.heading = format!("Importing {} from {file}.", count(pairs.len(), "key"));
+    for (key, value) in pairs {
+        let present = present.remove(key.as_slice());
+        let wanted = KeyValue {
+            key: key.into(),
+            value: value.into(),
+            // A key that was meant to expire still does.
+            lease: present.as_ref().map_or(0, |kv| kv.lease),
+            ..Default::default()
+        };
+        plan.put(wanted, present);
+    }
+    present
+        .into_values()
+        .filter(|kv| kv.lease == 0)
+        .for_each(|kv| plan.delete(kv));
+    plan.run(context).await
+}

@@ -1,0 +1,548 @@
+//! `mainstay undo --namespace`, which restores a deleted Kubernetes namespace.
+//!
+//! Kubernetes first marks a namespace as terminating, then deletes its objects, and deletes the namespace last. We
+//! restore the state just before the mark, since anything later would be deleted again. Values are written back byte for
+//! byte under their old keys, so objects that are encrypted at rest work too. We only decode a value to order the
+//! objects and to warn of conflicts, and fall back on the name of its resource where we can't.
+
+use std::collections::BTreeMap;
+
+use api::mvccpb::KeyValue;
+use serde_json::Value;
+
+use super::history::History;
+use super::{add_steps, by_key};
+use crate::Failure;
+use crate::ops::backup::failed;
+use crate::ops::keys;
+use crate::ops::plan::Plan;
+use crate::terminal::{ago, count};
+
+const SERVICES: &str = "services/specs";
+const CLAIMS: &str = "persistentvolumeclaims";
+
+/// Resources that must be there before any pod starts: its configuration, its limits, and its volumes.
+const PREREQUISITES: [&str; 10] = [
+    "serviceaccounts",
+    "secrets",
+    "configmaps",
+    "limitranges",
+    "resourcequotas",
+    "networkpolicies",
+    "roles",
+    "rolebindings",
+    CLAIMS,
+    SERVICES,
+];
+/// Resources whose objects usually have an owner.
+const DEPENDENTS: [&str; 3] = ["replicasets", "jobs", "controllerrevisions"];
+/// A chain of owners that is longer than this must be a cycle.
+const OWNERS_MAX: usize = 16;
+
+/// An object in a namespace.
+struct Object {
+    resource: String,
+    name: String,
+    kv: KeyValue,
+    /// The decoded object, or null if it is encrypted or of an unknown format.
+    fields: Value,
+}
+
+/// Splits the part of a key after the etcd prefix into resource, namespace and name. The resource has two segments for
+/// services and for custom resources, whose API group always has a dot.
+fn split(path: &[u8]) -> Option<(&str, &str, &str)> {
+    let (rest, name) = str::from_utf8(path).ok()?.rsplit_once('/')?;
+    let (resource, namespace) = rest.rsplit_once('/')?;
+    let segments: Vec<&str> = resource.split('/').collect();
+    let has_two = segments[0].contains('.') || segments[0] == "services";
+    (segments.len() == 1 + usize::from(has_two)).then_some((resource, namespace, name))
+}
+
+/// Whether this is the key of a Namespace object.
+pub(super) fn is_namespace(key: &[u8]) -> bool {
+    let mut paths = console_values::KUBERNETES_ROOTS
+        .iter()
+        .filter_map(|root| key.strip_prefix(root.as_bytes()));
+    paths.any(|path| path.starts_with(b"namespaces/"))
+}
+
+fn decode(kv: &KeyValue) -> Value {
+    console_values::Value::revealed(&kv.key, &kv.value)
+        .document()
+        .unwrap_or_default()
+}
+
+fn is_terminating(fields: &Value) -> bool {
+    !fields["metadata"]["deletionTimestamp"].is_null()
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+impl Object {
+    fn new(root: &str, kv: KeyValue) -> Option<Object> {
+        let (resource, _, name) = split(kv.key.strip_prefix(root.as_bytes())?)?;
+        Some(Object {
+            resource: resource.to_owned(),
+            name: name.to_owned(),
+            fields: decode(&kv),
+            kv,
+        })
+    }
+
+    fn owners(&self) -> &[Value] {
+        items(&self.fields["metadata"]["ownerReferences"])
+    }
+
+    /// Whether Kubernetes creates this object again by itself. An old copy could send traffic to a pod address that
+    /// has been reused.
+    fn is_transient(&self, all: &[Object]) -> bool {
+        match self.resource.as_str() {
+            "pods" | "events" | "leases" => true,
+            // Only a Service without a selector has endpoints that someone wrote by hand.
+            "services/endpoints" => !all.iter().any(|other| {
+                let spec = &other.fields["spec"];
+                other.resource == SERVICES
+                    && other.name == self.name
+                    && spec.is_object()
+                    && spec["selector"].is_null()
+            }),
+            "endpointslices" => {
+                let manager =
+                    self.fields["metadata"]["labels"]["endpointslice.kubernetes.io/managed-by"].as_str();
+                self.fields.is_null() || manager.is_some_and(|manager| manager.ends_with("controller.k8s.io"))
+            }
+            _ => self.owners().iter().any(|owner| owner["kind"] == "Pod"),
+        }
+    }
+
+    /// Where the object comes among those that have the same owner or none.
+    fn rank(&self) -> (usize, &[u8]) {
+        let rank = match PREREQUISITES
+            .iter()
+            .position(|resource| *resource == self.resource)
+        {
+            Some(position) => 1 + position,
+            // An operator's custom resources often own objects of any other kind.
+            None if self.resource.contains('/') && self.fields.is_null() => 0,
+            None => 1 + PREREQUISITES.len() + usize::from(DEPENDENTS.contains(&self.resource.as_str())),
+        };
+        (rank, &self.kv.key)
+    }
+}
+
+/// Orders objects so that each follows its owners closely. The garbage collector deletes an object whose owner is
+/// missing, and a controller creates the objects that it misses, so it is best if both arrive in one transaction.
+fn in_order(objects: &[Object]) -> Vec<&Object> {
+    fn visit<'a>(
+        object: &'a Object,
+        depth: usize,
+        family: &Family<'a>,
+        ordered: &mut BTreeMap<&'a [u8], (usize, &'a Object)>,
+    ) {
+        let is_placed = |other: &Object| ordered.contains_key(&*other.kv.key);
+        let mut owners = object
+            .owners()
+            .iter()
+            .filter_map(|owner| family.by_uid.get(owner["uid"].as_str()?));
+        if is_placed(object) || depth > OWNERS_MAX || !owners.all(|owner| is_placed(owner)) {
+            return;
+        }
+        ordered.insert(&object.kv.key, (ordered.len(), object));
+        let uid = object.fields["metadata"]["uid"].as_str().unwrap_or_default();
+        for dependent in family.dependents.get(uid).into_iter().flatten() {
+            visit(dependent, depth + 1, family, ordered);
+        }
+    }
+
+    #[derive(Default)]
+    struct Family<'a> {
+        by_uid: BTreeMap<&'a str, &'a Object>,
+        dependents: BTreeMap<&'a str, Vec<&'a Object>>,
+    }
+
+    let (mut ranked, mut family) = (Vec::from_iter(objects), Family::default());
+    ranked.sort_by_key(|object| object.rank());
+    for &object in &ranked {
+        family
+            .by_uid
+            .extend(object.fields["metadata"]["uid"].as_str().map(|uid| (uid, object)));
+        for uid in object.owners().iter().filter_map(|owner| owner["uid"].as_str()) {
+            family.dependents.entry(uid).or_default().push(object);
+        }
+    }
+    let mut ordered = BTreeMap::new();
+    ranked
+        .iter()
+        .for_each(|object| visit(object, 0, &family, &mut ordered));
+    // Objects that own each other go last.
+    ranked.sort_by_key(|object| {
+        ordered
+            .get(&*object.kv.key)
+            .map_or(usize::MAX, |(place, _)| *place)
+    });
+    ranked
+}
+
+/// Plans the restore of the namespace `name`, as of `revision` or else its last deletion. `root` is the API server's
+/// `--etcd-prefix`.
+pub(super) fn plan(
+    history: &mut History<'_>,
+    root: &str,
+    name: &str,
+    revision: Option<i64>,
+) -> Result<Plan, Failure> {
+    if name.is_empty() || name.contains('/') {
+        return Err(Failure::bad_args("--namespace needs the name of a namespace")
+            .with_tip("for example, write --namespace=shop"));
+    }
+    let root = format!("{}/", root.trim_end_matches('/'));
+    let key = format!("{root}namespaces/{name}").into_bytes();
+    let current = history.present(keys::only(&key, 0))?.pop();
+    if current.as_ref().is_some_and(|kv| is_terminating(&decode(kv))) {
+        return Err(failed(format!("the namespace {name} is still terminating, so Kubernetes would delete anything that we restore"))
+            .with_tip(format!("wait with 'kubectl wait --for=delete namespace/{name}'. If that takes long, run 'mainstay backup now' so that the history isn't lost, and see what 'kubectl describe namespace {name}' is waiting for")));
+    }
+    let mut plan = Plan::default();
+    plan.expects_conflicts = true;
+    let is_chosen = revision.is_some();
+    let (mut namespace, revision) = match revision {
+        Some(revision) => {
+            plan.heading = format!("Restoring the namespace {name}");
+            before_termination(history, &key, revision)?
+        }
+        None => {
+            let deletion = history.last_deletion_of(&key).map_err(|failure| match current {
+                Some(_) => failure.with_tip("the namespace exists. To bring back objects that were deleted from it, add a time, as in --at=\"10m ago\""),
+                None => failure.with_tip("check the name. If the API server has another --etcd-prefix than /registry, give that as an argument"),
+            })?;
+            let when = history
+                .time_of(&deletion)
+                .map_or(String::new(), |time| format!(" {}", ago(time)));
+            plan.heading = format!("The namespace {name} was deleted{when}. Restoring it");
+            let mut found = before_termination(history, &key, deletion.before)?;
+            if decode(&found.0).is_null() {
+                found = before_encrypted_termination(history, &root, name, found)?;
+            }
+            found
+        }
+    };
+    let is_inside = |other: &[u8]| {
+        (other.strip_prefix(root.as_bytes()).and_then(split))
+            .is_some_and(|(_, namespace, _)| namespace == name)
+    };
+    let past = history.read(keys::under(root.as_bytes(), revision), Some(&is_inside))?;
+    if !is_chosen && decode(&namespace).is_null() {
+        namespace = surely_active(history, namespace, &past, &mut plan);
+    }
+    let source = if history.has_read_backups() {
+        ", from the backups"
+    } else {
+        ""
+    };
+    plan.heading += &format!(" as it was at revision {revision}{source}.");
+    let mut present = by_key(history.live(keys::under(root.as_bytes(), 0), Some(&is_inside))?);
+    present.extend(current.map(|kv| (kv.key.clone(), kv)));
+    let objects = select(
+        past.into_iter().filter_map(|kv| Object::new(&root, kv)).collect(),
+        &mut plan,
+    );
+    let missing: Vec<_> = objects
+        .iter()
+        .filter(|object| !present.contains_key(&object.kv.key))
+        .collect();
+    plan.warnings.extend(conflicts(history, &root, &missing)?);
+    let ordered =
+        std::iter::once(namespace).chain(in_order(&objects).into_iter().map(|object| object.kv.clone()));
+    let overwrites = history.context.parsed.is("overwrite");
+    add_steps(history, &mut plan, ordered.collect(), present, overwrites)?;
+    plan.facts.insert("revision".into(), revision.into());
+    Ok(plan)
+}
+
+/// Goes back from `revision` to the last revision at which the namespace wasn't terminating.
+fn before_termination(
+    history: &mut History<'_>,
+    key: &[u8],
+    mut revision: i64,
+) -> Result<(KeyValue, i64), Failure> {
+    loop {
+        let Some(kv) = history.read(keys::only(key, revision), None)?.pop() else {
+            return Err(
+                failed(format!("the namespace didn't exist at revision {revision}"))
+                    .with_tip("leave out the time or revision to go back to before its deletion"),
+            );
+        };
+        if !is_terminating(&decode(&kv)) {
+            return Ok((kv, revision));
+        }
+        revision = kv.mod_revision - 1;
+    }
+}
+
+/// Finds a revision at which the objects are complete, when the Namespace itself is encrypted. The namespace controller
+/// deletes everything but pods in one pass, which includes the default service account, and updates the namespace's
+/// status only between passes. So we go back to before the last write to the namespace that precedes that account's
+/// deletion.
+fn before_encrypted_termination(
+    history: &mut History<'_>,
+    root: &str,
+    name: &str,
+    (last, revision): (KeyValue, i64),
+) -> Result<(KeyValue, i64), Failure> {
+    let account = format!("{root}serviceaccounts/{name}/default");
+    // If the account still existed, this state is from an older backup, and the termination had not begun.
+    if !history
+        .read(keys::only(account.as_bytes(), revision), None)?
+        .is_empty()
+    {
+        return Ok((last, revision));
+    }
+    let deletion = history.last_deletion_of(account.as_bytes()).map_err(|failure| {
+        (failure.wrapped(
+            "the namespace is encrypted, so we can't see when its termination began, and we ",
+            "",
+        ))
+        .with_tip("give a time before the deletion, as in --at=\"10m ago\"")
+    })?;
+    let (marked, _) = before_termination(history, &last.key, deletion.before)?;
+    before_termination(history, &last.key, marked.mod_revision - 1)
+}
+
+/// Goes back to a version of an encrypted Namespace that can't be terminating, which `namespace` may be if the controller
+/// first waited for pods to stop. Nothing can be created in a terminating namespace, so we take the version that was
+/// current when the newest of its `objects` was created.
+fn surely_active(
+    history: &mut History<'_>,
+    mut namespace: KeyValue,
+    objects: &[KeyValue],
+    plan: &mut Plan,
+) -> KeyValue {
+    let newest = objects
+        .iter()
+        .map(|kv| kv.create_revision)
+        .max()
+        .unwrap_or(i64::MAX);
+    let is_in_doubt = namespace.mod_revision > newest;
+    while namespace.mod_revision > newest {
+        // If the earlier version is beyond the history, this one is the best that there is.
+        let earlier = history.read(keys::only(&namespace.key, namespace.mod_revision - 1), None);
+        let Some(earlier) = earlier.unwrap_or_default().pop() else {
+            break;
+        };
+        namespace = earlier;
+    }
+    if is_in_doubt {
+        plan.warnings.push(format!(
+            "The Namespace object is encrypted, so we take its version from revision {}. Check its labels and annotations afterwards.",
+            namespace.mod_revision
+        ));
+    }
+    namespace
+}
+
+/// Returns the objects that should be restored, and tells `plan` about the others.
+fn select(objects: Vec<Object>, plan: &mut Plan) -> Vec<Object> {
+    let transient: Vec<bool> = objects
+        .iter()
+        .map(|object| object.is_transient(&objects))
+        .collect();
+    let (mut selected, mut left_out) = (Vec::new(), BTreeMap::<String, usize>::new());
+    for (object, is_transient) in objects.into_iter().zip(transient) {
+        if object.resource == "pods" && object.fields.is_object() && object.owners().is_empty() {
+            plan.warnings.push(format!(
+                "The pod {} had no controller, so it won't come back.",
+                object.name
+            ));
+        }
+        if is_transient {
+            let resource = object.resource.rsplit('/').next().unwrap_or_default();
+            *left_out.entry(resource.to_owned()).or_default() += 1;
+        } else if is_terminating(&object.fields) {
+            plan.skipped.push((object.kv.key, "it was already being deleted"));
+        } else {
+            selected.push(object);
+        }
+    }
+    let kinds: Vec<_> = left_out
+        .iter()
+        .map(|(resource, total)| format!("{resource} ({total})"))
+        .collect();
+    if !kinds.is_empty() {
+        plan.notes.push(format!(
+            "Left out, because Kubernetes creates them as needed: {}.",
+            kinds.join(", ")
+        ));
+    }
+    selected
+}
+
+/// The node ports and cluster IPs that a Service occupies, in words.
+fn allocations(service: &Value) -> Vec<String> {
+    let spec = &service["spec"];
+    let ports = items(&spec["ports"])
+        .iter()
+        .map(|port| &port["nodePort"])
+        .chain([&spec["healthCheckNodePort"]]);
+    let ports = ports
+        .filter_map(Value::as_u64)
+        .filter(|port| *port > 0)
+        .map(|port| format!("NodePort {port}"));
+    let addresses = items(&spec["clusterIPs"])
+        .iter()
+        .chain([&spec["clusterIP"]])
+        .filter_map(Value::as_str);
+    let addresses = addresses.filter(|address| !["", "None"].contains(address));
+    let mut all: Vec<_> = ports
+        .chain(addresses.map(|address| format!("cluster IP {address}")))
+        .collect();
+    all.sort();
+    all.dedup();
+    all
+}
+
+/// Checks the objects that we are about to create against what they refer to outside of their namespace.
+fn conflicts(history: &History<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Failure> {
+    let read = |path: String| history.present(keys::under(format!("{root}{path}").as_bytes(), 0));
+    let get = |path: String| {
+        Ok::<_, Failure>(
+            history
+                .present(keys::only(format!("{root}{path}").as_bytes(), 0))?
+                .pop(),
+        )
+    };
+    let of = |resource| objects.iter().filter(move |object| object.resource == resource);
+    let (mut warnings, mut taken) = (Vec::new(), BTreeMap::new());
+    if of(SERVICES).next().is_some() {
+        for kv in read(format!("{SERVICES}/"))? {
+            let name = String::from_utf8_lossy(&kv.key[root.len() + SERVICES.len() + 1..]).into_owned();
+            taken.extend(
+                allocations(&decode(&kv))
+                    .into_iter()
+                    .map(|allocation| (allocation, name.clone())),
+            );
+        }
+    }
+    for service in of(SERVICES) {
+        for (allocation, other) in allocations(&service.fields)
+            .iter()
+            .filter_map(|own| taken.get_key_value(own))
+        {
+            warnings.push(format!(
+                "The Service {} had the {allocation}, which now belongs to {other}. Recreate one of the two right after the restore.",
+                service.name
+            ));
+        }
+    }
+    for claim in of(CLAIMS) {
+        let Some(name) = claim.fields["spec"]["volumeName"]
+            .as_str()
+            .filter(|name| !name.is_empty())
+        else {
+            continue;
+        };
+        let is_taken = |volume: &Value| {
+            let holder = &volume["spec"]["claimRef"]["uid"];
+            holder.is_string() && *holder != claim.fields["metadata"]["uid"]
+        };
+        let problem = match get(format!("persistentvolumes/{name}"))?.map(|kv| decode(&kv)) {
+            None => "is gone",
+            Some(volume) if is_terminating(&volume) => "is being deleted",
+            Some(volume) if is_taken(&volume) => "now belongs to another claim",
+            Some(_) => continue,
+        };
+        warnings.push(format!(
+            "The volume {name} of the claim {} {problem}. Pods that use the claim won't start until you replace it, and its data has to come from a backup of the volume.",
+            claim.name
+        ));
+    }
+    let custom = objects
+        .iter()
+        .filter_map(|object| object.resource.split_once('/'));
+    let custom: BTreeMap<_, _> = custom
+        .filter(|(group, _)| group.contains('.'))
+        .map(|kind| (kind, ()))
+        .collect();
+    for (group, plural) in custom.into_keys() {
+        if get(format!(
+            "apiextensions.k8s.io/customresourcedefinitions/{plural}.{group}"
+        ))?
+        .is_none()
+        {
+            warnings.push(format!("The definition of {plural}.{group} is gone. Those objects stay invisible until you install it again."));
+        }
+    }
+    let unreadable = of(SERVICES)
+        .chain(of(CLAIMS))
+        .filter(|object| object.fields.is_null())
+        .count();
+    if unreadable > 0 {
+        warnings.push(format!(
+            "We couldn't check {} for reused node ports and lost volumes, because Services or claims are encrypted.",
+            count(unreadable, "object")
+        ));
+    }
+    Ok(warnings)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_keys_with_a_namespace_are_split() {
+        for (path, expected) in [
+            ("pods/shop/web", Some(("pods", "shop", "web"))),
+            ("services/specs/shop/web", Some(("services/specs", "shop", "web"))),
+            (
+                "example.com/widgets/shop/a",
+                Some(("example.com/widgets", "shop", "a")),
+            ),
+            ("namespaces/shop", None),
+            // A cluster-scoped custom resource whose plural could be taken for a namespace.
+            ("example.com/shop/a", None),
+            ("pods/shop/web/more", None),
+        ] {
+            assert_eq!(split(path.as_bytes()), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn objects_follow_all_of_their_owners_and_cycles_are_kept() {
+        let object = |resource: &str, name: &str, owners: &[&str]| {
+            let owners: Vec<_> = owners.iter().map(|uid| json!({"uid": uid})).collect();
+            let kv = KeyValue {
+                key: format!("/registry/{resource}/shop/{name}").into(),
+                value: json!({"metadata": {"uid": name, "ownerReferences": owners}})
+                    .to_string()
+                    .into(),
+                ..Default::default()
+            };
+            Object::new("/registry/", kv).unwrap()
+        };
+        let objects = [
+            object("configmaps", "egg", &["hen"]),
+            object("configmaps", "hen", &["egg"]),
+            object("controllerrevisions", "db-1", &["db"]),
+            object("deployments", "web", &[]),
+            object("replicasets", "web-1", &["web"]),
+            object("secrets", "shared", &["web", "db"]),
+            object("secrets", "token", &["outside"]),
+            object("statefulsets", "db", &["operator"]),
+            object("z.example.com/databases", "operator", &[]),
+        ];
+        let names: Vec<_> = in_order(&objects)
+            .iter()
+            .map(|object| object.name.as_str())
+            .collect();
+        assert_eq!(
+            names,
+            [
+                "token", "web", "web-1", "operator", "db", "shared", "db-1", "egg", "hen"
+            ]
+        );
+    }
+}

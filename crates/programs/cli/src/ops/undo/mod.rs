@@ -1,0 +1,223 @@
+//! `mainstay undo`, which brings back keys that were deleted or overwritten, while the cluster keeps running.
+//!
+//! It picks a revision, reads the keys as they were then (`history`), compares them with the present, and hands the
+//! differences to a [`Plan`]. It only ever writes keys, and never deletes one. `kubernetes` does the same for the
+//! objects of a namespace.
+
+mod history;
+mod kubernetes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::mvccpb::KeyValue;
+use backup::Moment;
+use bytes::Bytes;
+use tokio::runtime::Runtime;
+
+use super::backup::{CLUSTER_ID, IDENTITY, TARGET, WORK_DIR, failed};
+use super::keys;
+use super::plan::{self, DRY_RUN, LEASE_ENDED, Plan, YES};
+use crate::ctl::Context;
+use crate::flags::{Command, command, switch, text_flag};
+use crate::terminal::{ago, count, shown};
+use crate::{Failure, moment};
+use history::{Deletion, History, is_lock};
+
+pub(crate) const UNDO: Command = command(
+    &["undo"],
+    "[options] <prefix>\n       mainstay undo [options] --namespace=NAME [etcd-prefix]",
+    "Brings back deleted or overwritten keys, after showing what would change",
+)
+.flags(&[
+    moment::AT,
+    moment::REVISION,
+    moment::BEFORE,
+    moment::BEFORE_CHANGE,
+    text_flag("namespace", "Restore this deleted Kubernetes namespace").short('n'),
+    switch(
+        "overwrite",
+        "Also put back values that have changed since. Implied by a time or a revision",
+    ),
+    switch(
+        "deleted-only",
+        "Only restore missing keys, even with a time or a revision",
+    ),
+    DRY_RUN,
+    YES,
+    TARGET,
+    CLUSTER_ID,
+    IDENTITY,
+    WORK_DIR,
+]);
+
+pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
+    let parsed = &context.parsed;
+    plan::check_flags(context)?;
+    if parsed.is("overwrite") && parsed.is("deleted-only") {
+        return Err(Failure::bad_args("give either --overwrite or --deleted-only"));
+    }
+    let moment = moment::parse(parsed)?;
+    let prefix = match (context.args(), parsed.given("namespace")) {
+        ([prefix], _) => prefix.as_str(),
+        ([], true) => "/registry/",
+        _ => {
+            return Err(Failure::bad_args("give the prefix of the keys that you want back")
+                .with_tip("for example, 'mainstay undo app/' undoes the last deletion under app/, and 'mainstay undo \"\"' the last one anywhere"));
+        }
+    };
+    let context = &super::doctor::installed::daily_connection(context).0;
+    let mut history = History::open(context, runtime, prefix.as_bytes())?;
+    let revision = moment.map(|moment| resolve(&mut history, moment)).transpose()?;
+    let mut plan = match parsed.given("namespace") {
+        true => kubernetes::plan(&mut history, prefix, parsed.text("namespace"), revision)?,
+        false => of_prefix(&mut history, prefix.as_bytes(), revision)?,
+    };
+    let source = if history.has_read_backups() {
+        "backups"
+    } else {
+        "history"
+    };
+    plan.facts.insert("source".into(), source.into());
+    runtime.block_on(plan.run(context))
+}
+
+/// The revision that a moment stands for.
+fn resolve(history: &mut History<'_>, moment: Moment) -> Result<i64, Failure> {
+    match moment {
+        Moment::Revision(revision) => Ok(revision.0),
+        Moment::Before(revision) => Ok(revision.0 - 1),
+        Moment::Time(_) | Moment::Latest => history.revision_at(&moment),
+        Moment::BeforeChange(key) => match history.present(keys::only(&key, 0))?.pop() {
+            Some(kv) => Ok(kv.mod_revision - 1),
+            None => Ok(history.last_deletion_of(&key)?.before),
+        },
+    }
+}
+
+fn of_prefix(history: &mut History<'_>, prefix: &[u8], revision: Option<i64>) -> Result<Plan, Failure> {
+    let parsed = &history.context.parsed;
+    let overwrites = parsed.is("overwrite") || revision.is_some() && !parsed.is("deleted-only");
+    let (mut plan, mut earlier) = (Plan::default(), Vec::new());
+    let place = if prefix.is_empty() {
+        "in the cluster".to_owned()
+    } else {
+        format!("under {}", shown(prefix))
+    };
+    let revision = match revision {
+        Some(revision) => {
+            plan.heading = format!("Restoring the keys {place} as they were at revision {revision}");
+            revision
+        }
+        None => {
+            earlier = history.deletions(&keys::under(prefix, 0))?;
+            let last = earlier
+                .pop()
+                .ok_or_else(|| no_deletion(history, prefix, &place))?;
+            plan.heading = format!(
+                "The last deletion {place} removed {}{}. Restoring the state before it, at revision {}",
+                count(last.keys.len(), "key"),
+                history
+                    .time_of(&last)
+                    .map_or(String::new(), |time| format!(" {}", ago(time))),
+                last.before
+            );
+            last.before
+        }
+    };
+    let past = history.read(keys::under(prefix, revision), None)?;
+    if past.is_empty() {
+        return Err(
+            failed(format!("there were no keys {place} at revision {revision}"))
+                .with_tip("leave out the time or revision to go back to before the last deletion"),
+        );
+    }
+    plan.heading += if history.has_read_backups() {
+        ", from the backups."
+    } else {
+        "."
+    };
+    let present = by_key(history.present(keys::under(prefix, 0))?);
+    let known: BTreeSet<&Bytes> = past.iter().map(|kv| &kv.key).chain(present.keys()).collect();
+    plan.notes.extend(advise_on_earlier(&earlier, &known));
+    if past
+        .iter()
+        .any(|kv| kubernetes::is_namespace(&kv.key) && !present.contains_key(&kv.key))
+    {
+        let text =
+            "Kubernetes deletes a namespace again if it is restored this way. Use --namespace=NAME instead.";
+        plan.warnings.push(text.to_owned());
+    }
+    add_steps(history, &mut plan, past, present, overwrites)?;
+    plan.facts.insert("revision".into(), revision.into());
+    Ok(plan)
+}
+
+fn by_key(kvs: Vec<KeyValue>) -> BTreeMap<Bytes, KeyValue> {
+    kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect()
+}
+
+/// Adds what it takes to get from the `present` keys to the `past` ones, in the order of `past`.
+fn add_steps(
+    history: &mut History<'_>,
+    plan: &mut Plan,
+    past: Vec<KeyValue>,
+    mut present: BTreeMap<Bytes, KeyValue>,
+    overwrites: bool,
+) -> Result<(), Failure> {
+    history.check_leases(
+        past.iter()
+            .filter(|kv| !is_lock(&kv.key, kv.lease))
+            .map(|kv| kv.lease),
+    )?;
+    for old in past {
+        let now = present.remove(&old.key);
+        let obstacle = match &now {
+            Some(now) if now.value == old.value => None,
+            _ if is_lock(&old.key, old.lease) => Some("it belongs to a lock or an election"),
+            _ if !history.is_alive(old.lease) => Some(LEASE_ENDED),
+            Some(_) if !overwrites => Some("it has a newer value (see --overwrite)"),
+            _ => None,
+        };
+        match obstacle {
+            Some(reason) => plan.skipped.push((old.key, reason)),
+            None => plan.put(old, now),
+        }
+    }
+    Ok(())
+}
+
+/// Points out keys that were deleted before the last deletion, as happens when a script deletes keys one by one.
+/// `known` are the keys that exist, or that the plan covers.
+fn advise_on_earlier(earlier: &[Deletion], known: &BTreeSet<&Bytes>) -> Option<String> {
+    let (mut missing, mut before) = (BTreeSet::new(), None);
+    for deletion in earlier.iter().rev() {
+        for (key, _) in (deletion.keys.iter()).filter(|(key, lease)| *lease == 0 && !known.contains(key)) {
+            missing.insert(key);
+            before = Some(deletion.before);
+        }
+    }
+    Some(format!(
+        "This leaves out {} deleted earlier, such as {}. To go further back, add --deleted-only and a time such as \
+         --at=\"10m ago\", or --revision={} for the state before all of those deletions.",
+        count(missing.len(), "key"),
+        shown(missing.first()?),
+        before?
+    ))
+}
+
+/// The error for a prefix without a known deletion. The user may be looking for a value that was overwritten.
+fn no_deletion(history: &History<'_>, prefix: &[u8], place: &str) -> Failure {
+    let present = history.present(keys::under(prefix, 0)).unwrap_or_default();
+    let newest = present
+        .iter()
+        .filter(|kv| kv.version > 1)
+        .max_by_key(|kv| kv.mod_revision);
+    failed(format!("found no deletion {place}{}", history.limits())).with_tip(match newest {
+        Some(kv) => format!(
+            "to undo the last change, which was to {}, add --before={}. You can also give a time, as in --at=\"10m ago\"",
+            shown(&kv.key),
+            kv.mod_revision
+        ),
+        None => "check the spelling of the prefix, including a leading slash. 'mainstay undo \"\"' finds the last deletion anywhere".to_owned(),
+    })
+}

@@ -95,10 +95,10 @@ fn revision_of(harness: &Harness, store: &Member) -> i64 {
 }
 
 /// Dropping it kills the process.
-struct Process(Child);
+pub(crate) struct Process(Child);
 
 impl Process {
-    fn start(command: &mut Command, log: &Path) -> Process {
+    pub(crate) fn start(command: &mut Command, log: &Path) -> Process {
         let child = command.stderr(File::create(log).expect("a log file")).spawn();
         Process(child.unwrap_or_else(|error| panic!("{}: {error}", command.get_program().display())))
     }
@@ -115,13 +115,17 @@ impl Drop for Process {
     }
 }
 
-struct ApiServer {
+pub(crate) struct ApiServer {
     process: Process,
-    port: u16,
+    pub(crate) port: u16,
 }
 
 impl ApiServer {
     fn start(dir: &Path, endpoints: &str) -> ApiServer {
+        ApiServer::start_with(dir, endpoints, &[])
+    }
+
+    pub(crate) fn start_with(dir: &Path, endpoints: &str, flags: &[&str]) -> ApiServer {
         let key = dir.join("key.pem");
         if !key.exists() {
             let (is_made, output) = run(
@@ -133,7 +137,7 @@ impl ApiServer {
         }
         let port = free_port();
         let mut command = Command::new("kube-apiserver");
-        command.current_dir(dir).args([
+        command.current_dir(dir).args(flags).args([
             &format!("--etcd-servers={endpoints}"),
             &format!("--secure-port={port}"),
             "--bind-address=127.0.0.1",
@@ -245,17 +249,17 @@ impl ApiServer {
         objects
     }
 
-    fn get(&self, path: &str) -> Value {
+    pub(crate) fn get(&self, path: &str) -> Value {
         serde_json::from_slice(&self.curl(&[], path)).unwrap_or_default()
     }
 
-    fn send(&self, method: &str, path: &str, body: &Value) -> Value {
+    pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Value {
         let response = self.curl(&["--request", method, "--json", &body.to_string()], path);
         serde_json::from_slice(&response).unwrap_or_default()
     }
 
     /// Like [`ApiServer::send`], for a request that must return the stored object.
-    fn write(&self, method: &str, path: &str, body: &Value) -> Value {
+    pub(crate) fn write(&self, method: &str, path: &str, body: &Value) -> Value {
         let response = self.send(method, path, body);
         assert!(
             response["metadata"]["uid"].is_string(),

@@ -1,0 +1,274 @@
+//! Tests `mainstay undo` for a prefix.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use conformance::{Harness, Member, Program, Server, Stop, eventually};
+
+use crate::backup::{ONCE, OURS, json};
+use crate::command_line::{Shell, alone};
+
+#[test]
+fn the_last_deletion_is_undone_from_the_history() {
+    let (shell, _server, _member) = alone("undo", &[]);
+    undo_from_the_history(&shell);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn undo_works_on_etcd() {
+    for line in ["3.5", "3.7"] {
+        let (harness, member) = (Harness::find(), Member::new("undo-etcd"));
+        let _server = member.start(&harness, Program::Etcd(line), &[]);
+        undo_from_the_history(&Shell::new(&harness, &member));
+    }
+}
+
+fn undo_from_the_history(shell: &Shell) {
+    shell.put("app/a=1 app/b=2 app/old=3 apple=4");
+    shell.expect("undo app/", 1, &["found no deletion under app/"]);
+    shell.ok("del app/old");
+    shell.fill("app/many/", 1200);
+    shell.ok("del app/ --prefix");
+    shell.ok("del apple");
+    shell.put("app/b=newer app/c=new");
+    shell.expect(
+        "undo app/",
+        1,
+        &[
+            "removed 1202 keys",
+            "1186 more",
+            "1 key deleted earlier, such as app/old",
+            "--yes",
+        ],
+    );
+    shell.in_terminal("undo app/").asks().finish("n", 1);
+    assert_eq!(shell.pairs("app"), "app/b=newer app/c=new");
+    shell.in_terminal("undo app/").asks().finish("y", 0);
+    assert_eq!(shell.ok("get app/many/ --prefix").lines().count(), 2400);
+    // Repeating the command doesn't go further back.
+    shell.expect(
+        "undo app/ --yes",
+        0,
+        &["nothing to change: 1 skipped, 1201 unchanged"],
+    );
+    shell.expect("undo app/ --overwrite --yes", 0, &["1 overwritten"]);
+    shell.ok("del app/many/ --prefix");
+    assert_eq!(shell.pairs("app"), "app/a=1 app/b=2 app/c=new");
+
+    let revision = shell.put("app/a=wrong");
+    shell.expect(
+        &format!("undo app/a --before={revision} --deleted-only"),
+        0,
+        &["nothing to change"],
+    );
+    shell.expect("undo app/a --before-change=app/a --yes", 0, &["1 overwritten"]);
+    assert_eq!(shell.pairs("app/a"), "app/a=1");
+    shell.expect(
+        "undo app/ --revision=999999",
+        1,
+        &["hasn't reached revision 999999"],
+    );
+    shell.ok(&format!("compaction {revision}"));
+    shell.expect(
+        "undo app/",
+        1,
+        &["since the compaction at revision", "no backups"],
+    );
+    shell.expect(
+        "undo app/ --revision=3",
+        128,
+        &["revision 3 is not in the cluster's history"],
+    );
+}
+
+#[test]
+fn a_key_that_changes_after_the_preview_is_left_alone() {
+    let (shell, _server, _member) = alone("undo-race", &[]);
+    let lease = |key| json(&shell.ok(&format!("get {key} -w json")))["kvs"][0]["lease"].take();
+    shell.ok("put app/leased x --ttl=1h");
+    let (lease, revision) = (lease("app/leased"), shell.put("app/a=1 app/b=2 app/c=3"));
+    shell.ok("del app/ --prefix");
+    shell.put("app/b=wrong");
+    let terminal = shell
+        .in_terminal(&format!("undo app/ --revision={revision}"))
+        .asks();
+    shell.put("app/a=theirs app/b=theirs");
+    shell.ok(&format!("lease revoke {}", lease.as_str().expect("a lease")));
+    let screen = terminal.finish("y", 1);
+    for expected in [
+        "app/a  skipped: it changed",
+        "app/leased  skipped: its lease",
+        "1 created, 3 skipped",
+    ] {
+        assert!(screen.contains(expected), "{screen}");
+    }
+    assert_eq!(shell.pairs("app/"), "app/a=theirs app/b=theirs app/c=3");
+}
+
+#[test]
+fn locks_and_keys_of_ended_leases_are_skipped_and_do_not_hide_a_deletion() {
+    let (shell, _server, _member) = alone("undo-leases", &[]);
+    let grant = || {
+        shell
+            .ok("lease grant 3600")
+            .split(' ')
+            .nth(1)
+            .expect("an ID")
+            .to_owned()
+    };
+    let (alive, ended) = (grant(), grant());
+    let lock = format!("app/lock/{}", alive.trim_start_matches('0'));
+    for (key, lease) in [
+        ("app/alive", &alive),
+        ("app/ended", &ended),
+        (&lock, &alive),
+        ("app/plain", &"0".into()),
+    ] {
+        shell.ok(&format!("put {key} x --lease={lease}"));
+    }
+    shell.ok("del app/ --prefix");
+    shell.ok(&format!("put app/later x --lease={ended}"));
+    shell.ok(&format!("lease revoke {ended}"));
+    shell.ok("lock app/lock -- true");
+    let reasons = [
+        "removed 4 keys",
+        "skipped: its lease has ended",
+        "skipped: it belongs to a lock",
+    ];
+    shell.expect("undo app/ --yes", 0, &reasons);
+    assert_eq!(shell.pairs("app/"), "app/alive=x app/plain=x");
+    shell.ok(&format!("lease revoke {alive}"));
+    assert_eq!(shell.pairs("app/"), "app/plain=x");
+}
+
+/// Waits for the next second to begin, and returns it as `--at` takes it.
+fn next_second() -> String {
+    let now = || {
+        SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .expect("a time")
+            .as_secs()
+    };
+    let second = now() + 1;
+    eventually("the next second begins", || (now() >= second).then_some(()));
+    let (_, text) = conformance::run(
+        "date".as_ref(),
+        &["-u", "-Iseconds", &format!("--date=@{second}")],
+    );
+    text.trim().to_owned()
+}
+
+#[test]
+fn a_member_knows_the_revision_at_a_time_since_it_started() {
+    let (shell, server, member) = alone("undo-time", &[]);
+    shell.put("app/a=1 app/b=2");
+    let time = next_second();
+    shell.put("app/a=wrong");
+    shell.ok("del app/b");
+    let result = json(&shell.ok(&format!("undo app/ --at={time} --yes -w json")));
+    assert_eq!(
+        (&result["revision"], &result["changed"], &result["source"]),
+        (&3.into(), &2.into(), &"history".into())
+    );
+    assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2");
+    server.stop(Stop::Term);
+    let _server = member.start(&Harness::find(), OURS, &[]);
+    shell.expect(
+        &format!("undo app/ --at={time}"),
+        128,
+        &["no member knows the revision at that time"],
+    );
+}
+
+/// Starts a member with backups, about which the shell knows nothing.
+fn with_backups(name: &str, flag: &str) -> (Shell, Server, Member) {
+    let (harness, member) = (Harness::find(), Member::new(name));
+    let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
+    let (shell, server) = (
+        Shell::new(&harness, &member),
+        member.start(&harness, OURS, &[&target, ONCE, flag]),
+    );
+    eventually("there is a backup", || {
+        (shell.attempt("backup verify").0 == Some(0)).then_some(())
+    });
+    (shell, server, member)
+}
+
+#[test]
+fn undo_falls_back_on_the_log_archive_after_a_compaction() {
+    let (shell, _server, _member) = with_backups("undo-archive", "--backup-log-interval=1s");
+    shell.put("app/a=1 app/b=2");
+    shell.ok("del app/ --prefix");
+    shell.ok("lock app/lock -- true");
+    let revision = shell.put("other=x");
+    eventually("the archive is current", || {
+        shell.ok("backup find other").contains("put").then_some(())
+    });
+    shell.expect(
+        "backup find app/ --prefix --deleted",
+        0,
+        &["app/a ... app/b (2 keys)"],
+    );
+    shell.ok(&format!("compaction {revision}"));
+    shell.expect(
+        "undo app/ --yes",
+        0,
+        &["removed 2 keys", "from the backups", "2 created"],
+    );
+    assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2");
+}
+
+#[test]
+fn undo_finds_a_deletion_that_came_after_the_last_backup() {
+    let (shell, _server, _member) = with_backups("undo-snapshot", "--backup-log-interval=0");
+    shell.put("app/a=1 app/old=2");
+    shell.ok("del app/old");
+    shell.ok("backup now");
+    shell.ok("del app/a");
+    shell.ok(&format!("compaction {}", shell.put("other=x")));
+    shell.expect("undo app/ --yes", 0, &["after the last backup", "1 created"]);
+    assert_eq!(shell.pairs("app/"), "app/a=1");
+
+    // The backups of another cluster are only used on request.
+    let (stranger, _other, _dir) = alone("undo-stranger", &[]);
+    let target = format!("--backup-target=file://{}", shell.dir.join("backups").display());
+    stranger.ok(&format!("compaction {}", stranger.put("a=1 a=2 a=3")));
+    stranger.expect(
+        &format!("undo app/ --yes {target}"),
+        1,
+        &["no backups of this cluster"],
+    );
+    let id = json(&shell.ok("get a -w json"))["header"]["cluster_id"].take();
+    stranger.ok(&format!(
+        "undo app/ --at=latest --yes {target} --cluster-id={}",
+        id.as_str().expect("an ID")
+    ));
+    assert_eq!(stranger.pairs("app/"), "app/a=1");
+}
+
+#[test]
+fn a_user_can_undo_within_their_own_prefix() {
+    let (shell, _server, _member) = alone("undo-user", &["--bcrypt-cost=4"]);
+    shell.put("app/a=1 other/a=1");
+    let time = next_second();
+    shell.ok("del '' --prefix --yes");
+    for line in [
+        "user add root:secret",
+        "user grant-role root root",
+        "role add app",
+        "role grant-permission app readwrite app/ --prefix",
+        "user add app:secret",
+        "user grant-role app app",
+        "auth enable",
+    ] {
+        shell.ok(line);
+    }
+    shell.expect("undo other/ --yes --user=app:secret", 1, &["permission denied"]);
+    shell.expect(&format!("undo app/ --at={time}"), 1, &["log in with --user"]);
+    shell.expect(
+        &format!("undo app/ --at={time} --dry-run --user=app:secret"),
+        0,
+        &["1 to create"],
+    );
+    shell.expect("undo app/ --yes --user=app:secret", 0, &["1 created"]);
+}

@@ -1,0 +1,204 @@
+//! Restores a namespace that a real API server and controller manager have deleted.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use conformance::{Harness, Member, eventually};
+use serde_json::{Value, json};
+
+use crate::backup::{ONCE, OURS};
+use crate::command_line::Shell;
+use crate::journal_kubernetes::{ApiServer, Process};
+
+const SHOP: &str = "/api/v1/namespaces/shop";
+const BANK: &str = "/api/v1/namespaces/bank";
+const APPS: &str = "/apis/apps/v1/namespaces/shop";
+
+/// How long the restored objects must last. This covers several rounds of the namespace controller and the garbage
+/// collector.
+const PROBATION: Duration = Duration::from_secs(120);
+
+#[test]
+#[ignore = "needs kube-apiserver, kube-controller-manager, curl and openssl"]
+fn a_namespace_comes_back_from_the_history_and_stays() {
+    let warnings = [
+        "NodePort 30080, which now belongs to bank/web",
+        "volume disk of the claim data is gone",
+        "pod hold had no controller",
+    ];
+    restore("secrets", false, &warnings);
+}
+
+#[test]
+#[ignore = "needs kube-apiserver, kube-controller-manager, curl and openssl"]
+fn a_fully_encrypted_namespace_comes_back_from_the_backups_and_stays() {
+    restore("*.*", true, &["from the backups", "couldn't check 2 objects"]);
+}
+
+fn restore(encrypted: &str, compacts: bool, expected: &[&str]) {
+    let (harness, member) = (Harness::find(), Member::new("undo-kubernetes"));
+    let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
+    let _server = member.start(&harness, OURS, &[&target, ONCE, "--backup-log-interval=1s"]);
+    let shell = Shell::new(&harness, &member);
+    let (api, _controllers) = start_kubernetes(&member, encrypted);
+    let kept = create_objects(&api);
+    let uids = || {
+        kept.each_ref()
+            .map(|path| api.get(path)["metadata"]["uid"].take())
+    };
+    let pods = || items(&api, &format!("{SHOP}/pods"));
+    let (before, old_pods) = (uids(), pods());
+    assert!(before.iter().all(Value::is_string), "{before:?}");
+    shell.expect("undo --namespace=shop", 1, &["the namespace exists"]);
+
+    // A pod that is slow to stop holds the termination up, so that the namespace's status is written before the other
+    // objects are deleted.
+    let hold = format!("{SHOP}/pods/hold");
+    let pod = json!({"metadata": {"name": "hold", "finalizers": ["example.com/hold"]},
+                     "spec": {"containers": [{"name": "hold", "image": "hold"}]}});
+    api.write("POST", &format!("{SHOP}/pods"), &pod);
+    api.send("DELETE", SHOP, &json!({}));
+    eventually("the termination is held up", || {
+        api.get(SHOP)["status"]["conditions"].is_array().then_some(())
+    });
+    shell.expect(
+        "undo --namespace=shop --yes",
+        1,
+        &[if compacts {
+            "no deletion"
+        } else {
+            "still terminating"
+        }],
+    );
+    let mut released = api.get(&hold);
+    released["metadata"]["finalizers"].take();
+    api.send("PUT", &hold, &released);
+    let is_gone = |path| (api.get(path)["reason"] == "NotFound").then_some(());
+    eventually("the namespace is gone", || is_gone(SHOP));
+    api.send("DELETE", "/api/v1/persistentvolumes/disk", &json!({}));
+    eventually("the volume is gone", || is_gone("/api/v1/persistentvolumes/disk"));
+    api.send("DELETE", &format!("{BANK}/configmaps/shop"), &json!({}));
+    api.write("POST", &format!("{BANK}/services"), &service());
+    if compacts {
+        let revision = shell.put("marker=x");
+        eventually("the archive is current", || {
+            shell.ok("backup find marker").contains("put").then_some(())
+        });
+        shell.ok(&format!("compaction {revision}"));
+    }
+
+    shell.expect(
+        "undo --namespace=shop --yes",
+        0,
+        &[expected, &["pods (3)", "Done:"]].concat(),
+    );
+    let restored_at = Instant::now();
+    eventually("the API server serves the objects", || {
+        (uids() == before).then_some(())
+    });
+    let new_pods = eventually("there are pods again", || {
+        Some(pods()).filter(|pods| pods.len() == 2)
+    });
+    assert!(new_pods.iter().all(|pod| {
+        old_pods
+            .iter()
+            .all(|old| old["metadata"]["uid"] != pod["metadata"]["uid"])
+    }));
+    assert_eq!(
+        api.get(&format!("{SHOP}/secrets/db"))["data"]["password"],
+        "aHVudGVyMg=="
+    );
+    assert!(is_gone(&format!("{BANK}/configmaps/shop")).is_some());
+    shell.expect("undo --namespace=shop --dry-run", 0, &["unchanged"]);
+    while restored_at.elapsed() < PROBATION {
+        assert_eq!(api.get(SHOP)["status"]["phase"], "Active");
+        assert_eq!(uids(), before);
+        std::thread::sleep(Duration::from_secs(5));
+    }
+    assert_eq!(pods().len(), 2);
+}
+
+fn start_kubernetes(member: &Member, encrypted: &str) -> (ApiServer, Process) {
+    let write =
+        |file: &str, content: Value| fs::write(member.dir.join(file), content.to_string()).expect("a file");
+    let provider = json!({"aescbc": {"keys": [{"name": "one", "secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}]}});
+    write(
+        "encryption.json",
+        json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
+               "resources": [{"resources": [encrypted], "providers": [provider]}]}),
+    );
+    let api = ApiServer::start_with(
+        &member.dir,
+        &member.endpoint(),
+        &["--encryption-provider-config=encryption.json"],
+    );
+    let server = format!("https://127.0.0.1:{}", api.port);
+    write(
+        "kubeconfig",
+        json!({"apiVersion": "v1", "kind": "Config", "current-context": "test",
+               "clusters": [{"name": "test", "cluster": {"server": server, "insecure-skip-tls-verify": true}}],
+               "users": [{"name": "test", "user": {"token": "secret"}}],
+               "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}]}),
+    );
+    let mut command = Command::new("kube-controller-manager");
+    command.args([
+        "--kubeconfig=kubeconfig",
+        "--leader-elect=false",
+        "--secure-port=0",
+        "--root-ca-file=apiserver.crt",
+    ]);
+    let controllers = Process::start(
+        command.current_dir(&member.dir),
+        &member.dir.join("controllers.log"),
+    );
+    (api, controllers)
+}
+
+fn items(api: &ApiServer, path: &str) -> Vec<Value> {
+    api.get(path)["items"].as_array().cloned().unwrap_or_default()
+}
+
+fn service() -> Value {
+    json!({"metadata": {"name": "web"},
+           "spec": {"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80, "nodePort": 30080}]}})
+}
+
+/// Fills the namespace, and returns the paths of the objects that must come back.
+fn create_objects(api: &ApiServer) -> [String; 7] {
+    let named = |name: &str| json!({"metadata": {"name": name}});
+    for name in ["shop", "bank"] {
+        api.write("POST", "/api/v1/namespaces", &named(name));
+    }
+    api.write("POST", &format!("{BANK}/configmaps"), &named("shop"));
+    let secret = json!({"metadata": {"name": "db"}, "stringData": {"password": "hunter2"}});
+    api.write("POST", &format!("{SHOP}/secrets"), &secret);
+    api.write("POST", &format!("{SHOP}/services"), &service());
+    let volume = json!({"metadata": {"name": "disk"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/data"}}});
+    api.write("POST", "/api/v1/persistentvolumes", &volume);
+    let claim = json!({"metadata": {"name": "data"},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": "disk"}});
+    api.write("POST", &format!("{SHOP}/persistentvolumeclaims"), &claim);
+    let deployment = json!({"metadata": {"name": "web"}, "spec": {
+        "replicas": 2, "selector": {"matchLabels": {"app": "web"}},
+        "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web", "image": "web"}]}}}});
+    api.write("POST", &format!("{APPS}/deployments"), &deployment);
+    let pod = eventually("the Deployment has pods", || {
+        Some(items(api, &format!("{SHOP}/pods")))
+            .filter(|pods| pods.len() == 2)?
+            .pop()
+    });
+    let replica_set = pod["metadata"]["ownerReferences"][0]["name"]
+        .as_str()
+        .expect("an owner");
+    [
+        SHOP.to_owned(),
+        format!("{APPS}/deployments/web"),
+        format!("{APPS}/replicasets/{replica_set}"),
+        format!("{SHOP}/secrets/db"),
+        format!("{SHOP}/services/web"),
+        format!("{SHOP}/serviceaccounts/default"),
+        format!("{SHOP}/persistentvolumeclaims/data"),
+    ]
+}

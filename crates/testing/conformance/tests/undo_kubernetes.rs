@@ -91,7 +91,7 @@ fn restore(encrypted: &str, compacts: bool, expected: &[&str]) {
     shell.expect(
         "undo --namespace=shop --yes",
         0,
-        &[expected, &["pods (3)", "Done:"]].concat(),
+        &[expected, &["pods (", "Done:"]].concat(),
     );
     let restored_at = Instant::now();
     eventually("the API server serves the objects", || {

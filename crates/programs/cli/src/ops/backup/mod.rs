@@ -240,13 +240,16 @@ fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
         return Err(Failure::bad_args("no target is given")
             .with_tip("set --backup-target or ETCD_BACKUP_TARGET, for example to file:///var/backups/etcd"));
     };
-    // The same path may be another directory on this machine, so insist on finding this cluster's backups there.
+    // Insist on finding this cluster's backups in the target. The same path may be another directory on this machine, and
+    // `backup now` can only tell from existing backups whether they have to be encrypted.
     let location = Location::open(&url)?;
-    if url.starts_with("file:") && !location.clusters().is_ok_and(|all| all.contains(&cluster_id)) {
-        return Err(failed(format!(
-            "the members' target is {url}, but it has none of their backups on this machine"
-        ))
-        .with_tip("run the command on a member's machine, or give --backup-target"));
+    let has_backups = match location.clusters() {
+        Err(_) if url.starts_with("file:") => false,
+        clusters => clusters?.contains(&cluster_id),
+    };
+    if !has_backups {
+        return Err(failed(format!("the members' target is {url}, but from here it has none of their backups"))
+            .with_tip("run the command on a member's machine, or give --backup-target"));
     }
     note!("The target comes from the cluster: {url}");
     Ok((location, Some(cluster_id)))

@@ -80,11 +80,12 @@ fn serve(members: u16, has_journal: bool) -> io::Result<()> {
     }
     let program = std::env::args().next().unwrap_or_default();
     let text = format!(
-        "Mainstay {}: a cluster of {members} member{}\n\n  clients  {}\n  logs     {}/*.log\n  try      {program} ctl member list\n\n\
+        "Mainstay {}: a cluster of {members} member{}\n\n  clients  {}\n  console  {}/console/\n  logs     {}/*.log\n  try      {program} ctl member list\n\n\
          {}Ctrl-C ends the cluster and deletes its data.\n",
         env!("CARGO_PKG_VERSION"),
         if members == 1 { "" } else { "s" },
         clients(1..=members),
+        client(1),
         dir.path().display(),
         cluster
             .journal

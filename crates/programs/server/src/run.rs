@@ -112,13 +112,31 @@ fn greeting(program: &str, config: &Config, line: ReleaseLine) -> String {
         true => String::new(),
         false => format!("--endpoints={} ", clients.replace(", ", ",")),
     };
+    let console = console_url(config).map_or(String::new(), |url| format!("  console  {url}\n"));
     format!(
         "Mainstay {version}, compatible with etcd {release}\n\n\
          \x20 clients  {clients}{reach}\n\
+         {console}\
          \x20 data     {data}\n\
          \x20 try      {program} ctl {endpoints}put greeting hello\n\n\
          Ctrl-C stops the server. Warnings appear here, and --log-format=console shows the whole log.\n"
     )
+}
+
+/// The address at which a browser on this machine can open the console. `None` if no TCP port serves the console.
+fn console_url(config: &Config) -> Option<String> {
+    let urls = match &config.listen_client_http_urls[..] {
+        _ if config.console.mode == config::ConsoleMode::Off => return None,
+        [] => &config.listen_client_urls[..],
+        urls if config.enable_grpc_gateway => urls,
+        _ => return None,
+    };
+    let url = urls.iter().find(|url| url.scheme().name().starts_with("http"))?;
+    let address = match url.host() {
+        "" | "0.0.0.0" | "::" | "[::]" => format!("localhost:{}", url.port()),
+        _ => url.address().to_owned(),
+    };
+    Some(format!("{}://{address}/console/", url.scheme().name()))
 }
 
 /// Logs the notices that were collected while the settings were read.
@@ -426,6 +444,22 @@ mod tests {
             "--advertise-client-urls=http://a:1",
         ]);
         assert!(open.contains("http://0.0.0.0:1\n"), "{open}");
+        for (flag, console) in [
+            ("--name=a", Some("http://localhost:2379/console/")),
+            (
+                "--listen-client-http-urls=http://0.0.0.0:1",
+                Some("http://localhost:1/console/"),
+            ),
+            (
+                "--listen-client-http-urls=http://[::1]:1",
+                Some("http://[::1]:1/console/"),
+            ),
+            ("--console=off", None),
+        ] {
+            let text = greeting(&[flag]);
+            let found = text.lines().find_map(|line| line.strip_prefix("  console  "));
+            assert_eq!(found, console, "{flag}");
+        }
     }
 
     #[test]

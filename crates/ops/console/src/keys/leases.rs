@@ -197,7 +197,8 @@ pub(crate) fn locks(context: &Context<'_>, _: IgnoredAny) -> Result<Json, Error>
 }
 
 /// Finds the queue of clients for each lock or election, indexed by its prefix. A client joins a queue by creating the
-/// key `PREFIX/LEASE` (etcd: client/v3/concurrency/mutex.go).
+/// key `PREFIX/LEASE` (etcd: client/v3/concurrency/mutex.go). The lease ID is in hexadecimal, except in the elections
+/// of the Node.js library, where it is in decimal (etcd3: src/election.ts).
 fn queues(
     context: &Context<'_>,
     store: &Store<'_>,
@@ -213,16 +214,18 @@ fn queues(
             return Ok(true);
         };
         let (prefix, last) = entry.key.split_at(slash + 1);
-        let lease = str::from_utf8(last)
-            .ok()
-            .and_then(|last| i64::from_str_radix(last, 16).ok().map(LeaseId));
+        let leases = [16, 10].map(|radix| {
+            i64::from_str_radix(str::from_utf8(last).ok()?, radix)
+                .ok()
+                .map(LeaseId)
+        });
         let is_patroni = last == b"leader"
             && store.count(&Span::of(&[prefix, b"members/"].concat()), store.revision()) > 0;
-        if lease.is_none() && !is_patroni {
+        if leases == [None; 2] && !is_patroni {
             return Ok(true);
         }
         let put = entry.read()?;
-        if is_patroni || lease == Some(put.lease) {
+        if is_patroni || leases.contains(&Some(put.lease)) {
             store.spend(entry.key.len() * SENT_BYTE_COST);
             let name = (put.bytes() != Some(0))
                 .then(|| console_values::shorten(&store.value(&put).text().replace('\n', " "), 80));

@@ -29,7 +29,7 @@ pub fn kubernetes(prefix: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// The prefix without its last segment.
-pub(crate) fn parent(prefix: &[u8]) -> &[u8] {
+pub fn parent(prefix: &[u8]) -> &[u8] {
     let inner = &prefix[..prefix.len().saturating_sub(1)];
     match inner.iter().rposition(|byte| *byte == b'/') {
         None | Some(0) => &[],

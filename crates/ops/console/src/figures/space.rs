@@ -2,7 +2,7 @@
 //! if they may read all keys.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -17,6 +17,10 @@ use crate::context::Context;
 use crate::error::{Error, Kind};
 
 const ROWS_MAX: usize = 200;
+/// A prefix is *small* if it has at most one part in this many of the space that it and its siblings use together.
+const SMALL_SHARE: u64 = 20;
+/// Small siblings are added up in one row if there are at least this many of them.
+const SMALL_SIBLINGS_MIN: usize = 20;
 /// We don't suggest freeing less space than this.
 const ADVICE_BYTES_MIN: u64 = 1 << 20;
 
@@ -142,12 +146,44 @@ fn group_of<'a>(prefix: &'a [u8], tally: &Tally, by: By) -> &'a [u8] {
     }
 }
 
+/// Finds the parents that have many small prefixes, such as `/tenants/` with one prefix for each tenant, and returns
+/// each parent with those prefixes. Listed one by one, they would look harmless even if together they fill the store. A
+/// large sibling is left out, so that it keeps its own row.
+fn crowds<'a>(prefixes: &[(&'a [u8], &Tally)]) -> BTreeMap<&'a [u8], BTreeSet<&'a [u8]>> {
+    let mut families = BTreeMap::<&[u8], Vec<(&[u8], u64)>>::new();
+    for &(prefix, tally) in prefixes {
+        let parent = prefix::parent(prefix);
+        // Kubernetes prefixes are already grouped by resource.
+        if !parent.is_empty() && prefix::kubernetes(prefix).is_none() {
+            families.entry(parent).or_default().push((prefix, tally.total()));
+        }
+    }
+    let crowds = families.into_iter().map(|(parent, siblings)| {
+        let total: u64 = siblings.iter().map(|(_, bytes)| bytes).sum();
+        let small = siblings.iter().filter(|(_, bytes)| *bytes <= total / SMALL_SHARE);
+        (parent, small.map(|(prefix, _)| *prefix).collect::<BTreeSet<_>>())
+    });
+    crowds
+        .filter(|(_, small)| small.len() >= SMALL_SIBLINGS_MIN)
+        .collect()
+}
+
 /// Adds up the prefixes into one row per group. If the user has opened a group (`open`), returns one row for each
 /// prefix in that group instead.
 fn group<'a>(prefixes: &[(&'a [u8], &Tally)], by: By, open: Option<&[u8]>) -> Vec<Row<'a>> {
     let mut rows = BTreeMap::<&[u8], Row<'a>>::new();
+    let crowds = if by == By::Prefix {
+        crowds(prefixes)
+    } else {
+        BTreeMap::new()
+    };
     for &(prefix, tally) in prefixes {
-        let name = match (group_of(prefix, tally, by), open) {
+        let parent = prefix::parent(prefix);
+        let group = match crowds.get(parent).is_some_and(|small| small.contains(prefix)) {
+            true => parent,
+            false => group_of(prefix, tally, by),
+        };
+        let name = match (group, open) {
             (group, None) => group,
             (group, Some(open)) if group == open => prefix,
             _ => continue,
@@ -162,10 +198,16 @@ fn group<'a>(prefixes: &[(&'a [u8], &Tally)], by: By, open: Option<&[u8]>) -> Ve
             row.open = Some(name);
         }
     }
+    for (parent, small) in crowds.iter().filter(|_| open.is_none()) {
+        if let Some(row) = rows.get_mut(parent) {
+            row.name += &format!(" ({} small prefixes)", small.len());
+        }
+    }
     let mut rows: Vec<Row<'a>> = rows.into_values().collect();
     for at in 1..rows.len() {
         if let (Some(outer @ [_, ..]), Some(next)) = (rows[at - 1].prefix, rows[at].prefix)
             && next.starts_with(outer)
+            && (open.is_some() || !crowds.contains_key(outer))
         {
             rows[at - 1].name += " (without longer prefixes)";
         }

@@ -179,8 +179,8 @@ impl Rules<'_> {
                     let is_flag = matches!(item, Node::Text(text)
                         if text.starts_with('-') && !text.contains('=') && self.is_secret_name(text));
                     match std::mem::replace(&mut follows_flag, is_flag) {
-                        true => item.mask(),
-                        false => self.apply(item),
+                        true if !is_switch(item) => item.mask(),
+                        _ => self.apply(item),
                     }
                 }
             }
@@ -280,7 +280,12 @@ impl Rules<'_> {
                         || may_be_object && matches!(word, "data" | "stringData")
                 })
             };
-            Some(text.len() - value?.len())
+            // A switch such as `reset_password=true` is no secret, so go on to the next assignment.
+            let is_switch = |value: &&str| {
+                let line_end = value.bytes().take(16).position(|byte| byte == b'\n');
+                is_boolean(value[..line_end.unwrap_or(value.len())].trim_matches(PADDING))
+            };
+            Some(text.len() - value.filter(|value| !is_switch(value))?.len())
         })
     }
 
@@ -405,9 +410,24 @@ fn url_password(text: &str) -> Option<usize> {
     })
 }
 
+/// Whether a text is `true` or `false`. Feature flags often have names such as `password-reset`, but two possible values
+/// make no secret.
+pub(crate) fn is_boolean(text: &str) -> bool {
+    let text = text.trim();
+    text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
+}
+
+fn is_switch(node: &Node) -> bool {
+    matches!(node, Node::Bool(_)) || matches!(node, Node::Text(text) if is_boolean(text))
+}
+
+/// Whether any part of a node could be a secret.
 fn has_content(node: &Node) -> bool {
-    node.count(|node| matches!(node, Node::Number(_)) || matches!(node, Node::Text(text) if !text.is_empty()))
-        > 0
+    let may_be_secret = |node: &Node| match node {
+        Node::Text(text) => !text.is_empty() && !is_boolean(text),
+        other => matches!(other, Node::Number(_)),
+    };
+    node.count(may_be_secret) > 0
 }
 
 fn is_reference(node: &Node) -> bool {

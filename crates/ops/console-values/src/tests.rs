@@ -8,7 +8,7 @@ use types::Revision;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use crate::node::Node;
-use crate::{Format, LineOp, Mask, Value, compare, protobuf, summary, title, yaml};
+use crate::{Format, LineOp, Mask, Value, compare, complete_edit, protobuf, summary, title, yaml};
 
 const GOLDEN: [&str; 9] = [
     "pod",
@@ -63,9 +63,10 @@ fn check_masked(key: &str, bytes: &[u8]) {
     let shown = value(key, bytes);
     let difference = compare(&value("/a", "{}"), &shown);
     let all = format!(
-        "{} {} {:?} {difference:?}",
+        "{} {} {:?} {:?} {difference:?}",
         shown.searchable_text(),
         shown.label(),
+        shown.preview(),
         shown.editable()
     );
     let leaks = ["hunter", "aHVudGVy", "dW50ZXIy", "bnRlcjJo"]
@@ -186,6 +187,13 @@ fn secrets_are_masked_by_key_and_by_content() {
         r#"{"kind":"SecretList","items":[{"data":{"a":"hunter2"}}]}"#,
         "a: 1\npassword: |\n  x\n  hunter2\n",
         "a: 1\n# password: hunter2\nb: 2\n",
+        "token: abc\n# password: hunter2\nb: 2\n",
+        "token: abc # was hunter2\nb: 2\n",
+        "a: 1\ntoken: abc\n  hunter2\n",
+        "a: 1\ntoken: 'a''hunter2'\n",
+        "a: 1\ncredentials:\n  user: hunter2\n",
+        "use_token=true\npassword=hunter2",
+        "password=true hunter2",
         "a: &x hunter2\npassword: *x\n",
         "A=1\nAPI_TOKEN = hunter2",
         "DB_PASS=hunter2",
@@ -239,7 +247,7 @@ fn formats_are_recognized() {
             b"token: abc\nb: 2",
             "YAML",
             "token: ‹masked, 3 bytes›\nb: 2\n",
-            false,
+            true,
         ),
         (&gzip(b"abc"), "Text, gzip", "abc", false),
         (b"\0a", "Binary", "00000000  00 61 ", false),
@@ -372,7 +380,18 @@ fn random_input_never_panics() {
         }
         compare(&whole, &value("/a", damaged));
         let noise: Vec<u8> = (0..random.usize(..30)).map(|_| random.u8(..40)).collect();
-        compare(&value("/a", unknown_kind(&noise)), &value("/a", text));
+        compare(&value("/a", unknown_kind(&noise)), &value("/a", &text));
+
+        // Saving an unchanged draft must give back exactly what was stored.
+        for stored in [
+            format!("a: {text}\ntoken: {text}\n"),
+            format!(r#"[{text:?},{{"token":{text:?}}}]"#),
+        ] {
+            if let Ok(draft) = value("/a", &stored).editable() {
+                let saved = complete_edit(&Mask::default(), b"/a", stored.as_bytes(), draft);
+                assert_eq!(saved.as_ref(), Ok(&stored), "seed {seed}");
+            }
+        }
     }
 }
 
@@ -415,4 +434,63 @@ fn objects_name_their_writer() {
     ] {
         assert_eq!(value("/a", golden(name)).writer().as_deref(), expected);
     }
+}
+
+#[test]
+fn true_and_false_are_not_secrets() {
+    for (key, text) in [
+        ("/flags/password-reset", "true"),
+        ("/flags/new-token-flow", "False\n"),
+        (
+            "/a",
+            r#"{"usePassword":"true","token":false,"args":["--token-auth","false","--use-token=true"]}"#,
+        ),
+        ("/a", "USE_TOKEN=true\nPORT=1"),
+        ("/a", "use_token: true\nport: 1"),
+    ] {
+        assert_eq!(value(key, text).masked_count(), 0, "{key} = {text}");
+    }
+    // The operator has asked for everything under this prefix to be masked.
+    assert_eq!(value("/vault/a", "true").format(), Format::Hidden);
+}
+
+#[test]
+fn an_edit_keeps_the_secrets_and_the_formatting() {
+    for stored in [
+        r#"{"pool":3,"password":"hunter2"}"#,
+        "{ \"é\" : [ [], {} ],\n\t\"token\": {\"a\": [\"hunter2\"]}, \"pool\": 3, \"id\": 123456789012345678901234567890 }",
+        r#"[{"url":"postgres://u:hunter2@db","pwd":1},{"secret":"\"hunter2\u0021","pool":3}]"#,
+        "# Größe\npool: 3 # enough\né: {ü: a, password: hunter2}\nlist:\n  - token: \"hunter2\"\n  - pwd: 'hunter2'\n",
+    ] {
+        check_masked("/a", stored.as_bytes());
+        let shown = value("/a", stored);
+        let edited = shown.editable().unwrap().replace("pool", "size");
+        let saved = complete_edit(&Mask::default(), b"/a", stored.as_bytes(), &edited);
+        assert_eq!(saved, Ok(stored.replace("pool", "size")));
+    }
+}
+
+#[test]
+fn an_edit_cannot_expose_a_secret_or_store_a_placeholder() {
+    let stored = br#"{"token":"hunter2","password":"x://hunter2:a@b"}"#;
+    for (text, expected) in [
+        (r#"{"token":"new"}"#, Some(r#"{"token":"new"}"#)),
+        (
+            r#"{"a":{"secret":"‹masked 1›"}}"#,
+            Some(r#"{"a":{"secret":"hunter2"}}"#),
+        ),
+        (r#"{"note":"‹masked 1›"}"#, None),
+        (r#"{"url":"‹masked 2›"}"#, None),
+        (r#"{"‹masked 1›":1}"#, None),
+        (r#"{"token":"‹masked 1›","note":"‹masked 1›"}"#, None),
+        (r#"{"token":"‹masked 1›x"}"#, None),
+        (r#"{"token":"‹masked 1›"‹masked 2›"}"#, None),
+        (r#"{"token":"‹masked 3›"}"#, None),
+        (r#"{"token":"‹masked 1›""#, None),
+        (r#""‹masked 1›""#, None),
+    ] {
+        let saved = complete_edit(&Mask::default(), b"/a", stored, text);
+        assert_eq!(saved.ok().as_deref(), expected, "{text}");
+    }
+    assert!(complete_edit(&Mask::default(), b"/a", b"", r#"{"token":"‹masked 1›"}"#).is_err());
 }

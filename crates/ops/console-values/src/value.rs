@@ -6,7 +6,8 @@ use serde::Serialize;
 use types::Revision;
 use x509_parser::pem::Pem;
 
-use crate::mask::{GZIP_MAGIC, Mask, is_kubernetes_secret};
+use crate::draft::Draft;
+use crate::mask::{GZIP_MAGIC, Mask, is_boolean, is_kubernetes_secret};
 use crate::node::Node;
 use crate::{key, protobuf, text, yaml};
 
@@ -17,6 +18,8 @@ const DECODED_BYTES_MAX: usize = 2 << 20;
 /// larger than the value. The limit leaves room for the hex dump of any value that we decode.
 const RENDERED_BYTES_MAX: usize = HEX_DUMP_FACTOR * DECODED_BYTES_MAX;
 const HEX_DUMP_FACTOR: usize = 5;
+/// The length of [`Value::preview`].
+const PREVIEW_CHARS: usize = 120;
 /// If a value holds several certificates, we describe at most this many.
 const CERTIFICATES_MAX: usize = 200;
 
@@ -27,6 +30,8 @@ pub struct Value {
     pub(crate) tree: Option<Node>,
     /// The bytes after decompression. `None` if any part is masked.
     pub(crate) source: Option<Vec<u8>>,
+    /// The text for an editor, if parts of the value are masked and the other parts can be edited.
+    pub(crate) draft: Option<Draft>,
     /// `metadata.managedFields`, which kubectl does not print.
     pub(crate) managed_fields: Option<Node>,
     note: Option<&'static str>,
@@ -158,6 +163,16 @@ impl Value {
         })
     }
 
+    /// The start of the value on a single line, for a list of keys. `None` if the format has no useful short form.
+    pub fn preview(&self) -> Option<String> {
+        let text = match self.format {
+            Format::Json | Format::Yaml | Format::Text | Format::Hidden | Format::Empty => self.text(),
+            _ => return None,
+        };
+        let lines: Vec<&str> = text.lines().map(str::trim).take(PREVIEW_CHARS).collect();
+        Some(text::shorten(&lines.join(" "), PREVIEW_CHARS))
+    }
+
     /// The text that searches run against. For a binary value this is the bytes read as text, because a hex dump would
     /// split words across lines.
     pub fn searchable_text(&self) -> String {
@@ -212,13 +227,16 @@ impl Value {
         named.chain(manager).find(|name| !name.is_empty())
     }
 
-    /// The exact stored text for an editor, or a sentence on why the value cannot be edited.
+    /// The text for an editor, or a sentence on why the value cannot be edited. This is the exact stored text, except
+    /// that it has placeholders for masked fields. Pass the edited text to [`crate::complete_edit`].
     pub fn editable(&self) -> Result<&str, &'static str> {
         if self.is_kubernetes {
             return Err("Change Kubernetes objects with kubectl, so that the API server checks them.");
         }
-        let source = self.source.as_deref();
-        let source = source.ok_or("The console does not edit values with secrets. Use etcdctl put.")?;
+        let draft = self.draft.as_ref().map(|draft| draft.text.as_bytes());
+        let source = self.source.as_deref().or(draft).ok_or(
+            "The console can't separate the secrets in this value from the rest, so it can't edit it. Use etcdctl put.",
+        )?;
         // A text field of a browser drops carriage returns, and does not show the other escaped characters.
         let text = text::as_text(source).filter(|text| !self.is_gzip && !text.contains(text::needs_escape));
         text.ok_or("The console does not edit binary values or invisible characters. Use etcdctl put.")
@@ -235,6 +253,7 @@ impl Value {
             format: Format::Binary,
             tree: None,
             source: None,
+            draft: None,
             managed_fields: None,
             note: None,
             is_gzip,
@@ -275,7 +294,8 @@ impl Value {
             return Err("The member masks all values with this prefix.");
         }
         let is_secret = is_object && self.tree.as_ref().is_some_and(is_kubernetes_secret);
-        if rules.is_secret_key(key) && !is_secret && self.format != Format::Encrypted {
+        let is_switch = str::from_utf8(&source).is_ok_and(is_boolean);
+        if rules.is_secret_key(key) && !is_secret && self.format != Format::Encrypted && !is_switch {
             return Err("The name of the key says that the value is a secret.");
         }
         // An unknown kind in the core API group could be a Secret whose `kind` field is damaged.
@@ -299,7 +319,11 @@ impl Value {
                 self.note = Some("The text is masked from its first secret to its end.");
             }
         }
-        self.source = (self.masked_count() == 0).then_some(source);
+        if self.masked_count() == 0 {
+            self.source = Some(source);
+        } else if let (Some(tree), Ok(source)) = (&self.tree, str::from_utf8(&source)) {
+            self.draft = Draft::new(self.format, source, tree, rules);
+        }
         Ok(())
     }
 
@@ -324,7 +348,7 @@ impl Value {
     fn hide(&mut self, bytes: &[u8], why: &'static str) {
         self.format = Format::Hidden;
         self.tree = Some(Node::masked("", bytes));
-        self.source = None;
+        (self.source, self.draft) = (None, None);
         self.note = Some(why);
     }
 

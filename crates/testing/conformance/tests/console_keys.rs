@@ -170,7 +170,8 @@ fn secrets_appear_in_no_response() {
     ] {
         let (old, new) = (put(tab, key, old), put(tab, key, new));
         seen += &json!([all_about(tab, key, old), all_about(tab, key, new)]).to_string();
-        for name in ["save", "compare"] {
+        // Only the JSON document can be edited. The next test covers guesses at its secret.
+        for name in ["save", "compare"].into_iter().filter(|_| key != "/card") {
             let guess = json!({"key": key, "expected": new, "from": new, "text": "guess"});
             assert_eq!(tab.call(name, guess).0, 400);
         }
@@ -190,6 +191,91 @@ fn secrets_appear_in_no_response() {
         tab.ok("keys", json!({"prefix": "/openshift.io/oauth/accesstokens/h"}))["count"],
         0
     );
+}
+
+#[test]
+fn an_edit_keeps_a_masked_field_without_revealing_it() {
+    let setup = Setup::new("masked-edit", &[]);
+    let tab = &setup.tab;
+    let opened = put(tab, "/db", r#"{"pool": 3, "password": "hunter2"}"#);
+    let source = tab.ok("key", json!({"key": "/db"}))["source"].take();
+    assert_eq!(source, r#"{"pool": 3, "password": "‹masked 1›"}"#);
+    let edited = source.as_str().unwrap().replace('3', "5");
+    let preview = |text: &str| tab.ok("preview", json!({"key": "/db", "from": opened, "text": text}));
+    assert_eq!(preview(&edited)["summary"], "pool: 3 → 5");
+    let [right, wrong] = ["hunter2", "hunter3"].map(|guess| preview(&edited.replace("‹masked 1›", guess)));
+    assert_eq!(right, wrong, "a preview must not confirm a guess");
+
+    let save = |expected: i64, text: &str| {
+        tab.call(
+            "save",
+            json!({"key": "/db", "expected": expected, "base": opened, "text": text}),
+        )
+    };
+    assert_eq!(save(opened, &edited.replace("password", "note")).0, 400);
+    // In the other client's version, the first placeholder would stand for a different secret.
+    let latest = put(tab, "/db", r#"{"token": "hunter4"}"#);
+    let conflict = save(opened, &edited).1;
+    assert!(
+        conflict["conflict"].is_object() && !conflict.to_string().contains("hunter"),
+        "{conflict}"
+    );
+    assert_eq!(save(latest, &edited).0, 200);
+    assert_eq!(
+        stored(tab, "/db")["value"],
+        b64(r#"{"pool": 5, "password": "hunter2"}"#)
+    );
+}
+
+#[test]
+fn a_list_shows_short_values_and_when_they_changed() {
+    let setup = Setup::new("previews", &[]);
+    let cases = [
+        ("/a", "x".repeat(5000), Value::Null),
+        ("/b", "x".repeat(200), json!("x".repeat(120) + "…")),
+        ("/c", "\0".to_owned(), Value::Null),
+        (
+            "/d",
+            r#"{"n":1,"token":"abc"}"#.to_owned(),
+            json!(r#"{ "n": 1, "token": "‹masked, 3 bytes›" }"#),
+        ),
+        ("/password", "abc".to_owned(), json!("‹masked, 3 bytes›")),
+        ("/password-reset", "true".to_owned(), json!("true")),
+    ];
+    for (key, value, _) in &cases {
+        put(&setup.tab, key, value);
+    }
+    let rows = eventually("every key has a time", || {
+        let rows = all_rows(&setup.tab, "keys", json!({"prefix": "/"}));
+        let has_times = rows.as_array()?.iter().all(|row| row["changed_ms"].is_u64());
+        has_times.then_some(rows)
+    });
+    assert_eq!(column(&rows, "/value"), json!(cases.map(|(.., shown)| shown)));
+}
+
+#[test]
+fn space_adds_up_many_small_siblings() {
+    let setup = Setup::new("siblings", &["--max-txn-ops=2000"]);
+    let tab = &setup.tab;
+    put_all(tab, (0..1500).map(|tenant| format!("/tenants/{tenant}/plan")));
+    put(tab, "/tenants/large/data", "x".repeat(20_000));
+    put_all(tab, ["/app/a/1", "/app/b/1"].iter());
+    let rows = eventually("all keys are counted", || {
+        Some(tab.ok("space", json!({}))).filter(|page| page["revision"] == 4)
+    })["rows"]
+        .take();
+    assert_eq!(
+        column(&rows, "/name"),
+        json!([
+            "/tenants/ (1500 small prefixes)",
+            "/tenants/large/",
+            "/app/a/",
+            "/app/b/"
+        ])
+    );
+    assert_eq!(column(&rows, "/keys"), json!([1500, 1, 1, 1]));
+    let opened = tab.ok("space", json!({"open": rows[0]["open"]}));
+    assert_eq!([&opened["rows"][0]["keys"], &opened["others"]["keys"]], [1, 1300]);
 }
 
 #[test]
@@ -546,6 +632,25 @@ fn locks_show_their_queues_and_changes_keep_the_lease() {
         "lease revoked"
     );
     assert_eq!((put_back(), stored(tab, "/job/b")), (404, Value::Null));
+}
+
+#[test]
+fn an_election_of_the_node_library_has_decimal_lease_ids() {
+    let setup = Setup::new("node-election", &[]);
+    for (lease, name) in [(7_587_890_123_456_789_012_i64, "first"), (26, "second")] {
+        grant(&setup.tab, lease);
+        setup.ctl(&format!("put election/jobs/{lease} {name} --lease={lease:x}"));
+    }
+    let row = &setup.tab.ok("locks", json!({}))["rows"][0];
+    assert_eq!(
+        json!([
+            row["kind"],
+            row["name"],
+            row["holder"]["who"],
+            column(&row["waiters"], "/who")
+        ]),
+        json!(["election", "election/jobs", "first", ["second"]])
+    );
 }
 
 #[test]

@@ -16,6 +16,9 @@ pub(crate) struct SaveRequest {
     key: Key,
     expected: Revision,
     text: String,
+    /// The revision that the text was made from, whose secrets its placeholders stand for. It differs from `expected`
+    /// if the user has chosen to overwrite a conflicting change.
+    base: Option<Revision>,
 }
 
 #[derive(Deserialize)]
@@ -33,19 +36,18 @@ pub(crate) struct PutBackRequest {
 
 pub(crate) fn save(context: &Context<'_>, request: SaveRequest) -> Result<Json, Error> {
     let store = Store::new(context);
-    let old = original(&store, &request.key, request.expected)?.map(|old| store.value(&old));
-    for value in old
-        .iter()
-        .chain([&store.decode(&request.key.0, request.text.as_bytes())])
-    {
+    if let Some(old) = original(&store, &request.key, request.expected)? {
+        let value = store.value(&old);
         value.editable().map_err(|why| Error::new(Kind::Invalid, why))?;
     }
+    let base = original(&store, &request.key, request.base.unwrap_or(request.expected))?;
+    let edited = store.complete(&request.key.0, base.as_ref(), &request.text)?;
     run(
         context,
         &store,
         &request.key,
         request.expected,
-        Write::Text(&request.text),
+        Write::Text(&edited),
     )
 }
 
@@ -129,11 +131,10 @@ fn run(
     };
     let theirs = theirs.as_ref();
     let yours = match write {
-        Write::Text(text) => Some(parts::value(
-            &store.decode(&key.0, text.as_bytes()),
-            Some(text.len()),
-            false,
-        )),
+        Write::Text(edited) => {
+            let (value, bytes) = store.edited(&key.0, edited);
+            Some(parts::value(&value, Some(bytes), false))
+        }
         Write::Again(old) => parts::value_of(store, old),
         Write::Delete => None,
     };

@@ -72,11 +72,22 @@ pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<
         let put = store.change(key, revision)?.filter(Change::is_put);
         Ok(put.map_or_else(|| store.decode(b"", b""), |put| store.value(&put)))
     };
-    let old = value_at(Some(request.from))?;
+    let mut old = value_at(Some(request.from))?;
     let mut warnings = Vec::new();
     let new = if let Some(text) = &request.text {
-        // Only compare text with an editable value. Otherwise a user could test guesses against a masked secret.
-        let source = old.editable().map_err(|why| Error::new(Kind::Invalid, why))?;
+        let source = old
+            .editable()
+            .map_err(|why| Error::new(Kind::Invalid, why))?
+            .to_owned();
+        let base = store.change(key, Some(request.from))?.filter(Change::is_put);
+        if let Err(refusal) = store.complete(key, base.as_ref(), text) {
+            warnings.push(refusal.message);
+        } else if console_values::count_placeholders(text) < console_values::count_placeholders(&source) {
+            warnings.push("The change removes or replaces a masked field.".to_owned());
+        }
+        // Compare the text with what the editor started from, and not with the stored value. Otherwise a user could
+        // test guesses against a masked secret.
+        old = store.decode(key, source.as_bytes());
         if old.format() == Format::Json
             && let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text)
         {
@@ -94,7 +105,6 @@ pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<
         if old.format() == Format::Yaml && new.format() != Format::Yaml {
             warnings.push("The edited text no longer looks like YAML.".to_owned());
         }
-        warnings.extend(new.editable().err().map(str::to_owned));
         new
     } else {
         value_at(request.to)?

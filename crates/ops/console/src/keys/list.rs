@@ -13,6 +13,8 @@ use crate::wire::{Key, escape};
 
 const ROWS_DEFAULT: usize = 200;
 const ROWS_MAX: usize = 500;
+/// The size limit for values that are shown in a list. Larger values would take too long to decode and mask.
+const PREVIEW_BYTES_MAX: usize = 4 << 10;
 const SEPARATOR_BYTES_MAX: usize = 16;
 const QUERY_BYTES_MAX: usize = 512;
 /// The length of a search result's excerpt in characters, and how many of those characters may come before the match.
@@ -51,6 +53,10 @@ struct Row {
     version: Option<i64>,
     leased: bool,
     excerpt: Option<String>,
+    /// The start of the value on one line, with any secrets masked.
+    value: Option<String>,
+    /// When the key was last written, if this member remembers that.
+    changed_ms: Option<u64>,
 }
 
 impl Row {
@@ -64,8 +70,13 @@ impl Row {
     }
 
     fn of(store: &Store<'_>, put: &Change, name_start: usize) -> Row {
+        // Kubernetes objects have a title instead of a preview, because their first line is always the same.
+        let title = console_values::title(&put.key);
+        let has_preview = title.is_none() && put.bytes() <= Some(PREVIEW_BYTES_MAX);
         Row {
-            title: console_values::title(&put.key),
+            title,
+            value: has_preview.then(|| store.value(put).preview()).flatten(),
+            changed_ms: store.time_of(put),
             bytes: put.bytes(),
             revision: Some(put.revision),
             version: Some(put.version),

@@ -50,10 +50,13 @@ pub(super) struct Change {
     value: Bytes,
 }
 
+/// A value that the user has edited. It may contain secrets that the user hasn't seen.
+pub(super) struct Edited(Bytes);
+
 /// A change that the user asks for.
 #[derive(Clone, Copy)]
 pub(super) enum Write<'a> {
-    Text(&'a str),
+    Text(&'a Edited),
     Again(&'a Change),
     Delete,
 }
@@ -297,6 +300,26 @@ impl<'a> Store<'a> {
         value
     }
 
+    /// When this member applied a change, in Unix milliseconds, if it remembers that.
+    pub fn time_of(&self, change: &Change) -> Option<u64> {
+        self.context.member.usage().origin(change.revision).time
+    }
+
+    /// Turns the text from the editor into the value to store. `base` is the put that the user has edited, whose
+    /// secrets replace the placeholders in the text.
+    pub fn complete(&self, key: &[u8], base: Option<&Change>, text: &str) -> Result<Edited, Error> {
+        let stored = base.map_or(&[][..], |base| &base.value);
+        let value = console_values::complete_edit(&self.mask, key, stored, text);
+        Ok(Edited(
+            value.map_err(|why| Error::new(Kind::Invalid, why))?.into(),
+        ))
+    }
+
+    /// The masked form of an edited value, and its size.
+    pub fn edited(&self, key: &[u8], edited: &Edited) -> (Value, usize) {
+        (self.decode(key, &edited.0), edited.0.len())
+    }
+
     /// Returns the value with its secrets unmasked, if the member's settings allow that, and records this in the server
     /// log.
     pub fn reveal(&self, change: &Change) -> Result<Value, Error> {
@@ -325,7 +348,7 @@ impl<'a> Store<'a> {
             })
         };
         let (action, operation) = match write {
-            Write::Text(text) => ("saved", put(text.to_owned().into(), LeaseId::NONE)),
+            Write::Text(edited) => ("saved", put(edited.0.clone(), LeaseId::NONE)),
             Write::Again(old) => ("put back", put(old.value.clone(), old.lease)),
             Write::Delete => {
                 let delete = pb::DeleteRangeRequest {

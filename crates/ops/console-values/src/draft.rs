@@ -1,0 +1,214 @@
+//! Lets a user edit a JSON or YAML document without seeing its secrets.
+//!
+//! The editor gets a [`Draft`]: the stored text, with a numbered placeholder such as `‹masked 1›` in place of each
+//! masked field. When the user saves, [`complete_edit`] puts the stored bytes back. Both steps work on the text rather
+//! than on the parsed tree, so formatting, comments and long numbers are preserved.
+
+use std::ops::Range;
+
+use serde::de::IgnoredAny;
+use yaml_rust2::parser::{Event, Parser};
+use yaml_rust2::scanner::{Marker, TScalarStyle};
+
+use crate::mask::{Mask, Rules};
+use crate::node::Node;
+use crate::value::{Format, Value};
+
+/// How every placeholder begins.
+const MARK: &str = "‹masked";
+/// The limits for a document with secrets. Finding and replacing the secrets takes time in proportion to their product.
+const BYTES_MAX: usize = 64 << 10;
+const SECRETS_MAX: usize = 100;
+
+/// The text of a document with placeholders for its secrets.
+pub(crate) struct Draft {
+    pub text: String,
+    secrets: Vec<Secret>,
+}
+
+struct Secret {
+    /// Where the stored text has the secret, including any quotes.
+    range: Range<usize>,
+    /// How the console displays the secret. For a URL with a password, this includes the part before the password.
+    shown: String,
+    placeholder: String,
+}
+
+impl Draft {
+    /// Makes the draft of `source`, whose masked form is `tree`. Returns `None` unless every secret can be cut out.
+    pub(crate) fn new(format: Format, source: &str, tree: &Node, rules: Rules<'_>) -> Option<Draft> {
+        if source.len() > BYTES_MAX
+            || source.contains(MARK)
+            || tree.masked_count() > SECRETS_MAX
+            || matches!(tree, Node::Masked(_))
+        {
+            return None;
+        }
+        let mut found = Vec::new();
+        let quote = match format {
+            Format::Json => find_in_json(source, &mut 0, tree, &mut found).map(|()| "\""),
+            Format::Yaml => {
+                let mut parser = Parser::new_from_str(source);
+                // The first two events start the stream and the document.
+                let mut events = std::iter::from_fn(|| parser.next_token().ok()).skip(2);
+                find_in_yaml(source, &mut events, tree, &mut found).map(|()| "")
+            }
+            _ => None,
+        }?;
+        let (mut text, mut secrets, mut end) = (String::new(), Vec::new(), 0);
+        for (number, (range, shown)) in (1..).zip(found) {
+            let placeholder = format!("{quote}{MARK} {number}›{quote}");
+            text += source.get(end..range.start)?;
+            text += &placeholder;
+            end = range.end;
+            secrets.push(Secret {
+                range,
+                shown: shown.to_owned(),
+                placeholder,
+            });
+        }
+        text += source.get(end..)?;
+        // The masked view leaves out YAML comments, but the draft has them. A comment may hold a secret of its own, and
+        // one next to a secret may well be its previous value.
+        let is_risky = |line: &str| {
+            line.split_once('#').is_some_and(|(before, comment)| {
+                before.contains(MARK) || rules.suspects(comment.trim_start().as_bytes())
+            })
+        };
+        (format == Format::Json || !text.lines().any(is_risky)).then_some(Draft { text, secrets })
+    }
+}
+
+/// The number of placeholders in the text of an editor.
+pub fn count_placeholders(text: &str) -> usize {
+    text.matches(MARK).count()
+}
+
+/// Returns the value to store after a user has edited the [`Value::editable`] text of `stored`, which is empty for a new
+/// key. The result contains the secrets of `stored`, so it must not be shown without masking.
+///
+/// # Errors
+/// A sentence for the user if the result is a value that the console doesn't edit, if a placeholder is damaged, or if a
+/// secret would end up in a place where it isn't masked.
+pub fn complete_edit(mask: &Mask, key: &[u8], stored: &[u8], text: &str) -> Result<String, &'static str> {
+    let old = Value::new(mask, key, stored);
+    let secrets = old.draft.iter().flat_map(|draft| &draft.secrets);
+    let mut kept: Vec<(usize, &Secret)> = secrets
+        .filter_map(|secret| Some((text.find(&secret.placeholder)?, secret)))
+        .collect();
+    kept.sort_by_key(|(at, _)| *at);
+    // A value without secrets may mention a placeholder, for example if it is a copy of this console's documentation.
+    let source = String::from_utf8_lossy(stored);
+    if count_placeholders(text) > kept.len() && (old.draft.is_some() || !source.contains(MARK)) {
+        return Err(
+            "A placeholder for a masked field has been changed or copied, or its secret is no longer stored. Leave \
+             each placeholder as it is, or replace it with a new value.",
+        );
+    }
+    let (mut result, mut restored, mut end) = (String::new(), Vec::new(), 0);
+    for (at, secret) in kept {
+        // Two placeholders overlap if they share a quote.
+        result += text.get(end..at).ok_or(EXPOSED)?;
+        restored.push((result.len()..result.len() + secret.range.len(), &secret.shown));
+        result += &source[secret.range.clone()];
+        end = at + secret.placeholder.len();
+    }
+    result += &text[end..];
+    let new = Value::new(mask, key, result.as_bytes());
+    let is_masked = |(range, shown): &(Range<usize>, &String)| {
+        let mut secrets = new.draft.iter().flat_map(|draft| &draft.secrets);
+        secrets.any(|secret| secret.range == *range && secret.shown == **shown)
+    };
+    if !restored.iter().all(is_masked) {
+        return Err(EXPOSED);
+    }
+    new.editable()?;
+    Ok(result)
+}
+
+const EXPOSED: &str = "This text can't be saved, because a secret would no longer be masked. Check the syntax, and \
+    keep each placeholder in a field with a secret name.";
+
+/// A secret's position in the source, and how it is displayed.
+type Found<'a> = Vec<(Range<usize>, &'a str)>;
+
+/// Finds the secrets of `node`, which is the next JSON value at or after the offset `at`, and moves `at` past it.
+fn find_in_json<'a>(source: &str, at: &mut usize, node: &'a Node, found: &mut Found<'a>) -> Option<()> {
+    // The source has already been parsed, so we can skip its separators without checking them.
+    let skip_separators = |at: &mut usize| {
+        *at += source.get(*at..)?.find(|c| !" \t\r\n,:".contains(c))?;
+        Some(())
+    };
+    skip_separators(at)?;
+    match node {
+        Node::Map(fields) => {
+            *at += 1;
+            for (_, value) in fields {
+                // The first call skips the field's name.
+                find_in_json(source, at, &Node::Null, found)?;
+                find_in_json(source, at, value, found)?;
+            }
+        }
+        Node::List(items) => {
+            *at += 1;
+            items
+                .iter()
+                .try_for_each(|item| find_in_json(source, at, item, found))?;
+        }
+        _ => {
+            let mut values = serde_json::Deserializer::from_str(source.get(*at..)?).into_iter::<IgnoredAny>();
+            values.next()?.ok()?;
+            let range = *at..*at + values.byte_offset();
+            *at = range.end;
+            if let Node::Masked(masked) = node {
+                found.push((range, &masked.shown));
+            }
+            return Some(());
+        }
+    }
+    // Skip the closing bracket.
+    skip_separators(at)?;
+    *at += 1;
+    Some(())
+}
+
+/// Finds the secrets of `node`, which the next events describe. The parser only tells us where a scalar begins, so this
+/// fails for a secret that is a map or a list, spans several lines, or has escapes.
+fn find_in_yaml<'a>(
+    source: &str,
+    events: &mut dyn Iterator<Item = (Event, Marker)>,
+    node: &'a Node,
+    found: &mut Found<'a>,
+) -> Option<()> {
+    match (node, events.next()?) {
+        (Node::Map(fields), _) => {
+            for (_, value) in fields {
+                events.next()?;
+                find_in_yaml(source, events, value, found)?;
+            }
+            events.next()?;
+        }
+        (Node::List(items), _) => {
+            items
+                .iter()
+                .try_for_each(|item| find_in_yaml(source, events, item, found))?;
+            events.next()?;
+        }
+        (Node::Masked(masked), (Event::Scalar(text, style, ..), marker)) => {
+            let written = match style {
+                TScalarStyle::Plain => text,
+                TScalarStyle::SingleQuoted if !text.contains('\'') => format!("'{text}'"),
+                TScalarStyle::DoubleQuoted if !text.contains(['"', '\\']) => format!("\"{text}\""),
+                _ => return None,
+            };
+            let lines = source.split_inclusive('\n').take(marker.line().checked_sub(1)?);
+            let line_start: usize = lines.map(str::len).sum();
+            let start = line_start + source[line_start..].char_indices().nth(marker.col())?.0;
+            source[start..].strip_prefix(&written)?;
+            found.push((start..start + written.len(), &masked.shown));
+        }
+        (Node::Masked(_), _) => return None,
+        _ => {}
+    }
+    Some(())
+}

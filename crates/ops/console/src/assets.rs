@@ -24,6 +24,7 @@ pub(crate) fn respond(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>
         .header(CACHE_CONTROL, "no-cache");
     if cfg!(debug_assertions)
         && let Some(folder) = std::env::var_os("MAINSTAY_CONSOLE_DIR")
+        && !path.starts_with("docs/")
         && path.split('/').all(|part| !matches!(part, "" | ".."))
     {
         let content = std::fs::read(Path::new(&folder).join(path)).ok()?;
@@ -86,6 +87,28 @@ mod tests {
             lines.collect::<String>(),
             include_str!("../web/vendor/SHA256SUMS")
         );
+    }
+
+    #[test]
+    fn every_page_that_a_finding_or_a_script_refers_to_is_included() {
+        let checks =
+            std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../doctor/src/checks")).unwrap();
+        let checks = checks.map(|entry| std::fs::read_to_string(entry.unwrap().path()).unwrap());
+        let mut count = 0;
+        for text in checks.chain(scripts().map(|(_, text)| text)) {
+            let lines = text
+                .lines()
+                .filter(|line| !line.trim_start().starts_with(['/', '*']));
+            for (page, _) in lines.filter_map(|line| line.split_once("docs/")?.1.split_once(".md")) {
+                let path = format!("docs/{page}.html");
+                assert!(
+                    FILES.iter().any(|(name, ..)| *name == path),
+                    "add {page} to DOCS in build.rs"
+                );
+                count += 1;
+            }
+        }
+        assert!(count > 10, "only {count} references were found");
     }
 
     #[test]

@@ -8,10 +8,11 @@
 //! Start reading with `routes`, which lists every API call with the permission it needs, and `serve`, which takes a
 //! request through the checks in `guard` and `context` to its handler. The handlers are in:
 //!
-//! - `status`, for cluster health and events.
+//! - `status`, for cluster health, charts and events.
 //! - `figures`, for space and traffic.
 //! - `keys`, for browsing and editing. Handlers may read keys only through `keys::store`, which checks permissions and
 //!   masks secrets.
+//! - `backups` and `users`, for the pages of the same names.
 //! - `sign_in`, for sessions.
 //!
 //! The browser code is in this crate's `web` folder.
@@ -19,6 +20,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod assets;
+mod backups;
 mod cache;
 mod commands;
 mod context;
@@ -36,12 +38,14 @@ mod sign_in;
 mod source;
 mod state;
 mod status;
+mod users;
 mod wire;
 
+pub use backups::{Backup, BackupGap, BackupListing, BackupPoint, BackupSpan, Backups};
 pub use error::{Error, Kind};
 pub use guard::{check_origin, cookie, refusal};
 pub use routes::Lane;
 pub use serve::{Console, is_console};
 pub use sessions::random_token;
 pub use source::{Connection, Examined, Member, PeerState, Reading, Snapshots, why_silent};
-pub use status::Observer;
+pub use status::{Observer, REPORT as STATUS_REPORT};

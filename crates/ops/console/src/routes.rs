@@ -9,11 +9,11 @@ use usage_stats::Window;
 use crate::context::{Context, Right};
 use crate::error::{Error, Kind};
 use crate::figures::{space, traffic};
-use crate::keys;
+use crate::series::Period;
 use crate::sign_in;
 use crate::source::Member;
 use crate::state::State;
-use crate::status;
+use crate::{backups, keys, status, users};
 
 macro_rules! route {
     ($name:literal, $right:expr, $handler:path) => {
@@ -36,6 +36,8 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("health", Right::SignedIn, status::health, Lane::Status),
     route!("overview", Right::SignedIn, status::overview, Lane::Status),
     route!("cluster", Right::SignedIn, status::cluster, Lane::Status),
+    route!("charts", Right::SignedIn, status::charts::charts, Lane::Status),
+    route!("backups", Right::Root, backups::backups, Lane::Status),
     route!("events", Right::SignedIn, status::events, Lane::Status),
     route!("editing", Right::SignedIn, sign_in::editing, Lane::Quick),
     route!("keys", Right::SignedIn, keys::list::list),
@@ -55,11 +57,21 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("put-back", Right::Editing, keys::edit::put_back),
     route!("space", Right::SignedIn, space::space),
     route!("traffic", Right::Root, traffic::traffic),
+    route!("users", Right::Root, users::users),
 ];
 
 /// The reports that other members can request. The requesting member is responsible for checking its user's rights.
 pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[
     (status::REPORT, status::report),
+    (Period::Hour.report(), |state, member| {
+        status::charts::report(state, member, Period::Hour)
+    }),
+    (Period::Day.report(), |state, member| {
+        status::charts::report(state, member, Period::Day)
+    }),
+    (Period::TwoWeeks.report(), |state, member| {
+        status::charts::report(state, member, Period::TwoWeeks)
+    }),
     ("traffic-10s", |_, member| {
         json!(member.usage().traffic(Window::Seconds))
     }),

@@ -1,20 +1,22 @@
-//! The time series behind the charts. They are kept in memory at three resolutions, and need less than 1 MiB in total.
+//! The time series behind the charts. They are kept in memory at three resolutions, and need less than 256 KiB for each
+//! member.
+//!
+//! Every member takes its samples at the same moments (multiples of [`STEP_MS`] on its clock), so the points of
+//! different members line up. A moment without a point is a gap in the chart.
 
 use std::collections::VecDeque;
 
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::source::Reading;
 
 /// The time between two points of the finest resolution.
 pub(crate) const STEP_MS: u64 = 10_000;
 
-/// For each [`Period`], the number of steps that one point covers and the number of points to keep.
-const RESOLUTIONS: [(usize, usize); 3] = [(1, 360), (6, 1440), (60, 2016)];
-
-/// The names of the series. When points are combined, the first [`RATES`] series (rates per second) are averaged, and
-/// the others keep their maximum.
+/// The names of the series. The first [`RATES`] series are rates per second, which are averaged when points are
+/// combined. The others keep their maximum. Members exchange points as arrays in this order, so a release that changes
+/// the list must also rename the reports in [`Period::report`].
 const NAMES: [&str; 7] = [
     "writes",
     "reads",
@@ -26,13 +28,14 @@ const NAMES: [&str; 7] = [
 ];
 const RATES: usize = 2;
 const USED_BYTES: usize = 2;
+const WATCHERS: usize = 5;
 
 /// The number of samples over which we measure growth, which comes to six minutes. The used size peaks before each
 /// compaction, and Kubernetes compacts every five minutes. Each span therefore includes a peak, which we can compare
 /// with the peaks of other spans.
 const GROWTH_STEPS: usize = 36;
 
-#[derive(Clone, Copy, Default, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 pub(crate) enum Period {
     #[default]
     #[serde(rename = "1h")]
@@ -43,65 +46,95 @@ pub(crate) enum Period {
     TwoWeeks,
 }
 
+impl Period {
+    pub const ALL: [Period; 3] = [Period::Hour, Period::Day, Period::TwoWeeks];
+
+    /// The time that one point covers.
+    pub fn step_ms(self) -> u64 {
+        [1, 6, 60][self as usize] * STEP_MS
+    }
+
+    fn points_max(self) -> usize {
+        [360, 1440, 2016][self as usize]
+    }
+
+    /// The name under which other members request this period's [`Report`].
+    pub const fn report(self) -> &'static str {
+        ["series-1h", "series-1d", "series-14d"][self as usize]
+    }
+
+    fn round_down(self, ms: u64) -> u64 {
+        ms - ms % self.step_ms()
+    }
+}
+
 /// The values of all series at one point in time. A missing value is NaN, which becomes `null` in JSON.
 type Values = [f64; NAMES.len()];
+const MISSING: Values = [f64::NAN; NAMES.len()];
 
+/// One member's points for one period, as it sends them to another member.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// The time on the sender's clock.
+    now_ms: u64,
+    points: Vec<(u64, [Option<f64>; NAMES.len()])>,
+}
+
+/// The points of one member, oldest first, for each [`Period`].
 #[derive(Default)]
 pub(crate) struct Series {
     points: [VecDeque<(u64, Values)>; 3],
-    steps: usize,
 }
 
 impl Series {
-    /// Adds a point to the series, computed from two readings that were taken `seconds` apart.
-    pub fn add(&mut self, at_ms: u64, seconds: f64, before: &Reading, now: &Reading) {
+    /// Adds a point to the series, computed from the current reading and the previous one.
+    pub fn add(&mut self, at_ms: u64, before: &Reading, now: &Reading) {
         let p99_ms = |now: &doctor::Buckets, before| {
             now.since(before)
                 .quantile(0.99)
                 .map_or(f64::NAN, |seconds| seconds * 1e3)
         };
         let values = [
-            now.writes.since(&before.writes).count() / seconds,
-            now.reads.saturating_sub(before.reads) as f64 / seconds,
+            now.rates.writes,
+            now.rates.reads,
             now.used_bytes as f64,
             p99_ms(&now.writes, &before.writes),
             p99_ms(&now.wal_syncs, &before.wal_syncs),
             now.watchers as f64,
             now.memory_bytes as f64,
         ];
-        self.steps += 1;
-        for (level, (steps, points_max)) in RESOLUTIONS.into_iter().enumerate() {
-            if self.steps.is_multiple_of(steps) {
-                let values = if level == 0 {
-                    values
-                } else {
-                    self.summary(0, steps)
-                };
-                let points = &mut self.points[level];
-                // A chart needs ascending times, and the clock may have been set back.
-                points.truncate(points.partition_point(|(at, _)| *at < at_ms));
-                if points.len() == points_max {
-                    points.pop_front();
-                }
-                points.push_back((at_ms, values.map(|value| (value * 100.0).round() / 100.0)));
-            }
+        self.push(Period::Hour, at_ms, values);
+        // The newest point of a longer period is replaced with every sample, until its time is over.
+        for period in [Period::Day, Period::TwoWeeks] {
+            let fine = &self.points[0];
+            let older = fine.partition_point(|(at, _)| *at < period.round_down(at_ms));
+            self.push(period, at_ms, self.summary(0, fine.len() - older));
         }
+    }
+
+    fn push(&mut self, period: Period, at_ms: u64, values: Values) {
+        let (points, at_ms) = (&mut self.points[period as usize], period.round_down(at_ms));
+        // A chart needs ascending times, and the clock may have been set back.
+        points.truncate(points.partition_point(|(at, _)| *at < at_ms));
+        if points.len() == period.points_max() {
+            points.pop_front();
+        }
+        points.push_back((at_ms, values.map(round)));
     }
 
     /// Skips the `skipped` newest points, and combines the `steps` points before them into one.
     fn summary(&self, skipped: usize, steps: usize) -> Values {
-        std::array::from_fn(|column| {
-            let values = self.points[0]
-                .iter()
-                .rev()
-                .skip(skipped)
-                .take(steps)
-                .map(|(_, values)| values[column]);
-            match column < RATES {
-                true => values.sum::<f64>() / steps as f64,
-                false => values.fold(f64::NAN, f64::max),
+        let mut summary = MISSING;
+        summary[..RATES].fill(0.0);
+        for (_, values) in self.points[0].iter().rev().skip(skipped).take(steps) {
+            for (column, value) in values.iter().enumerate() {
+                match column < RATES {
+                    true => summary[column] += value / steps as f64,
+                    false => summary[column] = summary[column].max(*value),
+                }
             }
-        })
+        }
+        summary
     }
 
     /// The growth rate of the used size. We take the smaller of two consecutive increases, so that a one-off import
@@ -113,41 +146,113 @@ impl Series {
         (self.points[0].len() >= 3 * GROWTH_STEPS).then(|| (new - middle).min(middle - old) / seconds)
     }
 
-    pub fn newest(&self) -> Value {
-        let value = |column: usize| self.points[0].back().map(|(_, values)| values[column]);
-        NAMES.into_iter().zip((0..).map(value)).collect()
+    pub fn report(&self, period: Period, now_ms: u64) -> Report {
+        let points = self.points[period as usize].iter();
+        Report {
+            now_ms,
+            points: points.map(|(at, values)| (*at, values.map(Some))).collect(),
+        }
     }
 
-    pub fn columns(&self, period: Period) -> Value {
-        let points = &self.points[period as usize];
-        let column = |column: usize| points.iter().map(|(_, values)| values[column]).collect::<Value>();
-        let mut columns: Value = NAMES.into_iter().zip((0..).map(column)).collect();
-        columns["at_ms"] = points.iter().map(|(at_ms, _)| *at_ms).collect();
-        columns["step_ms"] = json!(RESOLUTIONS[period as usize].0 as u64 * STEP_MS);
-        columns
+    /// Adds another member's report, which arrived at `received_ms`, to our copy of its series. Points from before the
+    /// report's first point are kept, so a member's history survives its restart.
+    pub fn merge(&mut self, period: Period, report: &Report, received_ms: u64) {
+        // Move the points by whole steps if the other member's clock differs from ours.
+        let step = i128::from(period.step_ms());
+        let shift = (i128::from(received_ms) - i128::from(report.now_ms) + step / 2).div_euclid(step) * step;
+        for (at_ms, values) in report.points.iter().take(period.points_max()) {
+            let at_ms = u64::try_from(i128::from(*at_ms) + shift).ok();
+            if let Some(at_ms) = at_ms.filter(|at_ms| *at_ms <= received_ms + period.step_ms()) {
+                self.push(period, at_ms, values.map(|value| value.unwrap_or(f64::NAN)));
+            }
+        }
     }
+
+    fn at(&self, period: Period, at_ms: u64) -> Values {
+        let points = &self.points[period as usize];
+        let found = points.binary_search_by_key(&at_ms, |(at, _)| *at);
+        found.map_or(MISSING, |position| points[position].1)
+    }
+}
+
+/// The moments that a chart shows, which are the same for all members.
+pub(crate) struct Axis {
+    period: Period,
+    pub times: Vec<u64>,
+}
+
+impl Axis {
+    /// An axis that ends at `end_ms`. It covers the whole period, unless none of `all` has points that old.
+    pub fn new<'a>(period: Period, end_ms: u64, all: impl Iterator<Item = &'a Series>) -> Axis {
+        let (step_ms, end_ms) = (period.step_ms(), period.round_down(end_ms));
+        let oldest = all.filter_map(|series| Some(series.points[period as usize].front()?.0));
+        let limit = end_ms.saturating_sub(step_ms * (period.points_max() as u64 - 1));
+        let start_ms = oldest.min().unwrap_or(u64::MAX).max(limit);
+        Axis {
+            period,
+            times: (start_ms..=end_ms).step_by(step_ms as usize).collect(),
+        }
+    }
+
+    /// The values of one member at each moment, as a JSON object with an array for each series.
+    pub fn columns(&self, series: &Series) -> Value {
+        self.transpose(|at_ms| series.at(self.period, at_ms))
+    }
+
+    /// Like [`Axis::columns`], but for the whole cluster. Requests and watchers are added up, while sizes and latencies
+    /// are those of the member with the highest value.
+    pub fn totals(&self, all: &[&Series]) -> Value {
+        self.transpose(|at_ms| {
+            let points = all.iter().map(|series| series.at(self.period, at_ms));
+            points.fold(MISSING, |total, values| {
+                std::array::from_fn(|column| match total[column] + values[column] {
+                    sum if !sum.is_nan() && (column < RATES || column == WATCHERS) => round(sum),
+                    _ => total[column].max(values[column]),
+                })
+            })
+        })
+    }
+
+    fn transpose(&self, point: impl Fn(u64) -> Values) -> Value {
+        let points: Vec<Values> = self.times.iter().map(|at_ms| point(*at_ms)).collect();
+        let column = |column: usize| points.iter().map(|values| values[column]).collect::<Value>();
+        NAMES.into_iter().zip((0..).map(column)).collect()
+    }
+}
+
+/// Rounds to two decimal places, which keeps the JSON short.
+fn round(value: f64) -> f64 {
+    (value * 100.0).round() / 100.0
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    fn series(steps: u64, size: fn(u64) -> u64) -> Series {
+    /// A series with a point at each of the steps, and 2 reads per second at the odd ones.
+    fn series(steps: impl IntoIterator<Item = u64>, size: fn(u64) -> u64) -> Series {
         let mut series = Series::default();
-        for step in 0..steps {
-            let now = Reading {
+        for step in steps {
+            let mut now = Reading {
                 used_bytes: size(step),
-                reads: step % 2 * 20,
                 ..Reading::default()
             };
-            series.add(step * STEP_MS, 10.0, &Reading::default(), &now);
+            now.rates.reads = (step % 2 * 2) as f64;
+            series.add(step * STEP_MS + 123, &Reading::default(), &now);
         }
         series
     }
 
+    fn sizes(series: &Series, last_step: u64) -> Value {
+        Axis::new(Period::Hour, last_step * STEP_MS, [series].into_iter()).columns(series)["used_bytes"]
+            .take()
+    }
+
     #[test]
     fn only_lasting_growth_counts() {
-        let growth = |steps, size| series(steps, size).growth_bytes_per_second();
+        let growth = |steps, size| series(0..steps, size).growth_bytes_per_second();
         assert_eq!(growth(107, |step| step * 50), None);
         assert_eq!(growth(108, |step| step * 50), Some(5.0));
         for steps in 108..250 {
@@ -158,10 +263,51 @@ mod tests {
 
     #[test]
     fn long_periods_are_bounded_and_keep_peaks() {
-        let series = series(130_000, |step| step % 60);
+        let series = series(0..130_000, |step| step % 60);
         assert_eq!(series.points.each_ref().map(VecDeque::len), [360, 1440, 2016]);
-        let columns = series.columns(Period::TwoWeeks);
+        let axis = Axis::new(Period::TwoWeeks, 130_000 * STEP_MS, [&series].into_iter());
+        let columns = axis.columns(&series);
         let first = ["reads", "used_bytes", "write_p99_ms"].map(|name| columns[name][0].as_f64());
-        assert_eq!(first, [Some(1.0), Some(59.0), None]);
+        assert_eq!((axis.times.len(), first), (2016, [Some(1.0), Some(59.0), None]));
+    }
+
+    #[test]
+    fn a_restart_leaves_a_gap_whatever_the_clock_of_the_member_says() {
+        for ahead in [0, 1000] {
+            let mut copy = Series::default();
+            for steps in [1..3, 1..4, 6..8] {
+                let now_ms = steps.end * STEP_MS;
+                let sender = series(steps.map(|step| step + ahead), |step| step % 1000);
+                let sent = json!(sender.report(Period::Hour, now_ms + ahead * STEP_MS - 40));
+                copy.merge(Period::Hour, &serde_json::from_value(sent).unwrap(), now_ms);
+            }
+            assert_eq!(
+                sizes(&copy, 8),
+                json!([1.0, 2.0, 3.0, null, null, 6.0, 7.0, null])
+            );
+        }
+    }
+
+    #[test]
+    fn totals_add_up_rates_but_not_sizes() {
+        let all = [&series([1, 3], |_| 5), &series([1], |_| 7)];
+        let totals = Axis::new(Period::Hour, 3 * STEP_MS, all.into_iter()).totals(&all);
+        assert_eq!(totals["reads"], json!([4.0, null, 2.0]));
+        assert_eq!(totals["used_bytes"], json!([7.0, null, 5.0]));
+    }
+
+    #[test]
+    fn a_hostile_report_stays_within_the_limits() {
+        let extremes = [0, 1, 1 << 40, u64::MAX];
+        for now_ms in extremes {
+            let times = extremes.into_iter().chain((0..5000).map(|step| step * STEP_MS));
+            let points = times
+                .map(|at_ms| (at_ms, [Some(f64::MAX); NAMES.len()]))
+                .collect();
+            let mut copy = Series::default();
+            copy.merge(Period::Hour, &Report { now_ms, points }, 1 << 40);
+            assert!(copy.points[0].len() <= 360);
+            assert!(sizes(&copy, (1 << 40) / STEP_MS).as_array().unwrap().len() <= 360);
+        }
     }
 }

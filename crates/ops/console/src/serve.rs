@@ -12,6 +12,7 @@ use mutex::lock;
 use crate::context::{Context, EDITING_HEADER, Right};
 use crate::error::{Error, Kind};
 use crate::routes::{Lane, PEER_ROUTES, ROUTES, Route};
+use crate::series::Period;
 use crate::source::{Connection, Member, PeerState};
 use crate::state::State;
 use crate::status::{self, Observer};
@@ -115,6 +116,17 @@ impl Console {
         observer.observe(&self.state, member);
     }
 
+    /// Copies the other members' time series, so that the charts can still show a member's past after it has stopped.
+    /// Call this once a minute, with the number of the call. It may wait for the other members.
+    pub fn copy_series(&self, member: &dyn Member, round: u64) {
+        // The longer periods have more points and change more slowly, so they are copied less often.
+        for (period, rounds) in Period::ALL.into_iter().zip([1, 10, 60]) {
+            if round.is_multiple_of(rounds) {
+                status::charts::copy_from_peers(&self.state, member, period);
+            }
+        }
+    }
+
     /// The sustained rate at which the used space in the data file is growing. `None` until we have 18 minutes of
     /// samples.
     pub fn growth_bytes_per_second(&self) -> Option<f64> {
@@ -125,11 +137,12 @@ impl Console {
     ///
     /// # Errors
     /// [`PeerState::NotReported`] if the name is not known. [`PeerState::Refused`] if it isn't safe to send key
-    /// and user names to peers, in which case only the status report is available.
+    /// and user names to peers, in which case only the status and the time series are available.
     pub fn report(&self, member: &dyn Member, name: &str) -> Result<Bytes, PeerState> {
         let found = PEER_ROUTES.iter().find(|(known, _)| *known == name);
         let (_, handler) = found.ok_or(PeerState::NotReported)?;
-        if name != status::REPORT && !may_send_names(member) {
+        let has_names = name != status::REPORT && Period::ALL.iter().all(|period| period.report() != name);
+        if has_names && !may_send_names(member) {
             return Err(PeerState::Refused);
         }
         let mut report = handler(&self.state, member);
@@ -164,6 +177,7 @@ fn file(request: &Parts) -> Option<Response<Bytes>> {
     }
     match request.uri.path().strip_prefix("/console/") {
         Some(path) => assets::respond(path, &request.headers),
+        // The path is `/console` or `/`. The new location is relative, because a proxy may have added a prefix.
         None => Response::builder()
             .status(StatusCode::FOUND)
             .header(LOCATION, "console/")

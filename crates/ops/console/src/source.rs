@@ -11,6 +11,8 @@ use member::MemberInfo;
 use serde::{Deserialize, Serialize};
 use types::MemberId;
 
+use crate::backups::Backups;
+
 /// The member that serves the console. The methods may block, and only [`Member::call`] checks permissions.
 pub trait Member: Sync {
     /// The settings of the server.
@@ -43,6 +45,11 @@ pub trait Member: Sync {
     /// What this member knows about saved snapshots and backups.
     fn snapshots(&self) -> Snapshots;
 
+    /// The member's backup settings, and what it last found in the backup target. `None` if it has no target.
+    ///
+    /// This never waits for the target. It asks for a new listing in the background, at a limited rate.
+    fn backups(&self) -> Option<Backups>;
+
     /// Whether the certificate that this member presents to clients is valid for `host`.
     fn has_certificate_for(&self, host: &str) -> bool;
 
@@ -73,8 +80,8 @@ pub struct Examined {
 pub struct Reading {
     /// The durations of the puts, deletes and write transactions that this member's clients requested.
     pub writes: doctor::Buckets,
-    /// The number of range reads and read-only transactions that this member's clients requested.
-    pub reads: u64,
+    /// The requests per second of this member's clients, as the Traffic page counts them.
+    pub rates: usage_stats::Counts<f64>,
     /// The durations of WAL syncs, or of the rounds to a journal.
     pub wal_syncs: doctor::Buckets,
     /// The number of bytes in the data file that count towards the quota.

@@ -15,6 +15,8 @@ use crate::sessions::Sessions;
 pub(crate) struct State {
     pub sessions: Mutex<Sessions>,
     pub series: Mutex<Series>,
+    /// Our copy of the other members' series. If both are needed, lock `series` first.
+    pub peer_series: Mutex<BTreeMap<MemberId, Series>>,
     /// For each member that is down, the time at which this member lost its connection to it.
     pub down_since_ms: Mutex<BTreeMap<MemberId, u64>>,
     /// The last survey of the cluster, and when it ended.

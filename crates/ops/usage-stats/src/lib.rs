@@ -193,6 +193,13 @@ impl Usage {
         tables.windows.traffic(window, tables.collected_at)
     }
 
+    /// The totals of [`Window::Seconds`] as rates per second. This is cheaper than [`Usage::traffic`], and may be a
+    /// second older.
+    pub fn rates(&self) -> Counts<f64> {
+        let tables = lock(&self.tables);
+        tables.windows.rates(tables.collected_at)
+    }
+
     /// The mean time that requests spent in each stage. The first element is for writes, and the second for reads.
     pub fn latency(&self, window: Window) -> [Stages; 2] {
         self.traffic(window).latency

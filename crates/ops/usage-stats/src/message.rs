@@ -29,7 +29,8 @@ pub enum KeyRange {
 }
 
 impl KeyRange {
-    pub(crate) fn new(key: &[u8], range_end: &[u8]) -> KeyRange {
+    /// Interprets the `key` and `range_end` of a request. Very long keys are truncated.
+    pub fn new(key: &[u8], range_end: &[u8]) -> KeyRange {
         let key = cut(key, KEY_BYTES_MAX).to_vec();
         match range_end {
             [] => KeyRange::Key(key),

@@ -137,6 +137,16 @@ impl Windows {
         }
     }
 
+    /// The totals of the shortest window, per second. `end` is when the latest batches were collected.
+    pub(crate) fn rates(&self, end: Instant) -> Counts<f64> {
+        let intervals = &self.0[Window::Seconds as usize];
+        let period = end.saturating_since(intervals.back().map_or(end, |oldest| oldest.start));
+        let seconds = period.as_secs_f64().max(1.0);
+        intervals.iter().fold(Counts::default(), |rates, interval| {
+            rates.zip(interval.total, |rate: f64, count| rate + count as f64 / seconds)
+        })
+    }
+
     /// Sums up a window. `end` is when the latest batches were collected.
     pub(crate) fn traffic(&self, window: Window, end: Instant) -> Traffic {
         let intervals = &self.0[window as usize];

@@ -8,7 +8,7 @@ use std::thread;
 use conformance::browser::Browser;
 use conformance::cluster::Cluster;
 use conformance::console::Console;
-use conformance::{Harness, Program, Stop};
+use conformance::{Harness, Member, Program, Stop};
 use serde_json::json;
 
 const FIRST_VISIT_BYTES_MAX: f64 = 150_000.0;
@@ -147,6 +147,10 @@ fn all_pages_show_their_data_and_pass_the_audit() {
             visit.put("/app/shop/config", r#"{"replicas":3}"#);
             visit.put("/app/shop/config", r#"{"replicas":5}"#);
             visit.put(&format!("/app/shop/{}", "long".repeat(40)), "x".repeat(20_000));
+            visit.ctl("role add app");
+            visit.ctl("role grant-permission app readwrite /app/ --prefix");
+            visit.ctl("user add dev:open-sesame");
+            visit.ctl("user grant-role dev app");
             for args in ["elect /jobs/nightly worker-1", "watch --prefix /app/"] {
                 visit.clients.push(visit.spawn_ctl(args));
             }
@@ -155,8 +159,20 @@ fn all_pages_show_their_data_and_pass_the_audit() {
                 visit.ctl("member list").split(',').next().expect("an ID")
             );
             let peer = visit.cluster.peer(0);
-            let views: [(&str, &str, &[&str]); 15] = [
-                ("", "tr", &["m0", "Up", "Leader"]),
+            let views: [(&str, &str, &[&str]); 19] = [
+                ("", "tr", &["m0", "Up", "Leader", "Mainstay 1."]),
+                (
+                    "keys?prefix=/app/shop/",
+                    "tr",
+                    &["config", r#"{ "replicas": 5 }"#, "ago"],
+                ),
+                (
+                    "backups",
+                    "main",
+                    &["Backups are not set up", "ETCD_BACKUP_TARGET"],
+                ),
+                ("users", "main", &["Authentication is off"]),
+                ("users", "tr", &["Read and write", "all of /app/", "dev"]),
                 ("keys", "tr", &["app/", "2 keys"]),
                 ("keys?q=longlong", "tr", &["/app/shop/long", "19.5\u{a0}KiB"]),
                 ("key?k=/app/shop/config", "pre", &[r#""replicas": 5"#]),
@@ -205,6 +221,11 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
         visit.open("cluster");
         visit.tab.see("tr", &["m1", "Up", "3.7."]);
         visit.tab.see("tr", &["m2", "Up", "3.7."]);
+        visit
+            .tab
+            .see(".chart", &["Space in use", "Quota 2\u{a0}GiB", "m0", "m1", "m2"]);
+        visit.tab.click("Show as a table");
+        visit.audit();
         visit.enable_auth();
         visit.cluster.stop(1, Stop::Kill);
         visit.cluster.stop(2, Stop::Kill);
@@ -213,13 +234,23 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
         visit.tab.see("[role=alert]", &["password"]);
         visit.audit();
         sign_in(&mut visit.tab, "root", "open-sesame");
-        visit.tab.see("h1", &["no quorum"]);
+        visit.tab.see(".outage h1", &["no quorum"]);
         visit.tab.see("tr", &["m1", "Down since"]);
         visit.tab.see("tr", &["m2", "Down since"]);
-        visit.tab.click("What to do");
+        // The first finding is already open, and names its condition before the command.
+        visit.tab.see(
+            ".steps p:has(+ .command)",
+            &["only if you can't bring a majority back"],
+        );
         visit.audit();
+        let runbook = visit.tab.eval("document.querySelector('.steps a').href");
+        let overview = visit.tab.eval("location.href");
+        visit.tab.open(runbook.as_str().expect("a URL"));
+        visit.tab.see("h1", &["Recovering from quorum loss"]);
+        visit.audit();
+        visit.tab.open(overview.as_str().expect("a URL"));
         visit.tab.click("Keys");
-        visit.tab.see(".top .notice", &["no quorum"]);
+        visit.tab.see(".top .notice.outage", &["no quorum"]);
 
         visit.cluster.stop(0, Stop::Kill);
         visit.tab.press(".");
@@ -246,6 +277,9 @@ fn the_pages_work_for_a_user_who_may_read_one_prefix() {
             ("keys?prefix=", "1 key that you may read"),
             ("key?k=/app/config", "Revision 2"),
             ("traffic", "Not permitted"),
+            ("cluster", "Load by member"),
+            ("backups", "Not permitted"),
+            ("users", "Not permitted"),
             ("watch?from=1", "1 event"),
             ("leases?view=all", "No leases"),
             ("space", "only the keys that you may read"),
@@ -354,6 +388,82 @@ fn a_key_is_created_deleted_and_put_back_from_its_history() {
         visit.tab.see("h2", &["Revision 4"]);
         assert_eq!(visit.get("/banner"), "Grüße");
     });
+}
+
+#[test]
+#[ignore = "needs a browser: cargo xtask console"]
+fn undo_restores_a_deleted_key_and_never_overwrites_a_later_change() {
+    visit(1, &[READ_WRITE], |visit| {
+        visit.put("/color", "red");
+        visit.ctl("del /color");
+        visit.open("keys?q=/color");
+        visit.tab.click("its history");
+        visit.tab.click("Undo this change");
+        visit.tab.see("dialog ins", &["red"]);
+        visit.tab.click("Turn on editing");
+        visit.tab.see(".top", &["Editing is on"]);
+        visit.audit();
+        visit.tab.click("Undo revision 3");
+        visit.tab.see("h2", &["Revision 4"]);
+        assert_eq!(visit.get("/color"), "red");
+
+        visit.put("/color", "green");
+        visit.tab.click("History");
+        visit.tab.see("tr", &["red → green"]);
+        visit.tab.click("Undo this change");
+        visit.put("/color", "blue");
+        visit.tab.see("tr", &["green → blue"]);
+        visit.tab.click("Undo revision 5");
+        visit.tab.see("dialog", &["Nothing was written"]);
+        assert_eq!(visit.get("/color"), "blue");
+    });
+}
+
+#[test]
+#[ignore = "needs a browser: cargo xtask console"]
+fn a_value_is_edited_around_its_masked_field() {
+    visit(1, &[READ_WRITE], |visit| {
+        visit.put("/db", r#"{"pool":3,"password":"swordfish"}"#);
+        visit.open("key?k=/db");
+        visit.start_editing();
+        visit.tab.click("Edit");
+        let text = visit
+            .tab
+            .wait_for("document.querySelector('textarea')?.value.replace('3', '5')");
+        visit.tab.fill("textarea", text.as_str().expect("a text"));
+        visit.tab.click("Review changes");
+        visit.tab.see(".diff tr", &["pool", "3", "5"]);
+        visit.tab.click("Save");
+        visit.tab.see(".toast", &["Saved"]);
+        assert_eq!(visit.get("/db"), r#"{"pool":5,"password":"swordfish"}"#);
+        assert!(!visit.tab.responses().contains("swordfish"));
+    });
+}
+
+#[test]
+#[ignore = "needs a browser: cargo xtask console"]
+fn the_backups_page_has_a_timeline() {
+    let scratch = Member::new("console-target");
+    let target = format!("--backup-target=file://{}", scratch.dir.display());
+    visit(1, &[&target, "--backup-log-interval=1s"], |visit| {
+        visit.put("/a", "1");
+        visit.open("backups");
+        visit.tab.see("tr", &["Verified", "m0"]);
+        visit
+            .tab
+            .see(".card:has(.timeline .span)", &["Any second from", "to now"]);
+        visit.audit();
+    });
+}
+
+#[test]
+#[ignore = "needs a browser: cargo xtask console"]
+fn the_address_of_the_member_leads_to_the_console() {
+    let harness = Harness::find();
+    let cluster = Cluster::start(&harness, "console", &[Program::Mainstay("3.7")], &[]);
+    let mut tab = Browser::start();
+    tab.open(&cluster.endpoint(0));
+    tab.see("tr", &["m0", "Leader"]);
 }
 
 #[test]

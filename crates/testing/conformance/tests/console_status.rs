@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::console_access::{OURS, add_users, console, ctl};
 
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
+pub fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
@@ -17,7 +17,7 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn page_with(tab: &Console, name: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+pub fn page_with(tab: &Console, name: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
     eventually(what, || Some(tab.ok(name, json!({}))).filter(&holds))
 }
 

@@ -12,6 +12,7 @@ mod cluster;
 mod command_line;
 mod console_access;
 mod console_keys;
+mod console_pages;
 mod console_status;
 mod crowd;
 mod descriptors;

@@ -1,5 +1,5 @@
 //! The API calls `space` and `traffic`, which return the statistics that the `usage-stats` crate collects.
 
-mod names;
+pub(crate) mod names;
 pub(crate) mod space;
 pub(crate) mod traffic;

@@ -29,7 +29,7 @@ pub(super) fn prefix_name(prefix: &[u8]) -> String {
     }
 }
 
-pub(super) fn range(range: &KeyRange) -> String {
+pub(crate) fn range(range: &KeyRange) -> String {
     match range {
         KeyRange::Key(key) => key_text(key),
         KeyRange::Prefix(prefix) if prefix.is_empty() => "all keys".to_owned(),

@@ -1,11 +1,12 @@
 //! The API calls behind the Overview and Cluster pages.
 //!
-//! `survey` gathers the state of all members and runs `doctor`'s checks on it, `verdict` sums up the result, and
-//! `observer` records events and time series in the background.
+//! `survey` gathers the state of all members and runs `doctor`'s checks on it, `verdict` sums up the result,
+//! `observer` records events and time series in the background, and `charts` combines the series of all members.
 //!
 //! Any signed-in user may see these pages, just as any user may list the members. Only root sees key and user names,
 //! settings, and the details of findings about machines.
 
+pub(crate) mod charts;
 mod observer;
 mod survey;
 mod verdict;
@@ -22,18 +23,13 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::events::EventKind;
 use crate::peers::CACHE_AGE_MAX;
-use crate::series::Period;
 pub use observer::Observer;
-pub(crate) use survey::{REPORT, report};
+pub use survey::REPORT;
+pub(crate) use survey::report;
 
 const OVERVIEW_EVENTS: usize = 8;
 const EVENTS_DEFAULT: usize = 100;
 const EVENTS_MAX: usize = 500;
-
-#[derive(Deserialize)]
-pub(crate) struct ClusterRequest {
-    period: Option<Period>,
-}
 
 #[derive(Deserialize)]
 pub(crate) struct EventsRequest {
@@ -46,7 +42,7 @@ pub(crate) struct EventsRequest {
 
 /// Returns the named fields of the survey of all members. The survey is cached and shared by all open consoles, and is
 /// repeated first if the cached one is too old.
-fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
+pub(crate) fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
     let mut cached = lock(&context.state.survey);
     cached.take_if(|(ended, _)| ended.elapsed() >= CACHE_AGE_MAX);
     let (_, survey) = cached.get_or_insert_with(|| {
@@ -72,7 +68,7 @@ pub(crate) fn health(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Erro
 }
 
 pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
-    let mut page = surveyed(context, &["findings", "passed", "space", "members"]);
+    let mut page = surveyed(context, &["findings", "passed", "space", "members", "figures"]);
     let ctl = Ctl::new(context, context.session.as_ref());
     page["findings"]
         .as_array_mut()
@@ -83,11 +79,7 @@ pub(crate) fn overview(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Er
         add_growth(&mut page["findings"], &surveyed(context, &["growth"])["growth"]);
     }
     page["is_empty"] = json!(context.is_root() && context.view.keys() == 0);
-    let (figures, series) = {
-        let series = lock(&context.state.series);
-        (series.newest(), series.columns(Period::Hour))
-    };
-    (page["figures"], page["series"]) = (figures, series);
+    page["series"] = charts::totals(context);
     let events = lock(&context.state.events);
     let mut newest = events.visible(context.is_root());
     // Show only the latest compaction. Kubernetes compacts so often that nothing else would be left in the list.
@@ -112,8 +104,8 @@ fn add_growth(findings: &mut Value, growth: &Value) -> Option<()> {
     Some(())
 }
 
-pub(crate) fn cluster(context: &Context<'_>, request: ClusterRequest) -> Result<Value, Error> {
-    let mut page = surveyed(
+pub(crate) fn cluster(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {
+    Ok(surveyed(
         context,
         &[
             "members",
@@ -123,9 +115,7 @@ pub(crate) fn cluster(context: &Context<'_>, request: ClusterRequest) -> Result<
             "settings",
             "journal",
         ],
-    );
-    page["series"] = lock(&context.state.series).columns(request.period.unwrap_or_default());
-    Ok(page)
+    ))
 }
 
 pub(crate) fn events(context: &Context<'_>, request: EventsRequest) -> Result<Value, Error> {

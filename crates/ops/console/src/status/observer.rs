@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::etcdserverpb::{AlarmMember, AlarmType};
 use doctor::Severity::{self, Note, Warning};
@@ -22,7 +22,8 @@ pub struct Observer {
     last: Option<Observation>,
     /// The most recent observation in which the cluster had a leader.
     led: Option<Observation>,
-    reading: Option<(Instant, Reading)>,
+    /// The last reading for the time series, with the number of the step in which it was taken.
+    reading: Option<(u64, Reading)>,
 }
 
 #[derive(Clone, Default)]
@@ -70,16 +71,13 @@ impl Observer {
             }
             self.elections(&before, now, add);
         }
-        if self
-            .reading
-            .as_ref()
-            .is_none_or(|(at, _)| at.elapsed() >= Duration::from_millis(STEP_MS) - Self::PAUSE / 2)
-        {
+        let step = now_ms / STEP_MS;
+        if self.reading.as_ref().is_none_or(|(last, _)| *last != step) {
             let reading = member.reading();
-            if let Some((at, before)) = &self.reading {
-                lock(&state.series).add(now_ms, at.elapsed().as_secs_f64(), before, &reading);
+            if let Some((_, before)) = &self.reading {
+                lock(&state.series).add(now_ms, before, &reading);
             }
-            self.reading = Some((Instant::now(), reading));
+            self.reading = Some((step, reading));
         }
     }
 

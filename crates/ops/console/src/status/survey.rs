@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use types::{LogIndex, MemberId, Revision};
 
-use super::verdict::{journal_verdict, verdict};
+use super::verdict::{focus_on_outage, journal_verdict, verdict};
 use crate::peers::PeerReport;
 use crate::source::{Examined, Member, PeerState, why_silent};
 use crate::state::State;
 use crate::wire::{Id, Key, escape};
 
-/// The name under which other members request [`report`].
-pub(crate) const REPORT: &str = "status";
+/// The name under which other members request a member's status.
+pub const REPORT: &str = "status";
 
 /// One member's report about itself. Missing fields get default values, because the member may run another release.
 #[derive(Default, Serialize, Deserialize)]
@@ -36,6 +36,8 @@ struct Report {
     /// The mean time of a write in each stage.
     stages: Vec<Stage>,
     examined: Option<Examined>,
+    /// The requests per second of the member's clients. Mainstay 1.0.0 doesn't send this.
+    rates: Option<usage_stats::Counts<f64>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -85,6 +87,7 @@ fn own_report(member: &dyn Member) -> Report {
             })
             .collect(),
         examined: member.examined(),
+        rates: Some(member.usage().rates()),
     }
 }
 
@@ -108,7 +111,15 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         needs_login: ::state_machine::Shared::of(&member.view()).map(|shared| shared.auth.is_enabled()),
         ..Cluster::default()
     };
-    let checked = doctor::examine(&cluster, Scope::Cluster);
+    let mut checked = doctor::examine(&cluster, Scope::Cluster);
+    let verdict = match &journal {
+        Some(journal) => journal_verdict(&cluster, journal.halt.is_some(), &checked.findings),
+        None => verdict(&cluster, shared.member_id, leader, &checked.findings),
+    };
+    let is_outage = verdict["is_outage"] == true;
+    if is_outage {
+        focus_on_outage(&mut checked.findings);
+    }
     let own = rows.iter().find(|row| row.info.id == shared.member_id);
     let report = own.and_then(Row::current);
     let others = rows.iter().filter(|row| row.info.id != shared.member_id);
@@ -121,7 +132,8 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         .members
         .iter()
         .filter_map(doctor::seconds_until_full)
-        .reduce(f64::min);
+        .reduce(f64::min)
+        .filter(|_| !is_outage);
     // Users without the root role must not see facts about machines. To find out which findings depend on such facts,
     // run the checks again without them. We withhold the details of every finding that is missing from this second run.
     let mut hostless = cluster.clone();
@@ -143,10 +155,9 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
     json!({
         "for_users": for_users,
         "checked_ms": member.now_ms(),
-        "verdict": match &journal {
-            Some(journal) => journal_verdict(&cluster, journal.halt.is_some(), &checked.findings),
-            None => verdict(&cluster, shared.member_id, leader, &checked.findings),
-        },
+        "verdict": verdict,
+        "figures": figures(&rows),
+        "backups": rows.iter().map(Row::backups).collect::<Value>(),
         "journal": own.and_then(Row::examined).and_then(|examined| examined.host.journal.as_ref()),
         "role": own.map(|own| own.role(leader)),
         "term": shared.raft_status.term(),
@@ -276,6 +287,28 @@ impl Row<'_> {
         }
     }
 
+    /// This member's part in the backups, according to its metrics.
+    fn backups(&self) -> Value {
+        let metrics = self
+            .current()
+            .and(self.examined())
+            .map(|examined| &examined.metrics);
+        let metric = |name| metrics?.now(name);
+        let state = match metrics {
+            None => "unknown",
+            Some(_) if metric("mainstay_backup_interval_seconds").is_none() => "off",
+            Some(_) if metric("mainstay_backup_failing").is_some() => "failing",
+            Some(_) => "ok",
+        };
+        json!({
+            "name": self.report.name,
+            "state": state,
+            "failures": metric("mainstay_backup_failures_total"),
+            "lag_seconds": metric("mainstay_backup_log_lag_seconds"),
+            "uploaded_bytes": metric("mainstay_backup_log_uploaded_bytes_total"),
+        })
+    }
+
     fn quantile_ms(&self, histogram: &str, label: &str, share: f64) -> Option<f64> {
         Some(self.examined()?.metrics.quantile(histogram, label, share)? * 1e3)
     }
@@ -311,7 +344,7 @@ impl Row<'_> {
             "id": Id(id.0),
             "name": facts.label(),
             "is_self": own.is_some_and(|own| own.info.id == id),
-            "role": self.role(leader),
+            "role": matches!(presence, "up" | "unstarted").then(|| self.role(leader)),
             "state": presence,
             "down_since_ms": lock(&state.down_since_ms).get(&id).filter(|_| !facts.is_up()),
             "report": self.report.state,
@@ -337,6 +370,25 @@ impl Row<'_> {
     }
 }
 
+/// The current load of the whole cluster. `without` names the members whose requests are missing from it.
+fn figures(rows: &[Row<'_>]) -> Value {
+    let rates = |row: &Row<'_>| row.current()?.rates;
+    let without = rows
+        .iter()
+        .filter(|row| rates(row).is_none() && !row.report.name.is_empty());
+    let watchers = rows.iter().filter_map(|row| {
+        let metrics = &row.current().and(row.examined())?.metrics;
+        metrics.now("etcd_debugging_mvcc_watcher_total")
+    });
+    json!({
+        "writes": rows.iter().filter_map(rates).map(|rates| rates.writes).sum::<f64>(),
+        "reads": rows.iter().filter_map(rates).map(|rates| rates.reads).sum::<f64>(),
+        "watchers": watchers.reduce(|sum, count| sum + count),
+        "used_bytes": rows.iter().filter_map(|row| Some(row.current()?.used_bytes)).max(),
+        "without": without.map(|row| &row.report.name).collect::<Vec<_>>(),
+    })
+}
+
 /// Converts a finding to JSON, and adds the name of the console page that has more details.
 fn describe(finding: &Finding) -> Value {
     let mut described = json!(finding);
@@ -350,6 +402,7 @@ fn page(finding: &Finding) -> &'static str {
         "alarm" if finding.alarm != Some(AlarmType::Corrupt) => "space",
         "quota" | "quota-forecast" | "compaction" | "fragmented" => "space",
         "failed-calls" | "slow-calls" | "watchers" | "one-sided" => "traffic",
+        check if check.starts_with("backup") || check.starts_with("log-") => "backups",
         _ => "cluster",
     }
 }

@@ -1,8 +1,33 @@
 //! Sums up the state of the cluster in one sentence.
+//!
+//! The state is `critical` only during an *outage*, which means that this member can't accept writes. A cluster that
+//! still serves its clients is at worst degraded (`warning`), however serious its findings are.
 
 use doctor::{Cluster, Finding, Member, Severity};
 use serde_json::{Value, json};
 use types::MemberId;
+
+/// The checks whose findings can explain an outage, from the most direct cause to the least.
+const OUTAGE_CHECKS: [&str; 8] = [
+    "journal-halted",
+    "journal-connection",
+    "no-leader",
+    "alarm",
+    "data-lost",
+    "member-down",
+    "disk-full",
+    "disk-stalled",
+];
+
+/// Moves the findings that explain an outage to the front. Also removes the quota forecast, which extrapolates from
+/// writes that are no longer happening.
+pub(super) fn focus_on_outage(findings: &mut Vec<Finding>) {
+    findings.retain(|finding| finding.check != "quota-forecast");
+    findings.sort_by_key(|finding| {
+        let position = OUTAGE_CHECKS.iter().position(|check| *check == finding.check);
+        position.unwrap_or(OUTAGE_CHECKS.len())
+    });
+}
 
 /// The verdict from the point of view of the member `own`. `leader` is 0 if that member knows of no leader.
 pub(super) fn verdict(cluster: &Cluster, own: MemberId, leader: MemberId, findings: &[Finding]) -> Value {
@@ -41,12 +66,15 @@ pub(super) fn verdict(cluster: &Cluster, own: MemberId, leader: MemberId, findin
         _ if !has_quorum || leader == MemberId::NONE => {
             format!("{count}. Writes to this member fail, and the keys shown here may be out of date.")
         }
+        _ if state == "critical" => {
+            format!("{count}. The cluster stays in this state until the alarm is disarmed.")
+        }
         _ if voters == 1 => "It has only one voter, so it has no fault tolerance.".to_owned(),
         None | Some(0) => format!("{count}, and one more failure could stop all writes."),
         Some(spare) => format!("{count}, and the cluster can afford to lose {spare}."),
     };
     json!({
-        "state": state, "word": word, "text": text, "detail": detail,
+        "state": state, "word": word, "text": text, "detail": detail, "is_outage": state == "critical",
         "voters": voters, "up": up.len(), "may_fail": spare.unwrap_or(0), "has_quorum": has_quorum,
     })
 }
@@ -77,7 +105,7 @@ pub(super) fn journal_verdict(cluster: &Cluster, is_halted: bool, findings: &[Fi
         _ => format!("The data is in PostgreSQL, with {up} of {all} members serving it."),
     };
     json!({
-        "state": state, "word": word, "text": text, "detail": detail,
+        "state": state, "word": word, "text": text, "detail": detail, "is_outage": state == "critical",
         "voters": all, "up": up, "may_fail": up.saturating_sub(1), "has_quorum": is_serving,
     })
 }
@@ -85,11 +113,6 @@ pub(super) fn journal_verdict(cluster: &Cluster, is_halted: bool, findings: &[Fi
 /// The state, word and text for a cluster that can commit entries. `missing` lists the members that are down.
 fn serving(cluster: &Cluster, missing: &str, findings: &[Finding]) -> (&'static str, &'static str, String) {
     let worst = findings.iter().map(|finding| finding.severity).max();
-    let level = if worst == Some(Severity::Error) {
-        "critical"
-    } else {
-        "warning"
-    };
     if cluster.alarms.as_ref().is_some_and(|alarms| !alarms.is_empty()) {
         (
             "critical",
@@ -98,13 +121,13 @@ fn serving(cluster: &Cluster, missing: &str, findings: &[Finding]) -> (&'static 
         )
     } else if !missing.is_empty() {
         (
-            level,
+            "warning",
             "Degraded",
             format!("The cluster is running without {missing}."),
         )
     } else if worst > Some(Severity::Note) {
         (
-            level,
+            "warning",
             "Degraded",
             "The cluster is running, but needs attention.".to_owned(),
         )
@@ -138,6 +161,30 @@ mod tests {
         }
     }
 
+    fn finding(check: &'static str) -> Finding {
+        Finding {
+            check,
+            severity: Severity::Error,
+            member: String::new(),
+            text: String::new(),
+            steps: Vec::new(),
+            alarm: None,
+        }
+    }
+
+    #[test]
+    fn the_cause_of_an_outage_comes_first_and_there_is_no_forecast() {
+        let mut findings = ["quota", "member-down", "quota-forecast", "backup-old", "alarm"]
+            .map(finding)
+            .into();
+        focus_on_outage(&mut findings);
+        let checks: Vec<_> = findings.iter().map(|finding| finding.check).collect();
+        assert_eq!(checks, ["alarm", "member-down", "quota", "backup-old"]);
+        for name in OUTAGE_CHECKS {
+            assert!(doctor::CHECKS.iter().any(|check| check.name == name), "{name}");
+        }
+    }
+
     #[test]
     fn only_voters_count_for_the_quorum() {
         // `+` is a voter that is up, `-` one that is down, and `L` a learner that is up.
@@ -166,6 +213,8 @@ mod tests {
                 (&json!(word), &json!(may_fail)),
                 "{members}"
             );
+            let with_error = verdict(&cluster, MemberId(1), MemberId(leader), &[finding("member-down")]);
+            assert_eq!(with_error["is_outage"], word.starts_with("No "), "{members}");
         }
     }
 }

@@ -104,8 +104,8 @@ function HealthBar({ health: { data, error, at }, isOverview }) {
   }
   if (!data || isOverview || data.verdict.state === "ok") return null;
   const { verdict, finding } = data;
-  const text = verdict.state === "critical" || !finding ? verdict.text : finding.text;
-  return html`<${Notice} tone=${verdict.state}><p>${text} <a href="#/">What to do</a></p><//>`;
+  const text = verdict.is_outage || !finding ? verdict.text : finding.text;
+  return html`<${Notice} tone=${verdict.is_outage ? "outage" : verdict.state}><p>${text} <a href="#/">What to do</a></p><//>`;
 }
 
 function SessionBars() {

@@ -7,7 +7,7 @@ import { MENU } from "./menu.js";
 /** The shortcuts as shown to the user. Lower-case words such as "or" and "then" are shown as text, the rest as keys. */
 export const SHORTCUTS = {
   Search: "/ or Ctrl K",
-  "Go to a page": "g then o c k s t w l",
+  "Go to a page": "g then o c k s t w l b u",
   "Move in a table, open, go back": "↑ ↓ Enter Esc",
   "Older or newer revision": "[ ]",
   "Copy the key name": "y",

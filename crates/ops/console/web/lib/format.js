@@ -55,6 +55,12 @@ export const clock = known((ms) =>
   (new Date(ms).toDateString() === new Date(now()).toDateString() ? TIME : DAY).format(ms),
 );
 
+/** `14:05` */
+export const minute = known(dates({ timeStyle: "short" }).format);
+
+/** `25 Dec` */
+export const day = known(dates({ day: "numeric", month: "short" }).format);
+
 /** `25 Dec 2026` */
 export const date = known(dates({ dateStyle: "medium" }).format);
 

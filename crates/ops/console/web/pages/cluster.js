@@ -4,12 +4,12 @@ import * as format from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { choice, go, here, numberFrom, webLink } from "../lib/route.js";
 import { app } from "../lib/state.js";
-import { Chart, SERIES, Stages } from "../parts/charts.js";
+import { Charts, SERIES, Stages } from "../parts/charts.js";
 import { Events, latencies, Members, MemberState, reportNote } from "../parts/members.js";
 import { Card, Choices, Empty, Facts, Fold, Heading, Loaded, Select, Status, Table } from "../parts/ui.js";
 
 const PERIODS = { "1h": "1 hour", "1d": "1 day", "14d": "14 days" };
-const CHARTS = ["writes", "reads", "used_bytes", "write_p99_ms", "wal_sync_p99_ms", "memory_bytes"];
+const CHARTS = ["writes", "reads", "write_p99_ms", "wal_sync_p99_ms", "used_bytes", "memory_bytes"];
 const KINDS = [
   "election",
   "connection",
@@ -26,26 +26,25 @@ const TABLE_ROWS_MAX = 60;
 
 /** The page `#/cluster`, and `#/cluster/ID` for one member. */
 export function Cluster({ item, params }) {
-  const period = choice(params.period, PERIODS);
-  const query = useQuery("cluster", { period }, { everyMs: LIVE_MS, keep: true });
+  const query = useQuery("cluster", {}, { everyMs: LIVE_MS });
   if (item) {
     return html`
       <nav class="path" aria-label="Back"><a href="#/cluster" data-key="Escape">← All members</a></nav>
       <${Loaded} query=${query}>${({ members }) => html`<${Member} member=${members.find(({ id }) => id === item)} />`}<//>`;
   }
-  const backup = (ms) => (ms ? `Last backup ${format.age(ms)} ago` : "No backup recorded");
+  const foot = ({ term, last_backup_ms: ms }) => html`
+    <p>Cluster ${app.session.cluster_id} · Term ${term} · <a href="#/backups">${ms ? `Last backup ${format.age(ms)} ago` : "No backup recorded"}</a></p>`;
   return html`
     <${Heading} title="Cluster" text="The state of each member, with recent load and events." />
     <${Loaded} query=${query}>
       ${(data) => html`
-        <${Card} title="Members" hint=${data.verdict.detail}
-          foot="Cluster ${app.session.cluster_id} · Term ${data.term} · ${backup(data.last_backup_ms)}">
+        <${Card} title="Members" hint=${data.verdict.detail} foot=${foot(data)}>
           <${Members} members=${data.members} />
         <//>
         ${data.journal && html`<${Journal} ...${data.journal} />`}
-        <${Latency} members=${data.members} verdict=${data.latency_verdict} />
-        ${data.series && html`<${Charts} series=${data.series} period=${period} markMs=${numberFrom(params.at)} />`}
+        <${History} period=${choice(params.period, PERIODS)} markMs=${numberFrom(params.at)} />
         <${Timeline} params=${params} />
+        <${Latency} members=${data.members} verdict=${data.latency_verdict} />
         ${data.settings.length > 0 && html`<${Settings} settings=${data.settings} />`}`}
     <//>`;
 }
@@ -74,30 +73,39 @@ function Latency({ members, verdict }) {
   return html`<${Card} title="Mean write latency by stage" hint=${verdict}><${Stages} rows=${rows} /><//>`;
 }
 
-function Charts({ series, period, markMs }) {
-  const stride = Math.ceil(series.at_ms.length / TABLE_ROWS_MAX);
-  const rows = [...series.at_ms.keys()].reverse().filter((_, at) => at % stride === 0);
+function History({ period, markMs }) {
+  const query = useQuery("charts", { period }, { everyMs: period === "1h" ? LIVE_MS : 6 * LIVE_MS, keep: true });
+  const missing = query.data?.members.filter(({ series }) => !series).map(({ name }) => name) ?? [];
+  const reason = app.session.has_journal
+    ? "The members of a journal show their charts only in their own consoles."
+    : `There is no data from ${missing.join(", ")}. A member sends none if it is down, runs etcd or Mainstay 1.0.0, or has its console turned off.`;
+  const foot = `Vertical lines mark events, such as elections. Point at a line to read its event. ${missing.length ? reason : ""}`;
+  const charts = (data) =>
+    data.at_ms.length < 2
+      ? html`<${Empty} title="Not enough data for charts yet"><p>Each member adds a point every ${format.seconds(data.step_ms / 1000)}.</p><//>`
+      : html`<div><${Charts} data=${data} names=${CHARTS} markMs=${markMs} /><${Fold} summary="Show as a table"><${Points} ...${data} /><//></div>`;
+  return html`
+    <${Card} title="Load by member" foot=${foot}
+      tools=${html`<${Choices} label="Period" name="period" value=${period} options=${PERIODS} />`}>
+      <${Loaded} query=${query}>${charts}<//>
+    <//>`;
+}
+
+/** A sample of the points in the charts, for people who can't use a pointer or see the lines. */
+function Points({ at_ms: times, members }) {
+  const measured = members.filter(({ series }) => series);
+  const stride = Math.ceil((times.length * measured.length) / TABLE_ROWS_MAX);
+  const sample = [...times.keys()].reverse().filter((_, at) => at % stride === 0);
   const columns = [
-    { title: "Time", look: "wide", cell: (at) => format.clock(series.at_ms[at]) },
+    { title: "Time", look: "tight", cell: ({ at }) => format.clock(times[at]) },
+    { title: "Member", cell: ({ name }) => name },
     ...Object.entries(SERIES).map(([name, { title, show }]) => ({
       title,
       look: "number",
-      cell: (at) => show(series[name][at]),
+      cell: ({ at, series }) => show(series[name][at]),
     })),
   ];
-  const waiting = html`
-    <${Empty} title="Not enough data for charts yet"><p>The member adds a point every ${format.seconds(series.step_ms / 1000)}.</p><//>`;
-  return html`
-    <${Card} title="Load on ${app.session.member.name}"
-      tools=${html`<${Choices} label="Period" name="period" value=${period} options=${PERIODS} />`}>
-      ${
-        rows.length < 2
-          ? waiting
-          : html`
-        <div class="charts">${CHARTS.map((name) => html`<${Chart} series=${series} name=${name} markMs=${markMs} />`)}</div>
-        <${Fold} summary="Show as a table"><${Table} columns=${columns} rows=${rows} /><//>`
-      }
-    <//>`;
+  return html`<${Table} columns=${columns} rows=${sample.flatMap((at) => measured.map((member) => ({ at, ...member })))} />`;
 }
 
 function Timeline({ params: { kind, before } }) {
@@ -147,7 +155,7 @@ function Member({ member }) {
   const address = !member.is_self && webLink(member.console_url);
   const identity = {
     State: html`<${MemberState} member=${member} />`,
-    Role: format.capital(member.role),
+    Role: member.role && format.capital(member.role),
     ID: html`<code>${member.id}</code>`,
     "etcd version": member.version,
     "Mainstay version": member.mainstay_version,

@@ -5,7 +5,7 @@ import * as format from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/html.js";
 import { choice, go, here, keyFrom, keyLink, numberFrom } from "../lib/route.js";
 import { app } from "../lib/state.js";
-import { DeleteDialog, EditDialog, PutBackDialog } from "../parts/edit.js";
+import { DeleteDialog, EditDialog, PutBackDialog, UndoDialog } from "../parts/edit.js";
 import { Icon } from "../parts/icon.js";
 import {
   Card,
@@ -28,6 +28,9 @@ import { Feed } from "./watch.js";
 const TABS = { value: "Value", history: "History", compare: "Compare", live: "Live" };
 const REVEAL_MS = 30_000;
 
+/** Whether the member allows editing. If it is still off in this tab, the dialog of a button offers to turn it on. */
+const mayEdit = () => app.session.mode === "read-write";
+
 /** The page `#/key`. */
 export function Key({ params }) {
   const revision = numberFrom(params.rev);
@@ -35,7 +38,7 @@ export function Key({ params }) {
   const query = useQuery("key", { key: keyFrom(params, "k"), revision }, { everyMs: LIVE_MS, keep: true });
   // A dialog keeps the entry that it was opened with, so that polling can't change the revision its write expects.
   const [dialog, setDialog] = useState(null);
-  const open = (View, revision) => setDialog({ View, revision, entry: query.data });
+  const open = (View, revision, change) => setDialog({ View, revision, change, entry: query.data });
   return html`
     <${Loaded} query=${query}>
       ${(entry) => html`
@@ -43,7 +46,7 @@ export function Key({ params }) {
         <${Title} entry=${entry} open=${open} />
         <${Choices} look="tabs" label="Views of the key" name="tab" value=${tab} options=${TABS} />
         ${tab === "value" && html`<${Revision} entry=${entry} isPinned=${Boolean(query.body.revision)} open=${open} />`}
-        ${tab === "history" && html`<${History} entry=${entry} open=${open} />`}
+        ${tab === "history" && html`<${History} key=${entry.latest} entry=${entry} open=${open} />`}
         ${tab === "compare" && html`<${Compare} entry=${entry} params=${params} />`}
         ${tab === "live" && html`<${Feed} range=${{ key: entry.key }} params=${params} />`}`}
     <//>
@@ -69,7 +72,7 @@ function Title({ entry, open }) {
 
 function Revision({ entry, isPinned, open }) {
   const { value, revision, latest, older } = entry;
-  const putBack = (from) => app.editing && html`<button onClick=${() => open(PutBackDialog, from)}>Put back</button>`;
+  const putBack = (from) => mayEdit() && html`<button onClick=${() => open(PutBackDialog, from)}>Put back</button>`;
   if (!revision) {
     return html`
       <${Empty} icon="keys" title=${isPinned ? "This key did not exist at that revision" : "This key does not exist"}>
@@ -151,19 +154,25 @@ function Details({ value, revision, older, newer, origin, version, created, leas
 
 const useHistory = (key) => usePages("history", { key }, { cursorField: "before" });
 
-function History({ entry: { key, latest }, open }) {
+function History({ entry: { key }, open }) {
   const pages = useHistory(key);
   const has = (fact) => pages.data?.rows.some(({ origin }) => fact(origin));
   const compare = (to) => keyLink(key, { tab: "compare", from: before(pages.data.rows, to), to });
-  const actions = ({ kind, revision }) => html`
+  const actions = (change) => html`
     <div class="actions">
       ${
-        app.editing &&
-        kind !== "delete" &&
-        revision !== latest &&
-        html`<button class="link" onClick=${() => open(PutBackDialog, revision)}>Put back</button>`
+        mayEdit() &&
+        change === pages.data.rows[0] &&
+        (change.kind === "create" || change.older) &&
+        html`<button class="link" onClick=${() => open(UndoDialog, null, change)}><${Icon} name="undo" />Undo this change</button>`
       }
-      ${revision !== pages.data.rows.at(-1).revision && html`<a href=${compare(revision)}>Compare</a>`}
+      ${
+        mayEdit() &&
+        change.kind !== "delete" &&
+        change !== pages.data.rows[0] &&
+        html`<button class="link" onClick=${() => open(PutBackDialog, change.revision)}>Put back</button>`
+      }
+      ${change !== pages.data.rows.at(-1) && html`<a href=${compare(change.revision)}>Compare</a>`}
     </div>`;
   const columns = [
     {
@@ -187,7 +196,8 @@ function History({ entry: { key, latest }, open }) {
       ${({ rows, compacted }) => html`
         <${Card} foot=${html`${reach(compacted)}<${More} pages=${pages} />`}>
           <${Table} columns=${columns} rows=${rows} empty=${html`<${Empty} title="No stored revisions" />`} />
-        <//>`}
+        <//>
+        <p class="muted">${!mayEdit() && "This console is read-only. "}To undo changes from a terminal, for a whole prefix or from before the last compaction, run <code>mainstay undo PREFIX</code>.</p>`}
     <//>`;
 }
 

@@ -6,7 +6,21 @@ import { go, here, keyFrom, keyLink, keyParam, link, numberFrom, prefixLink } fr
 import { app } from "../lib/state.js";
 import { EditDialog } from "../parts/edit.js";
 import { Icon } from "../parts/icon.js";
-import { Card, Command, Empty, Field, Form, Heading, Link, Loaded, More, Notice, Select, Table } from "../parts/ui.js";
+import {
+  Card,
+  Command,
+  Empty,
+  Field,
+  Form,
+  Heading,
+  Link,
+  Loaded,
+  More,
+  Notice,
+  Select,
+  Table,
+  Time,
+} from "../parts/ui.js";
 import { Path } from "../parts/value.js";
 
 const SCOPES = Object.entries({ "": "In names", values: "In values" });
@@ -66,7 +80,10 @@ function Folder({ prefix, revision, params: { sep, rev } }) {
 
 function NoKeys({ restricted, path }) {
   if (restricted) return html`<${Empty} icon="lock" title="There are no keys here that you may read" />`;
-  if (path.length) return html`<${Empty} icon="folder" title="No key has this prefix" />`;
+  if (path.length)
+    return html`<${Empty} icon="folder" title="No key has this prefix">
+    <p>If its keys were deleted by mistake, <code>mainstay undo PREFIX</code> brings them back.</p>
+  <//>`;
   return html`
     <${Empty} icon="keys" title="No keys yet">
       <p>Write your first key from a terminal:</p>
@@ -85,6 +102,7 @@ function Matches({ prefix, revision, params }) {
   const nothing = html`
     <${Empty} icon="search" title=${pages.busy ? "Searching…" : "Nothing found"}>
       <p>${request.values ? "Masked values are never searched." : "Try a shorter part of the name, or search in values."}</p>
+      ${!request.values && html`<p>If this is the full name of a deleted key, you can restore it from <a href=${link("key", { k: params.q, tab: "history" })}>its history</a>.</p>`}
     <//>`;
   return html`
     <${Loaded} query=${pages}>
@@ -105,10 +123,13 @@ function Rows({ rows, sep, rev }) {
       ${leased && html`<span class="badge">Lease</span>`}
     <//>
     ${excerpt && html`<small class="mono">${excerpt}</small>`}`;
+  const value = (row) => row.value && html`<code class="preview">${row.value}</code>`;
+  const changed = (row) => (row.count == null ? html`<${Time} ms=${row.changed_ms} ago />` : null);
   const columns = [
-    { title: "Name", look: "wide", cell: name },
+    { title: "Name", look: has("value") && !has("excerpt") ? "wide third" : "wide", cell: name },
+    has("value") && !has("excerpt") && { title: "Value", look: "wide", cell: value },
     has("title") && { title: "Object", look: "minor muted", cell: (row) => row.title },
-    has("version") && { title: "Version", look: "number minor muted", cell: (row) => row.version },
+    has("changed_ms") && { title: "Changed", look: "number muted", cell: changed },
     has("revision") && { title: "Revision", look: "number minor muted", cell: (row) => row.revision },
     {
       title: "Size",

@@ -2,17 +2,29 @@
 import { LIVE_MS, useQuery } from "../lib/api.js";
 import { csvLine, download } from "../lib/export.js";
 import * as format from "../lib/format.js";
-import { html, useState } from "../lib/html.js";
+import { html } from "../lib/html.js";
 import { choice, here, prefixLink } from "../lib/route.js";
 import { app } from "../lib/state.js";
 import { Bar, Breakdown } from "../parts/charts.js";
 import { Icon } from "../parts/icon.js";
-import { Card, Choices, Empty, Heading, Link, Loaded, Notice, numeric, PauseButton, Table, Time } from "../parts/ui.js";
+import {
+  Card,
+  Choices,
+  Empty,
+  Heading,
+  Link,
+  Loaded,
+  Notice,
+  numeric,
+  PauseButton,
+  Table,
+  Time,
+  useFolded,
+} from "../parts/ui.js";
 import { KeyName } from "../parts/value.js";
 
 const GROUPS = { prefix: "Prefix", kind: "Kind", namespace: "Namespace" };
 const CSV_FIELDS = ["name", "keys", "bytes", "old_revisions", "old_bytes", "total", "growth_hour", "growth_day"];
-const FOLDED_ROWS_MAX = 10;
 
 /** The page `#/space`. */
 export function Space({ params }) {
@@ -49,14 +61,6 @@ function DataFile({ file: { quota, size, live, old, overhead, free }, advice }) 
         <${Breakdown} parts=${parts} total=${Math.max(size, quota)} show=${format.bytes} look="thick" />
       </div>
     <//>`;
-}
-
-/** The first rows of a list, and the button that shows all. */
-function useFolded(rows) {
-  const [isOpen, setOpen] = useState(false);
-  const text = isOpen ? "Show fewer" : `Show all ${rows.length}`;
-  const button = html`<button class="link end" onClick=${() => setOpen(!isOpen)}>${text}</button>`;
-  return [isOpen ? rows : rows.slice(0, FOLDED_ROWS_MAX), rows.length > FOLDED_ROWS_MAX && button];
 }
 
 function Groups({ data, by, open, sort }) {

@@ -79,7 +79,7 @@ function Conflict({ conflict }) {
 }
 
 /**
- * The buttons at the bottom of a dialog. If editing has timed out, the user can turn it back on without losing text.
+ * The buttons at the bottom of a dialog. If editing is off or has timed out, the user can turn it on from here.
  */
 function Buttons({ change, verb, danger, disabled, onClose, children }) {
   const resume = () => change.run(() => setEditing(true));
@@ -90,7 +90,7 @@ function Buttons({ change, verb, danger, disabled, onClose, children }) {
     <div class="row">
       ${children}
       <button type="button" class="end" onClick=${onClose}>${change.conflict ? "Keep theirs" : "Cancel"}</button>
-      ${!app.editing && html`<button type="button" onClick=${resume}>Turn editing on again</button>`}
+      ${!app.editing && html`<button type="button" onClick=${resume}>Turn on editing</button>`}
       <button class=${danger || change.conflict ? "danger" : "primary"} disabled=${disabled || !app.editing} onClick=${once}>
         ${change.conflict ? "Overwrite theirs" : verb}
       </button>
@@ -139,7 +139,7 @@ export function EditDialog({ entry: current, prefix = "", onClose: close }) {
     : diff && html`<${Diff} diff=${diff} />`;
   return html`
     <${Dialog} title=${entry ? `Edit ${key.text}` : "New key"} look="large" guarded=${text !== original} onClose=${onClose}>
-      <${Form} class="stack" onSubmit=${() => change.run(needsReview ? review : () => change.send({ key, text }))}>
+      <${Form} class="stack" onSubmit=${() => change.run(needsReview ? review : () => change.send({ key, text, base: entry?.latest }))}>
         ${
           result ||
           html`
@@ -154,6 +154,7 @@ export function EditDialog({ entry: current, prefix = "", onClose: close }) {
           </label>`
         }
         ${draft && !result && html`<${Notice}>Your unsaved edit has been restored. Choose Cancel to discard it.<//>`}
+        ${entry?.value?.masked > 0 && !result && html`<p class="muted">Each ‹masked› placeholder keeps its secret. To change a secret, type over its placeholder.</p>`}
         ${entry?.lease && html`<p class="muted">The key keeps its lease.</p>`}
         <${Buttons} change=${change} verb=${needsReview ? "Review changes" : "Save"} disabled=${entry && text === original}
           onClose=${onClose}>
@@ -196,3 +197,25 @@ export const PutBackDialog = ({ entry, revision, onClose }) => html`
     <p>This saves an exact copy of the old value of <code>${entry.key.text}</code> as a new revision.</p>
     <${Comparison} request=${{ key: entry.key, from: entry.latest || entry.store_revision, to: revision }} />
   <//>`;
+
+/**
+ * Undoes `change`, which is the newest row in the history of `entry`. The write expects that change to still be the
+ * newest, so it can't undo one that the user hasn't seen.
+ */
+export function UndoDialog({ entry, change: { kind, revision, older }, onClose }) {
+  const seen = { ...entry, latest: kind === "delete" ? 0 : revision };
+  const name = html`<code>${entry.key.text}</code>`;
+  const isCreation = kind === "create";
+  return html`
+    <${Confirmation} name=${isCreation ? "delete" : "put-back"} verb="Undo revision ${revision}" danger=${isCreation}
+      entry=${seen} revision=${isCreation ? undefined : older} onClose=${onClose}>
+      ${
+        isCreation
+          ? html`<p>Revision ${revision} created ${name}, so undoing it deletes the key.</p>`
+          : html`
+        <p>This gives ${name} the value that it had before revision ${revision} ${kind === "delete" ? "deleted" : "changed"} it.</p>
+        <${Comparison} request=${{ key: entry.key, from: revision, to: older }} />`
+      }
+      <p class="muted">If another client changes the key in the meantime, nothing is written.</p>
+    <//>`;
+}

@@ -36,15 +36,20 @@ const name = (member) => html`
   </div>
   <small>${reportNote(member)}</small>`;
 
+const version = (member) =>
+  member.mainstay_version
+    ? html`Mainstay ${member.mainstay_version}<small>as etcd ${member.version}</small>`
+    : format.UNKNOWN;
+
 const columns = () => [
   { title: "Member", look: "wide", cell: name },
   { title: "State", cell: (member) => html`<${MemberState} member=${member} />` },
   {
     title: "Role",
     look: "tight",
-    cell: ({ role }) => (role === "leader" ? html`<strong>Leader</strong>` : format.capital(role)),
+    cell: ({ role }) => (role === "leader" ? html`<strong>Leader</strong>` : format.capital(role ?? format.UNKNOWN)),
   },
-  { title: "Version", look: "tight minor", cell: (member) => member.version ?? format.UNKNOWN },
+  { title: "Version", look: "tight minor", cell: version },
   numeric("Entries behind", "behind", format.count),
   ...latencies().map(([title, field]) => numeric(title, field, format.latency)),
   numeric("In use", "used_bytes", format.bytes),

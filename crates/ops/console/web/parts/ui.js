@@ -29,7 +29,14 @@ export const Card = ({ title, hint, tools, foot, children }) => html`
     ${foot && html`<footer>${foot}</footer>`}
   </section>`;
 
-const TONES = { ok: "Good", warning: "Warning", critical: "Critical", error: "Critical", note: "Note" };
+const TONES = {
+  ok: "Good",
+  warning: "Warning",
+  critical: "Critical",
+  error: "Critical",
+  outage: "Outage",
+  note: "Note",
+};
 
 /** A state shown only by shape and colour, with a label for screen readers. */
 export const Mark = ({ tone }) => html`<span class="mark ${tone}" role="img" aria-label=${TONES[tone] ?? "Note"} />`;
@@ -49,6 +56,14 @@ export const Empty = ({ icon, title, children }) => html`
 /** A link, or plain text if there is no address. */
 export const Link = ({ href, children, ...rest }) =>
   html`<${href ? "a" : "span"} href=${href} ...${rest}>${children}<//>`;
+
+/** A link to a documentation page, given by its path in the repository. The member serves a copy of the page. */
+export const Doc = ({ path, children }) =>
+  html`<a href=${path.replace(".md", ".html")} target="_blank">${children ?? path}</a>`;
+
+/** A text from the member, in which references to the documentation become links. */
+export const Prose = ({ text }) =>
+  text.split(/(docs\/[a-z]+\/[a-z-]+\.md)/).map((piece, at) => (at % 2 ? html`<${Doc} path=${piece} />` : piece));
 
 /** A button that shows only an icon. */
 export const IconButton = ({ icon, label, ...rest }) => html`
@@ -144,7 +159,7 @@ export const PauseButton = () => html`
 /** A failed call, with our explanation and the server's exact error message. */
 export const Problem = ({ error, children }) => html`
   <div class="problem" role="alert">
-    <${Notice} tone="warning"><p>${error.message}</p>${error.detail && html`<code>${error.detail}</code>`}${children}<//>
+    <${Notice} tone="warning"><p><${Prose} text=${error.message} /></p>${error.detail && html`<code>${error.detail}</code>`}${children}<//>
   </div>`;
 
 /**
@@ -211,3 +226,13 @@ export const numeric = (title, field, show, more) => ({
 /** The button that loads the next rows of `usePages`, if there are any. */
 export const More = ({ pages, text = "Show more" }) =>
   pages.data.cursor && html`<button class="end" aria-disabled=${!pages.more} onClick=${pages.more}>${text}</button>`;
+
+const FOLDED_ROWS_MAX = 10;
+
+/** The first rows of a list, and the button that shows all. */
+export function useFolded(rows) {
+  const [isOpen, setOpen] = useState(false);
+  const text = isOpen ? "Show fewer" : `Show all ${rows.length}`;
+  const button = html`<button class="link end" onClick=${() => setOpen(!isOpen)}>${text}</button>`;
+  return [isOpen ? rows : rows.slice(0, FOLDED_ROWS_MAX), rows.length > FOLDED_ROWS_MAX && button];
+}

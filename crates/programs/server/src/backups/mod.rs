@@ -3,11 +3,12 @@
 //! The decisions are made by [`backup::Archiver`], a state machine without I/O. The `archiver` thread feeds it the time
 //! and the member's state (`source`), and passes the resulting actions to two worker threads (`workers`). Each worker
 //! serves one *lane*: one takes backups and the other uploads log files, so a long backup doesn't delay the log
-//! archive.
+//! archive. A third worker lists the target while somebody has the console's Backups page open (`listing`).
 //!
 //! The rest of the server never waits for these threads, except for the final upload at shutdown. A slow or unreachable
 //! backup target therefore doesn't block clients.
 
+mod listing;
 mod other_clusters;
 mod source;
 mod workers;
@@ -27,6 +28,7 @@ use mutex::lock;
 use types::LogIndex;
 
 use crate::metrics::backups::{LogStatus, Status};
+use listing::Lister;
 pub use source::Source;
 use workers::{Common, Message, Supervisor};
 
@@ -74,6 +76,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         .emit();
     warn_if_volatile(settings.target.clone(), log.clone())?;
     let status = Arc::new(Mutex::new(Status {
+        target: settings.location.url.clone(),
         interval: settings.schedule.interval(),
         is_bucket: settings.location.is_bucket(),
         is_encrypted,
@@ -96,6 +99,7 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
     });
     let driver = Driver {
         supervisors: [Lane::Log, Lane::Backup].map(|lane| Supervisor::new(lane, common.clone())),
+        lister: Lister::new(common.clone(), status.clone()),
         common,
         log: log.clone(),
         status: status.clone(),
@@ -134,6 +138,7 @@ struct Driver {
     common: Arc<Common>,
     /// Indexed by [`Lane`].
     supervisors: [Supervisor; 2],
+    lister: Lister,
     log: Log,
     status: Arc<Mutex<Status>>,
     started_at: Instant,
@@ -157,6 +162,10 @@ impl Driver {
                     lock(&self.status).of_other_cluster = earlier;
                     None
                 }
+                Ok(Message::Report(report)) if self.lister.owns(&report) => {
+                    self.lister.accept(report, Instant::now());
+                    None
+                }
                 Ok(Message::Report(report)) => {
                     if let Some(bytes) = report.held_bytes {
                         lock(&self.status).log.held_bytes = bytes;
@@ -165,6 +174,7 @@ impl Driver {
                 }
                 Err(_) => None,
             };
+            self.lister.tick(Instant::now());
             let time_out = |supervisor: &mut Supervisor| supervisor.time_out(Instant::now());
             let input = input.or_else(|| self.supervisors.iter_mut().find_map(time_out));
             if let Some(Input::Done(lane, Ok(outcome))) = &input {
@@ -284,6 +294,7 @@ impl Driver {
     }
 
     fn report_listing(&self, inventory: &Inventory) {
+        listing::publish(&self.status, inventory);
         lock(&self.status).note_earlier_data(inventory, self.start_time);
         if let Some(gap) = inventory.gaps().pop() {
             self.report_gap(gap);

@@ -159,11 +159,17 @@ impl Supervisor {
         self.began_at.elapsed()
     }
 
+    /// Whether a report comes from this supervisor's current worker.
+    pub(super) fn owns(&self, report: &Report) -> bool {
+        let worker = self.worker.as_ref();
+        worker.is_some_and(|(_, vitals)| Arc::ptr_eq(vitals, &report.worker))
+    }
+
     /// Extracts the result of an action from a report. Reports from abandoned workers are ignored.
     pub(super) fn accept(&mut self, report: Report, now: Instant) -> Option<Input> {
-        self.worker
-            .as_ref()
-            .filter(|(_, vitals)| Arc::ptr_eq(vitals, &report.worker))?;
+        if !self.owns(&report) {
+            return None;
+        }
         let result = match report.event {
             Event::Done(result) => *result,
             Event::Panicked => Err(self.lose(Loss::Panicked, now)),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ::console::{Examined, Member, PeerState, Reading, Snapshots};
+use ::console::{Backups, Examined, Member, PeerState, Reading, Snapshots};
 use api::error::{self, Status};
 use api::method::Method;
 use bytes::Bytes;
@@ -97,7 +97,7 @@ impl Member for Local {
         let memory = procfs::process::Process::myself().and_then(|process| process.statm());
         Reading {
             writes: requests(&[OpKind::Put, OpKind::DeleteRange, OpKind::Txn].map(RequestKind::Op)),
-            reads: requests(&[RequestKind::Op(OpKind::Range), RequestKind::ReadonlyTxn]).count() as u64,
+            rates: self.usage().rates(),
             wal_syncs: buckets([match self.shared().journal {
                 Some(_) => &metrics.stages.journal_round,
                 None => &metrics.disk.wal_fsync,
@@ -127,6 +127,19 @@ impl Member for Local {
                 .sum(),
             last_backup_ms: (newest > 0).then(|| newest.unsigned_abs().saturating_mul(1000)),
         }
+    }
+
+    fn backups(&self) -> Option<Backups> {
+        let mut status = lock(self.common.backups.as_ref()?);
+        status.is_listing_wanted = true;
+        Some(Backups {
+            target: status.target.clone(),
+            is_encrypted: status.is_encrypted,
+            interval_seconds: status.interval.as_secs(),
+            log_interval_seconds: status.log.interval.map(|interval| interval.as_secs()),
+            listing: status.listing.clone(),
+            has_listing_failed: status.has_listing_failed,
+        })
     }
 
     fn has_certificate_for(&self, host: &str) -> bool {

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ::console::{Lane, Observer};
 use member::frontend::{Context, Credentials};
@@ -21,6 +21,10 @@ pub use local::{Local, REPORT_PATH};
 
 /// The timeout for each API call that a handler makes.
 const CALL_MAX: Duration = Duration::from_secs(5);
+/// How often a member copies the time series of the other members.
+const COPY_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of threads for [`Lane::Data`].
+const DATA_THREADS: usize = 2;
 
 /// Starts the thread that records events and time series, unless the console is off.
 pub fn start_observer(common: &Arc<Common>) -> std::io::Result<()> {
@@ -29,7 +33,12 @@ pub fn start_observer(common: &Arc<Common>) -> std::io::Result<()> {
     }
     let (common, mut observer) = (Arc::downgrade(common), Observer::default());
     let started = thread::Builder::new().name("observer".to_owned()).spawn(move || {
+        let (mut copied_at, mut round) = (Instant::now(), 0);
         while let Some(common) = common.upgrade() {
+            if copied_at.elapsed() >= COPY_INTERVAL {
+                copy_series(&common, round);
+                (copied_at, round) = (Instant::now(), round + 1);
+            }
             let local = Local { common, calls: None };
             local.common.console.observe(&local, &mut observer);
             drop(local);
@@ -37,6 +46,22 @@ pub fn start_observer(common: &Arc<Common>) -> std::io::Result<()> {
         }
     });
     started.map(drop)
+}
+
+/// Copies the other members' time series on a pool thread, because the observer would miss events while it waited for
+/// a slow member.
+fn copy_series(common: &Arc<Common>, round: u64) {
+    if common.shared.journal.is_some() || common.shared.cluster_info().members.len() < 2 {
+        return;
+    }
+    let pool = common.console_pools[Lane::Data as usize].get("console", DATA_THREADS);
+    if let Some(pool) = pool.ok().filter(|pool| pool.waiting() == 0) {
+        let local = Local {
+            common: common.clone(),
+            calls: None,
+        };
+        pool.run(Box::new(move || local.common.console.copy_series(&local, round)));
+    }
 }
 
 /// Runs `work` on the lane's thread pool. Returns `None` if the pool's queue is full.
@@ -50,7 +75,7 @@ pub async fn run<T: Send + 'static>(
         // This queue is long because a browser requests all static files at once.
         Lane::Quick => (1, 256),
         Lane::Status => (1, 64),
-        Lane::Data => (2, 64),
+        Lane::Data => (DATA_THREADS, 64),
         Lane::Password => (2, 16),
     };
     let (calls, requested) = mpsc::channel(1);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use ::console::{Connection, Console, Error, Kind, Lane, PeerState, refusal};
 use budget::{Purpose, Reservation};
 use config::ConsoleMode;
-use http::{Request, Response};
+use http::header::ACCEPT;
+use http::{Method, Request, Response};
 use rafthttp::{HttpRequest, HttpResponse};
 
 use super::{Body, Inbound, doctor_page};
@@ -53,6 +54,20 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
         .map(Body::full)
 }
 
+/// Whether a browser is asking for the root page. etcd answers 404 there, and other clients must still get that answer.
+///
+/// We look for XHTML in the `Accept` header, which all browsers list when they load a page. HTML alone is no proof,
+/// because Java's HTTP client accepts it by default.
+pub fn is_browser_at_root(request: &Request<Inbound>) -> bool {
+    let accepted = request
+        .headers()
+        .get(ACCEPT)
+        .and_then(|value| value.to_str().ok());
+    request.method() == Method::GET
+        && request.uri().path() == "/"
+        && accepted.is_some_and(|types| types.contains("application/xhtml+xml"))
+}
+
 async fn read(mut body: Inbound, bytes_max: usize, memory: &mut Reservation) -> Result<Vec<u8>, Error> {
     let mut whole = Vec::new();
     while let Some(piece) = poll_fn(|cx| body.poll_next(cx)).await {
@@ -84,7 +99,9 @@ pub async fn report(front: &Rc<Front>, request: &HttpRequest) -> Option<HttpResp
     if !is_peer || front.common.config.console.mode == ConsoleMode::Off {
         return None;
     }
-    doctor_page::refresh_console(&front.common).await;
+    if name == ::console::STATUS_REPORT {
+        doctor_page::refresh_console(&front.common).await;
+    }
     let report = run(front, Lane::Quick, None, move |local| {
         local.common.console.report(local, &name)
     });

@@ -164,7 +164,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
             tls,
             common_name,
             client,
-        } if ::console::is_console(request.uri().path()) => {
+        } if ::console::is_console(request.uri().path()) || console_page::is_browser_at_root(&request) => {
             let connection = ::console::Connection {
                 tls,
                 address: client,

@@ -9,6 +9,14 @@ use types::{LogIndex, Revision};
 
 #[derive(Default)]
 pub struct Status {
+    /// The target's URL, for the console. It must not appear in a metric.
+    pub target: String,
+    /// A summary of the last listing of the target, for the console.
+    pub listing: Option<console::BackupListing>,
+    /// Set by the console when somebody is looking at the listing, and cleared when a new listing begins.
+    pub is_listing_wanted: bool,
+    /// Whether the last listing that the console asked for has failed.
+    pub has_listing_failed: bool,
     pub interval: Duration,
     pub is_bucket: bool,
     pub is_encrypted: bool,

@@ -104,7 +104,12 @@ impl Series {
             now.memory_bytes as f64,
         ];
         self.push(Period::Hour, at_ms, values);
-        // The newest point of a longer period is replaced with every sample, until its time is over.
+        self.update_longer_periods(at_ms);
+    }
+
+    /// Includes the newest sample, which was taken at `at_ms`, in the longer periods. Their newest point is replaced
+    /// with every sample, until its time is over.
+    fn update_longer_periods(&mut self, at_ms: u64) {
         for period in [Period::Day, Period::TwoWeeks] {
             let fine = &self.points[0];
             let older = fine.partition_point(|(at, _)| *at < period.round_down(at_ms));
@@ -160,10 +165,15 @@ impl Series {
         // Move the points by whole steps if the other member's clock differs from ours.
         let step = i128::from(period.step_ms());
         let shift = (i128::from(received_ms) - i128::from(report.now_ms) + step / 2).div_euclid(step) * step;
+        let known_until = self.points[0].back().map(|(at_ms, _)| *at_ms);
         for (at_ms, values) in report.points.iter().take(period.points_max()) {
             let at_ms = u64::try_from(i128::from(*at_ms) + shift).ok();
             if let Some(at_ms) = at_ms.filter(|at_ms| *at_ms <= received_ms + period.step_ms()) {
                 self.push(period, at_ms, values.map(|value| value.unwrap_or(f64::NAN)));
+                // The longer periods are rarely copied, but should also reach up to the moment of a crash.
+                if matches!(period, Period::Hour) && Some(at_ms) > known_until {
+                    self.update_longer_periods(at_ms);
+                }
             }
         }
     }
@@ -285,6 +295,22 @@ mod tests {
                 sizes(&copy, 8),
                 json!([1.0, 2.0, 3.0, null, null, 6.0, 7.0, null])
             );
+        }
+    }
+
+    #[test]
+    fn the_longer_periods_of_a_copy_follow_its_last_hour() {
+        let mut copy = Series::default();
+        for steps in [3, 100, 400, 700] {
+            let (sender, now_ms) = (series(0..steps, |step| step), steps * STEP_MS);
+            copy.merge(Period::Hour, &sender.report(Period::Hour, now_ms), now_ms);
+            for period in Period::ALL {
+                assert_eq!(
+                    json!(copy.report(period, 0)),
+                    json!(sender.report(period, 0)),
+                    "{steps} {period:?}"
+                );
+            }
         }
     }
 

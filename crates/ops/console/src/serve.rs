@@ -119,8 +119,8 @@ impl Console {
     /// Copies the other members' time series, so that the charts can still show a member's past after it has stopped.
     /// Call this once a minute, with the number of the call. It may wait for the other members.
     pub fn copy_series(&self, member: &dyn Member, round: u64) {
-        // The longer periods have more points and change more slowly, so they are copied less often.
-        for (period, rounds) in Period::ALL.into_iter().zip([1, 10, 60]) {
+        // The longer periods are computed from the last hour, so we copy them only to fill in what we have missed.
+        for (period, rounds) in Period::ALL.into_iter().zip([1, 60, 60]) {
             if round.is_multiple_of(rounds) {
                 status::charts::copy_from_peers(&self.state, member, period);
             }

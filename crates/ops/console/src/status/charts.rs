@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::events::EventKind;
 use crate::peers::CACHE_AGE_MAX;
 use crate::series::{Axis, Period, Report, Series};
-use crate::source::Member;
+use crate::source::{Member, PeerState};
 use crate::state::State;
 use crate::wire::Id;
 
@@ -40,7 +40,10 @@ pub(crate) fn copy_from_peers(state: &State, member: &dyn Member, period: Period
     let reports = state.peers.ask::<Report>(member, period.report());
     let mut copies = lock(&state.peer_series);
     copies.retain(|id, _| reports.iter().any(|peer| peer.id == *id));
-    for peer in reports {
+    for peer in reports
+        .into_iter()
+        .filter(|peer| peer.state == PeerState::Reported)
+    {
         if let Some((report, at_ms)) = peer.value.zip(peer.at_ms) {
             copies.entry(peer.id).or_default().merge(period, &report, at_ms);
         }

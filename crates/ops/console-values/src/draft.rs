@@ -1,7 +1,7 @@
 //! Lets a user edit a JSON or YAML document without seeing its secrets.
 //!
 //! The editor gets a [`Draft`]: the stored text, with a numbered placeholder such as `‹masked 1›` in place of each
-//! masked field. When the user saves, [`complete_edit`] puts the stored bytes back. Both steps work on the text rather
+//! masked field. When the user saves, `edit` puts the stored bytes back. Both steps work on the text rather
 //! than on the parsed tree, so formatting, comments and long numbers are preserved.
 
 use std::ops::Range;
@@ -10,12 +10,11 @@ use serde::de::IgnoredAny;
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::scanner::{Marker, TScalarStyle};
 
-use crate::mask::{Mask, Rules};
+use crate::mask::Rules;
 use crate::node::Node;
-use crate::value::{Format, Value};
 
 /// How every placeholder begins.
-const MARK: &str = "‹masked";
+pub(crate) const MARK: &str = "‹masked";
 /// The limits for a document with secrets. Finding and replacing the secrets takes time in proportion to their product.
 const BYTES_MAX: usize = 64 << 10;
 const SECRETS_MAX: usize = 100;
@@ -23,20 +22,27 @@ const SECRETS_MAX: usize = 100;
 /// The text of a document with placeholders for its secrets.
 pub(crate) struct Draft {
     pub text: String,
-    secrets: Vec<Secret>,
+    pub secrets: Vec<Secret>,
 }
 
-struct Secret {
+pub(crate) struct Secret {
     /// Where the stored text has the secret, including any quotes.
-    range: Range<usize>,
+    pub range: Range<usize>,
     /// How the console displays the secret. For a URL with a password, this includes the part before the password.
-    shown: String,
-    placeholder: String,
+    pub shown: String,
+    pub placeholder: String,
+}
+
+/// The languages in which we can locate a secret.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Syntax {
+    Json,
+    Yaml,
 }
 
 impl Draft {
     /// Makes the draft of `source`, whose masked form is `tree`. Returns `None` unless every secret can be cut out.
-    pub(crate) fn new(format: Format, source: &str, tree: &Node, rules: Rules<'_>) -> Option<Draft> {
+    pub(crate) fn new(syntax: Syntax, source: &str, tree: &Node, rules: Rules<'_>) -> Option<Draft> {
         if source.len() > BYTES_MAX
             || source.contains(MARK)
             || tree.masked_count() > SECRETS_MAX
@@ -45,15 +51,14 @@ impl Draft {
             return None;
         }
         let mut found = Vec::new();
-        let quote = match format {
-            Format::Json => find_in_json(source, &mut 0, tree, &mut found).map(|()| "\""),
-            Format::Yaml => {
+        let quote = match syntax {
+            Syntax::Json => find_in_json(source, &mut 0, tree, &mut found).map(|()| "\""),
+            Syntax::Yaml => {
                 let mut parser = Parser::new_from_str(source);
                 // The first two events start the stream and the document.
                 let mut events = std::iter::from_fn(|| parser.next_token().ok()).skip(2);
                 find_in_yaml(source, &mut events, tree, &mut found).map(|()| "")
             }
-            _ => None,
         }?;
         let (mut text, mut secrets, mut end) = (String::new(), Vec::new(), 0);
         for (number, (range, shown)) in (1..).zip(found) {
@@ -75,59 +80,9 @@ impl Draft {
                 before.contains(MARK) || rules.suspects(comment.trim_start().as_bytes())
             })
         };
-        (format == Format::Json || !text.lines().any(is_risky)).then_some(Draft { text, secrets })
+        (syntax == Syntax::Json || !text.lines().any(is_risky)).then_some(Draft { text, secrets })
     }
 }
-
-/// The number of placeholders in the text of an editor.
-pub fn count_placeholders(text: &str) -> usize {
-    text.matches(MARK).count()
-}
-
-/// Returns the value to store after a user has edited the [`Value::editable`] text of `stored`, which is empty for a new
-/// key. The result contains the secrets of `stored`, so it must not be shown without masking.
-///
-/// # Errors
-/// A sentence for the user if the result is a value that the console doesn't edit, if a placeholder is damaged, or if a
-/// secret would end up in a place where it isn't masked.
-pub fn complete_edit(mask: &Mask, key: &[u8], stored: &[u8], text: &str) -> Result<String, &'static str> {
-    let old = Value::new(mask, key, stored);
-    let secrets = old.draft.iter().flat_map(|draft| &draft.secrets);
-    let mut kept: Vec<(usize, &Secret)> = secrets
-        .filter_map(|secret| Some((text.find(&secret.placeholder)?, secret)))
-        .collect();
-    kept.sort_by_key(|(at, _)| *at);
-    // A value without secrets may mention a placeholder, for example if it is a copy of this console's documentation.
-    let source = String::from_utf8_lossy(stored);
-    if count_placeholders(text) > kept.len() && (old.draft.is_some() || !source.contains(MARK)) {
-        return Err(
-            "A placeholder for a masked field has been changed or copied, or its secret is no longer stored. Leave \
-             each placeholder as it is, or replace it with a new value.",
-        );
-    }
-    let (mut result, mut restored, mut end) = (String::new(), Vec::new(), 0);
-    for (at, secret) in kept {
-        // Two placeholders overlap if they share a quote.
-        result += text.get(end..at).ok_or(EXPOSED)?;
-        restored.push((result.len()..result.len() + secret.range.len(), &secret.shown));
-        result += &source[secret.range.clone()];
-        end = at + secret.placeholder.len();
-    }
-    result += &text[end..];
-    let new = Value::new(mask, key, result.as_bytes());
-    let is_masked = |(range, shown): &(Range<usize>, &String)| {
-        let mut secrets = new.draft.iter().flat_map(|draft| &draft.secrets);
-        secrets.any(|secret| secret.range == *range && secret.shown == **shown)
-    };
-    if !restored.iter().all(is_masked) {
-        return Err(EXPOSED);
-    }
-    new.editable()?;
-    Ok(result)
-}
-
-const EXPOSED: &str = "This text can't be saved, because a secret would no longer be masked. Check the syntax, and \
-    keep each placeholder in a field with a secret name.";
 
 /// A secret's position in the source, and how it is displayed.
 type Found<'a> = Vec<(Range<usize>, &'a str)>;

@@ -16,13 +16,14 @@
 //! bounded. The crate does no I/O.
 //!
 //! `value` detects the format and parses it into a `node` tree, with help from `yaml`, `protobuf` and `schema`. `mask`
-//! decides what is secret, `draft` makes a document with secrets editable, and `compare` computes differences. `key`
-//! interprets Kubernetes key names, and `text` escapes characters that are unsafe to display.
+//! decides what is secret, `draft` and `edit` make a document with secrets editable, and `compare` computes
+//! differences. `key` interprets Kubernetes key names, and `text` escapes characters that are unsafe to display.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod compare;
 mod draft;
+mod edit;
 mod key;
 mod mask;
 mod node;
@@ -35,7 +36,7 @@ mod value;
 mod yaml;
 
 pub use compare::{Difference, FieldChange, Line, LineOp, compare, summary};
-pub use draft::{complete_edit, count_placeholders};
+pub use edit::{complete_edit, count_placeholders};
 pub use key::{KUBERNETES_ROOTS, SECRET_NAME_PREFIXES, has_secret_name, title};
 pub use mask::Mask;
 pub use text::shorten;

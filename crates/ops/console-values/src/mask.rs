@@ -410,8 +410,8 @@ fn url_password(text: &str) -> Option<usize> {
     })
 }
 
-/// Whether a text is `true` or `false`. Feature flags often have names such as `password-reset`, but two possible values
-/// make no secret.
+/// Whether a text is `true` or `false`. Feature flags often have names such as `password-reset`, but two possible
+/// values make no secret.
 pub(crate) fn is_boolean(text: &str) -> bool {
     let text = text.trim();
     text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")

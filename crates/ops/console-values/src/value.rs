@@ -6,7 +6,7 @@ use serde::Serialize;
 use types::Revision;
 use x509_parser::pem::Pem;
 
-use crate::draft::Draft;
+use crate::draft::{Draft, Syntax};
 use crate::mask::{GZIP_MAGIC, Mask, is_boolean, is_kubernetes_secret};
 use crate::node::Node;
 use crate::{key, protobuf, text, yaml};
@@ -322,7 +322,11 @@ impl Value {
         if self.masked_count() == 0 {
             self.source = Some(source);
         } else if let (Some(tree), Ok(source)) = (&self.tree, str::from_utf8(&source)) {
-            self.draft = Draft::new(self.format, source, tree, rules);
+            self.draft = match self.format {
+                Format::Json => Draft::new(Syntax::Json, source, tree, rules),
+                Format::Yaml => Draft::new(Syntax::Yaml, source, tree, rules),
+                _ => None,
+            };
         }
         Ok(())
     }

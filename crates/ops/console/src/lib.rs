@@ -20,6 +20,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod assets;
+mod backup_status;
 mod backups;
 mod cache;
 mod commands;
@@ -41,7 +42,7 @@ mod status;
 mod users;
 mod wire;
 
-pub use backups::{Backup, BackupGap, BackupListing, BackupPoint, BackupSpan, Backups};
+pub use backup_status::{Backup, BackupGap, BackupListing, BackupPoint, BackupSpan, Backups};
 pub use error::{Error, Kind};
 pub use guard::{check_origin, cookie, refusal};
 pub use routes::Lane;

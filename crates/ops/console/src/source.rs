@@ -11,7 +11,7 @@ use member::MemberInfo;
 use serde::{Deserialize, Serialize};
 use types::MemberId;
 
-use crate::backups::Backups;
+use crate::backup_status::Backups;
 
 /// The member that serves the console. The methods may block, and only [`Member::call`] checks permissions.
 pub trait Member: Sync {

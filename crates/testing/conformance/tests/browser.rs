@@ -249,6 +249,12 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
         visit.tab.see("h1", &["Recovering from quorum loss"]);
         visit.audit();
         visit.tab.open(overview.as_str().expect("a URL"));
+        visit.tab.click("Cluster");
+        visit.tab.wait_for(
+            "{ const plot = document.querySelector('.plot'), { x } = plot.querySelector('.moment').getBoundingClientRect();
+               plot.dispatchEvent(new PointerEvent('pointermove', {clientX: x}));
+               /disconnected|no leader/.test(document.querySelector('.tip').innerText) }",
+        );
         visit.tab.click("Keys");
         visit.tab.see(".top .notice.outage", &["no quorum"]);
 

@@ -99,8 +99,9 @@ function Summary({ status: { listing, log_interval_seconds: interval }, lag_seco
     </div>`;
 }
 
-function Timeline({ at_ms: now, revision, status: { listing } }) {
-  const { backups, gaps } = listing;
+function Timeline({ revision, status: { listing } }) {
+  // The axis ends at the time of the listing, because an empty stretch after it would look like a gap.
+  const { at_ms: now, backups, gaps } = listing;
   if (!backups.length && !gaps.length) {
     return html`<${Card}><${Empty} icon="backups" title="The target has no backup yet"><p>The first one starts soon after the cluster does.</p><//><//>`;
   }

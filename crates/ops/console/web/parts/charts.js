@@ -28,7 +28,9 @@ const LINE_STYLES = 7;
 const QUOTA_SHARE_MIN = 0.1;
 const MINUTE_MS = 60_000;
 const DAY_MS = 1440 * MINUTE_MS;
-const TICK_STEPS_MS = [1 / 6, 0.5, 1, 2, 5, 10, 15, 30, 60, 180, 360, 720].map((minutes) => minutes * MINUTE_MS);
+const TICK_STEPS_MS = [1 / 6, 0.5, 1, 2, 3, 5, 10, 15, 30, 60, 120, 180, 360, 720].map(
+  (minutes) => minutes * MINUTE_MS,
+);
 
 /** Up to five round values for a vertical axis, from zero to at least `most`. Sizes are round in binary units. */
 function valueTicks(most, isBytes) {

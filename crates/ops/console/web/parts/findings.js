@@ -14,11 +14,18 @@ export const FindingList = ({ findings, isFirstOpen }) => html`
     )}
   </ul>`;
 
+/** Matches a command's explanation if it says when or where to run it. The others say what it does ("shows the reason"). */
+const CIRCUMSTANCE = /^(if|only|once|when|after|on|where|with|to) /;
+
 /** The explanation comes before the command, because it often says when it would be wrong to run the command. */
 function Step({ command, text }) {
-  const ending = !command || !text ? "" : text.includes(". ") ? "." : ":";
+  if (!command) return html`<li><${Prose} text=${text} /></li>`;
+  const sentence = CIRCUMSTANCE.test(text) ? `Run this ${text}` : format.capital(text);
   return html`
-    <li><p><${Prose} text=${command ? format.capital(text) : text} />${ending}</p>${command && html`<${Command} text=${command} />`}</li>`;
+    <li>
+      ${text && html`<p><${Prose} text=${sentence + (text.includes(". ") ? "." : ":")} /></p>`}
+      <${Command} text=${command} />
+    </li>`;
 }
 
 function Finding({ severity, text, growth, steps, page, isUrgent }) {

@@ -159,7 +159,7 @@ async fn run(
     note!(
         "The lease of the lock has ended or cannot be renewed, so the command is stopped. A longer --ttl outlasts longer outages."
     );
-    process_tree::stop(pid, STOP_MAX).await;
+    process_tree::stop(Some(pid), STOP_MAX).await;
     // If the command runs as another user, our signals had no effect. `kill` then fails too, which tells the user that
     // the command couldn't be stopped.
     child.kill().map_err(failure)?;
@@ -168,7 +168,7 @@ async fn run(
 
 /// Waits for a child to exit, without reaping it. Its process ID then can't be reused by another process while we may
 /// still send signals to it.
-pub(super) async fn exit_of(child: Pid) {
+async fn exit_of(child: Pid) {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
     let wait = move || retry_on_intr(|| waitid(WaitId::Pid(child), options)).map(drop);
     // After an error, the caller's own wait for the child reports it.
@@ -239,7 +239,12 @@ async fn observe(context: &Context, name: &str) -> Result<(), Failure> {
 
 /// Returns a receiver that resolves on the first SIGTERM or SIGINT.
 pub(super) fn signal() -> Result<oneshot::Receiver<()>, Failure> {
-    let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
+    first_of(&[SIGTERM, SIGINT])
+}
+
+/// Returns a receiver that resolves when the first of these signals arrives.
+pub(super) fn first_of(signals: &[i32]) -> Result<oneshot::Receiver<()>, Failure> {
+    let mut signals = signal_hook::iterator::Signals::new(signals)?;
     let (tell, told) = oneshot::channel();
     std::thread::Builder::new().name("signal".into()).spawn(move || {
         if signals.forever().next().is_some() {

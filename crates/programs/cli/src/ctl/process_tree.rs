@@ -2,29 +2,36 @@
 //! children running.
 //!
 //! A process group would be simpler, but a command in a group of its own can't ask for a password at the terminal, and
-//! misses Ctrl-C. So we look for descendants in `/proc`. That doesn't find daemons, which have left their parent.
+//! misses Ctrl-C. So we look for descendants in `/proc`. That finds a process whose parent has exited only if this
+//! process has made itself a subreaper, and so has adopted it.
 
 use std::collections::HashSet;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 use tokio::time::{Instant, sleep};
 
 /// How often we check which processes are still running. The interval is short so that we notice an exit before the
 /// system can reuse the process ID, and don't signal an unrelated process.
 const POLL_EVERY: Duration = Duration::from_millis(50);
+/// How long we wait for killed processes to disappear.
+const KILL_MAX: Duration = Duration::from_secs(2);
 
-/// Sends SIGTERM to `root` and its descendants, and SIGKILL to those that still run after `grace`. The caller must not
-/// reap `root` before this returns.
-pub(super) async fn stop(root: Pid, grace: Duration) {
-    let deadline = Instant::now() + grace;
-    let mut tree = HashSet::from([root]);
-    signal_all(&mut tree, Signal::TERM);
-    while !tree.is_empty() && Instant::now() < deadline {
-        sleep(POLL_EVERY).await;
-        refresh(&mut tree);
+/// Sends SIGTERM to all descendants of this process, and SIGKILL to those that still run after `grace`. Returns whether
+/// they have all ended, which they may not if they belong to another user.
+///
+/// `child` is signalled even if `/proc` is unavailable. The caller must not reap it before this returns.
+pub(super) async fn stop(child: Option<Pid>, grace: Duration) -> bool {
+    let mut tree = HashSet::from_iter(child);
+    for (signal, patience) in [(Signal::TERM, grace), (Signal::KILL, KILL_MAX)] {
+        let deadline = Instant::now() + patience;
+        signal_all(&mut tree, signal);
+        while !tree.is_empty() && Instant::now() < deadline {
+            sleep(POLL_EVERY.min(deadline - Instant::now())).await;
+            refresh(&mut tree);
+        }
     }
-    signal_all(&mut tree, Signal::KILL);
+    tree.is_empty()
 }
 
 /// Sends `signal` to every process in `tree`. The processes are paused first, so that none of them can start a new
@@ -49,7 +56,7 @@ fn signal_all(tree: &mut HashSet<Pid>, signal: Signal) {
     send(tree, Signal::CONT);
 }
 
-/// Updates `tree` by removing the processes that have ended, and adding the children of those that are still running.
+/// Updates `tree` by removing the processes that have ended, and adding our own children and those of the others.
 /// Returns whether any children were added. Does nothing if `/proc` is unavailable.
 fn refresh(tree: &mut HashSet<Pid>) -> bool {
     let running = running_processes();
@@ -59,7 +66,7 @@ fn refresh(tree: &mut HashSet<Pid>) -> bool {
     tree.retain(|pid| running.iter().any(|(other, _)| other == pid));
     let known = tree.len();
     for (pid, parent) in running {
-        if parent.is_some_and(|parent| tree.contains(&parent)) {
+        if parent.is_some_and(|parent| parent == getpid() || tree.contains(&parent)) {
             tree.insert(pid);
         }
     }

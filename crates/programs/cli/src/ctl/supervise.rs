@@ -12,7 +12,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use prost::Message;
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::io::retry_on_intr;
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, getppid, set_child_subreaper, set_parent_process_death_signal, wait,
+};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use types::Revision;
@@ -23,7 +27,7 @@ use super::queue::{QueueEntry, Session};
 use super::{Context, lease, process_tree};
 use crate::flags::{Flag, Kind, flag};
 use crate::text::of_system;
-use crate::{Failure, OWN_NAME};
+use crate::{EXIT_ERROR, Failure, OWN_NAME};
 
 pub(super) const TTL: Flag = flag(
     "ttl",
@@ -71,7 +75,7 @@ async fn hold(
     let began = Instant::now();
     let seconds = Some(context.parsed.int(TTL.name)).filter(|seconds| *seconds > 0);
     let session = Session::begin(&connection, seconds.unwrap_or(lock::SESSION_SECONDS)).await?;
-    let mut signal = lock::signal()?;
+    let mut signal = lock::first_of(&stop_signals())?;
     let entry = QueueEntry::join(&*connection.client().await, &session, name, value).await?;
     // The earliest time at which the lease can expire. The TTL counts from when we sent the request, because the
     // response may have been under way for long.
@@ -120,7 +124,7 @@ async fn hold(
                 _ = &mut signal => Ok(ExitStatus::default()),
             }
         }
-        _ => run(command, &entry, revision, &mut signal, loss).await?,
+        _ => run(context, command, &entry, revision, &mut signal, loss).await?,
     };
     // A renewal that is no longer polled could hold the connection's mutex.
     drop(renewals);
@@ -138,6 +142,7 @@ async fn hold(
 /// Runs the command until it exits, and returns its status. If `loss` resolves first, stops the command and returns the
 /// reason for the loss.
 async fn run(
+    context: &Context,
     command: &[String],
     entry: &QueueEntry,
     revision: Revision,
@@ -148,33 +153,72 @@ async fn run(
     if let Some((why, _)) = (&mut loss).now_or_never() {
         return Ok(Err(why));
     }
-    let mut child = Process::new("/proc/self/exe")
+    // Adopt the processes whose parents exit, so that none of them escapes us.
+    set_child_subreaper(Some(getpid())).map_err(std::io::Error::from)?;
+    let mut process = Process::new("/proc/self/exe");
+    process
         .arg0(OWN_NAME)
         .args([LAUNCH, &std::process::id().to_string()])
         .args(command)
         .env("ETCD_LOCK_KEY", &*String::from_utf8_lossy(&entry.key))
         .env("ETCD_LOCK_REV", revision.to_string())
         // Holders take their turns in the order in which their keys were created.
-        .env("MAINSTAY_FENCING_TOKEN", entry.revision.to_string())
-        .spawn()?;
-    let pid = Pid::from_child(&child);
+        .env("MAINSTAY_FENCING_TOKEN", entry.revision.to_string());
+    // If the command calls `mainstay` itself, it means the cluster that has the lock.
+    if let Some(name) = &context.name {
+        process
+            .env("ETCDCTL_CONTEXT", name)
+            .env_remove("ETCDCTL_ENDPOINTS");
+    }
+    let mut exited = reap(Pid::from_child(&process.spawn()?))?;
+    // We keep the lock until the command and its children have shut down.
     let ended = async {
-        tokio::select! {
-            () = lock::exit_of(pid) => {}
-            // Keep the lock while the command and its children shut down.
-            _ = signal => process_tree::stop(pid, SHUTDOWN_MAX).await,
+        let status = tokio::select! {
+            status = &mut exited => status,
+            _ = &mut *signal => {
+                process_tree::stop(None, SHUTDOWN_MAX).await;
+                return exited.await;
+            }
+        };
+        // Ctrl-C reaches the command as well as us, and the command may be the first to react. Only a command that
+        // ends by itself may leave processes behind, since it may have been meant to start a daemon.
+        let was_signalled = |status: &ExitStatus| status.code().is_none_or(|code| code > 128);
+        if status.as_ref().is_ok_and(was_signalled) || signal.try_recv().is_ok() {
+            process_tree::stop(None, SHUTDOWN_MAX).await;
         }
+        status
     };
     let (why, grace) = tokio::select! {
         biased;
         loss = loss => loss,
-        () = ended => return Ok(Ok(child.wait()?)),
+        status = ended => return status.map(Ok).map_err(|_| Failure::new(EXIT_ERROR, "the command's exit code is unknown")),
     };
-    process_tree::stop(pid, grace).await;
-    // If the command runs as another user, our signals had no effect, and the error from `kill` says so.
-    child.kill()?;
-    child.wait()?;
+    if !process_tree::stop(None, grace).await {
+        note!("Warning: the command is still running, probably because it belongs to another user.");
+    }
     Ok(Err(why))
+}
+
+/// Starts a thread that reaps all our children, and returns a receiver for the exit status of `command`.
+fn reap(command: Pid) -> Result<oneshot::Receiver<ExitStatus>, Failure> {
+    let (tell, told) = oneshot::channel();
+    std::thread::Builder::new().name("reaper".into()).spawn(move || {
+        let mut exits = std::iter::from_fn(|| retry_on_intr(|| wait(WaitOptions::empty())).ok()?);
+        if let Some((_, status)) = exits.find(|(pid, _)| *pid == command) {
+            let _ = tell.send(ExitStatus::from_raw(status.as_raw()));
+        }
+    })?;
+    Ok(told)
+}
+
+/// The signals that make us stop the command. SIGHUP isn't among them if we were started with it ignored, as by nohup.
+fn stop_signals() -> Vec<i32> {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let hangup = Some(SIGHUP).filter(|signal| mask.unwrap_or(0) & (1 << (signal - 1)) == 0);
+    [SIGTERM, SIGINT, SIGQUIT].into_iter().chain(hangup).collect()
 }
 
 /// How long a command may take to exit after we were told to stop.

@@ -26,8 +26,8 @@ fn undo_works_on_etcd() {
 fn undo_from_the_history(shell: &Shell) {
     shell.put("app/a=1 app/b=2 app/old=3 apple=4");
     shell.expect("undo app/", 1, &["found no deletion under app/"]);
-    shell.ok("del app/old");
     shell.fill("app/many/", 1200);
+    shell.ok("del app/old");
     shell.ok("del app/ --prefix");
     shell.ok("del apple");
     shell.put("app/b=newer app/c=new");
@@ -271,4 +271,54 @@ fn a_user_can_undo_within_their_own_prefix() {
         &["1 to create"],
     );
     shell.expect("undo app/ --yes --user=app:secret", 0, &["1 created"]);
+}
+
+#[test]
+fn the_advice_for_keys_that_were_deleted_one_by_one_restores_them_all() {
+    let (shell, _server, _member) = alone("undo-script", &[]);
+    shell.put("app/old=x");
+    shell.ok("del app/old");
+    shell.put("app/a=1 app/b=2 app/c=3");
+    for key in ["a", "b", "c"] {
+        shell.ok(&format!("del app/{key}"));
+    }
+    let preview = shell.ok("undo app/ --dry-run");
+    let (_, flags) = preview
+        .trim_end_matches(['.', '\n'])
+        .split_once("everything, add ")
+        .expect("advice");
+    shell.ok(&format!("undo app/ --yes {flags}"));
+    assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2 app/c=3");
+}
+
+#[test]
+fn a_kubernetes_object_comes_back_without_its_deletion_timestamp() {
+    let (shell, _server, _member) = alone("undo-finalizer", &[]);
+    let claim = r#"/registry/persistentvolumeclaims/shop/data={"metadata":{"name":"data"}}"#;
+    shell.put(claim);
+    shell.put(&claim.replace("name", "deletionTimestamp"));
+    shell.ok("del /registry/ --prefix");
+    shell.ok("undo /registry/ --yes");
+    assert_eq!(shell.pairs("/"), claim);
+}
+
+#[test]
+fn backups_of_a_history_that_a_restore_has_abandoned_are_refused() {
+    let (harness, member) = (Harness::find(), Member::new("undo-timeline"));
+    let (shell, server) = (Shell::new(&harness, &member), member.start(&harness, OURS, &[]));
+    let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
+    shell.put("app/a=abandoned app/b=abandoned");
+    shell.ok(&format!("backup now {target}"));
+    // An empty start with the same settings has the same cluster ID, as has a restore with the old token.
+    server.stop(Stop::Term);
+    std::fs::remove_dir_all(member.data()).expect("a data directory");
+    let _server = member.start(&harness, OURS, &[]);
+    shell.put("app/a=real app/b=real");
+    shell.ok("del app/a");
+    shell.ok(&format!("compaction {}", shell.put("other=1 other=2")));
+    shell.expect(
+        &format!("undo app/ --yes {target}"),
+        1,
+        &["don't match the cluster's data"],
+    );
 }

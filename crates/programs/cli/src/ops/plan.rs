@@ -72,6 +72,8 @@ pub(super) struct Plan {
     pub(super) warnings: Vec<String>,
     /// Advice that follows the preview.
     pub(super) notes: Vec<String>,
+    /// What the user has to change to repeat the command, as the end of a sentence.
+    pub(super) to_repeat: String,
     /// Set if others are expected to create some of the keys while we work, so that this is no reason to fail.
     pub(super) expects_conflicts: bool,
     steps: Vec<Step>,
@@ -149,7 +151,7 @@ impl Plan {
             say!("{}", self.json());
         }
         result.map_err(|failure| match failure.tip.is_empty() {
-            true => failure.with_tip("it is safe to run the command again, which continues where it stopped"),
+            true => failure.with_tip(format!("to continue, run the command again{}", self.to_repeat)),
             false => failure,
         })?;
         match self.having(Outcome::Skipped(CHANGED)).count() {
@@ -157,7 +159,10 @@ impl Plan {
                 "left {} alone that changed after the preview",
                 count(changed, "key")
             ))
-            .with_tip("run the command again to see the new values")),
+            .with_tip(format!(
+                "to see the new values, run the command again{}",
+                self.to_repeat
+            ))),
             _ => Ok(()),
         }
     }

@@ -40,6 +40,8 @@ pub(super) struct Deletion {
     pub(super) before: i64,
     /// The keys, each with its lease.
     pub(super) keys: Vec<(Bytes, i64)>,
+    /// The last revision that wrote one of the keys, or 0 if we don't know it.
+    pub(super) written: i64,
     /// When the keys were gone, in Unix seconds, according to the backups.
     time: Option<i64>,
 }
@@ -57,6 +59,8 @@ pub(super) struct History<'a> {
     pub(super) context: &'a Context,
     runtime: &'a Runtime,
     cluster_id: u64,
+    /// What all the keys that we read begin with.
+    prefix: Vec<u8>,
     backups: Option<Backups<'a>>,
     /// The state that was last loaded from the backups, which often has nearby revisions too.
     snapshot: Option<Snapshot>,
@@ -83,6 +87,7 @@ impl<'a> History<'a> {
             context,
             runtime,
             cluster_id: response.header.unwrap_or_default().cluster_id,
+            prefix: prefix.to_vec(),
             backups: None,
             snapshot: None,
             leases: BTreeMap::from([(0, true)]),
@@ -99,7 +104,7 @@ impl<'a> History<'a> {
     }
 
     /// Whether the user wants the past of another cluster, to which this cluster's revisions don't apply.
-    fn is_foreign(&self) -> bool {
+    pub(super) fn is_foreign(&self) -> bool {
         self.context.parsed.given(CLUSTER_ID.name)
     }
 
@@ -180,12 +185,13 @@ impl<'a> History<'a> {
         }
         let snapshot = match self.snapshot.take().filter(has_revision) {
             Some(snapshot) => snapshot,
-            None => (self.backups().and_then(|backups| backups.state_with(revision))).map_err(|failure| {
-                failure.wrapped(
-                    &format!("revision {revision} is not in the cluster's history or its backups: "),
-                    "",
-                )
-            })?,
+            None => {
+                let snapshot = self.backups().and_then(|backups| backups.state_with(revision));
+                let preface = format!("revision {revision} is not in the cluster's history or its backups: ");
+                let snapshot = snapshot.map_err(|failure| failure.wrapped(&preface, ""))?;
+                self.check_timeline(&snapshot)?;
+                snapshot
+            }
         };
         let (snapshot, range) = (
             self.snapshot.insert(snapshot),
@@ -193,6 +199,48 @@ impl<'a> History<'a> {
         );
         let pairs = snapshot.range_where(range, revision, filter.unwrap_or(&|_| true));
         pairs.map_err(failed)?.iter().map(|pair| decode(pair)).collect()
+    }
+
+    /// Fails if a state from the backups can't be part of this cluster's past. A cluster that was restored with its old
+    /// token keeps its ID and uses revisions a second time, so its target may hold a history that was abandoned.
+    fn check_timeline(&self, snapshot: &Snapshot) -> Result<(), Failure> {
+        if self.is_foreign() {
+            return Ok(());
+        }
+        let (content, range) = (&snapshot.content, keys::under(&self.prefix, 0));
+        // These keys haven't changed since the state's revision, so it must have them exactly as they are now.
+        let unchanged = pb::RangeRequest {
+            max_mod_revision: content.revision.0,
+            limit: 100,
+            ..range.clone()
+        };
+        let (live, status) = self.ask(async |client| {
+            let live = keys::range(self.context, client, &unchanged).await?;
+            Ok((
+                live,
+                self.context
+                    .call(client, "Maintenance/Status", &pb::StatusRequest {})
+                    .await,
+            ))
+        })?;
+        let index = status
+            .and_then(|status| decode::<pb::StatusResponse>(&status))
+            .map(|status| status.raft_index);
+        let is_live = |key: &[u8]| live.kvs.iter().any(|kv| kv.key == key);
+        let saved = snapshot
+            .range_where((&range.key, &range.range_end), content.revision, &is_live)
+            .map_err(failed)?;
+        let saved: Vec<KeyValue> = saved.iter().map(|pair| decode(pair)).collect::<Result<_, _>>()?;
+        let is_ahead = content.revision.0 > live.header.unwrap_or_default().revision
+            || index.is_ok_and(|index| content.index.0 > index);
+        if is_ahead || saved != live.kvs {
+            let text = "the backups don't match the cluster's data, probably because it was restored from a snapshot since";
+            return Err(failed(text).with_tip(format!(
+                "to use them anyway, add --cluster-id={:016x}, and check the values in the preview",
+                self.cluster_id
+            )));
+        }
+        Ok(())
     }
 
     /// The revision at a time. A Mainstay member remembers when it applied each revision since it started.
@@ -210,6 +258,7 @@ impl<'a> History<'a> {
             _ => failure,
         })?;
         note!("The backups have the state of {}.", restored.point());
+        self.check_timeline(&restored.snapshot)?;
         Ok(self.snapshot.insert(restored.snapshot).content.revision.0)
     }
 
@@ -354,6 +403,7 @@ impl<'a> History<'a> {
         Ok((!keys.is_empty()).then_some(Deletion {
             before,
             keys,
+            written: 0,
             time: None,
         }))
     }
@@ -364,13 +414,12 @@ impl<'a> History<'a> {
         let damage = self.backups()?.with_restorer(|restorer| {
             restorer.find((&range.key, &range.range_end), since, &mut |time, change| {
                 if let (ChangeKind::Delete, Some(before)) = (change.kind, change.readable_at) {
-                    record(
-                        &mut deletions,
-                        before.0,
-                        change.key.into(),
-                        change.lease.0,
-                        Some(time),
-                    );
+                    let last = KeyValue {
+                        key: change.key.into(),
+                        lease: change.lease.0,
+                        ..Default::default()
+                    };
+                    record(&mut deletions, before.0, &last, Some(time));
                 }
             })
         })?;
@@ -379,15 +428,22 @@ impl<'a> History<'a> {
     }
 }
 
-fn record(deletions: &mut Vec<Deletion>, before: i64, key: Bytes, lease: i64, time: Option<i64>) {
-    match deletions.last_mut().filter(|last| last.before == before) {
-        Some(last) => last.keys.push((key, lease)),
-        None => deletions.push(Deletion {
+/// Adds a key that existed as `last` at the revision `before`, and was then deleted.
+fn record(deletions: &mut Vec<Deletion>, before: i64, last: &KeyValue, time: Option<i64>) {
+    let mut deletion = deletions
+        .pop_if(|deletion| deletion.before == before)
+        .unwrap_or(Deletion {
             before,
-            keys: vec![(key, lease)],
+            keys: Vec::new(),
+            written: 0,
             time,
-        }),
-    }
+        });
+    // Copy the key, so that it doesn't keep the response with all its values in memory.
+    deletion
+        .keys
+        .push((Bytes::copy_from_slice(&last.key), last.lease));
+    deletion.written = deletion.written.max(last.mod_revision);
+    deletions.push(deletion);
 }
 
 /// Watches the last `window` revisions of a range for deletions. Also returns whether that was all the history there is.
@@ -460,21 +516,16 @@ async fn replay(
             }
             progress.add(response.events.len() as u64);
             for event in response.events {
-                let (kv, lease) = (
-                    event.kv.unwrap_or_default(),
-                    event.prev_kv.unwrap_or_default().lease,
-                );
+                let kv = event.kv.unwrap_or_default();
                 if kv.mod_revision > newest {
                     return Ok((deletions, is_all));
-                } else {
-                    record(
-                        &mut deletions,
-                        kv.mod_revision - 1,
-                        Bytes::copy_from_slice(&kv.key),
-                        lease,
-                        None,
-                    );
                 }
+                record(
+                    &mut deletions,
+                    kv.mod_revision - 1,
+                    event.prev_kv.as_ref().unwrap_or(&kv),
+                    None,
+                );
             }
         }
     }

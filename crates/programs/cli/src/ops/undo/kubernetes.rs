@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use api::mvccpb::KeyValue;
+use bytes::Bytes;
 use serde_json::Value;
 
 use super::history::History;
@@ -17,6 +18,8 @@ use crate::ops::backup::failed;
 use crate::ops::keys;
 use crate::ops::plan::Plan;
 use crate::terminal::{ago, count};
+
+const TERMINATING: &str = "it was already being deleted";
 
 const SERVICES: &str = "services/specs";
 const CLAIMS: &str = "persistentvolumeclaims";
@@ -58,12 +61,35 @@ fn split(path: &[u8]) -> Option<(&str, &str, &str)> {
     (segments.len() == 1 + usize::from(has_two)).then_some((resource, namespace, name))
 }
 
-/// Whether this is the key of a Namespace object.
-pub(super) fn is_namespace(key: &[u8]) -> bool {
-    let mut paths = console_values::KUBERNETES_ROOTS
-        .iter()
-        .filter_map(|root| key.strip_prefix(root.as_bytes()));
-    paths.any(|path| path.starts_with(b"namespaces/"))
+/// Prepares the Kubernetes objects among the `past` keys of a prefix. An object with finalizers is marked as terminating
+/// before it is deleted, and would be deleted again in that form, so we take its last version without the mark.
+pub(super) fn revive(
+    history: &mut History<'_>,
+    plan: &mut Plan,
+    past: &mut Vec<KeyValue>,
+    present: &BTreeMap<Bytes, KeyValue>,
+) {
+    let mut has_namespace = false;
+    past.retain_mut(|kv| {
+        let mut roots = console_values::KUBERNETES_ROOTS.iter();
+        let path = roots.find_map(|root| kv.key.strip_prefix(root.as_bytes()));
+        let Some(path) = path.filter(|_| !present.contains_key(&kv.key)) else {
+            return true;
+        };
+        has_namespace |= path.starts_with(b"namespaces/");
+        if is_terminating(&decode(kv)) {
+            let Ok((earlier, _)) = before_termination(history, &kv.key, kv.mod_revision - 1) else {
+                plan.skipped.push((kv.key.clone(), TERMINATING));
+                return false;
+            };
+            *kv = earlier;
+        }
+        true
+    });
+    if has_namespace {
+        plan.warnings
+            .push("To get a namespace back along with its objects, use --namespace=NAME instead.".to_owned());
+    }
 }
 
 fn decode(kv: &KeyValue) -> Value {
@@ -206,11 +232,17 @@ pub(super) fn plan(
     }
     let mut plan = Plan::default();
     plan.expects_conflicts = true;
-    let is_chosen = revision.is_some();
     let (mut namespace, revision) = match revision {
         Some(revision) => {
             plan.heading = format!("Restoring the namespace {name}");
-            before_termination(history, &key, revision)?
+            let found = before_termination(history, &key, revision)?;
+            let is_encrypted = decode(&found.0).is_null();
+            let earlier =
+                is_encrypted.then(|| before_encrypted_termination(history, &root, name, found.clone()));
+            earlier
+                .and_then(Result::ok)
+                .filter(|earlier| earlier.1 < revision)
+                .unwrap_or(found)
         }
         None => {
             let deletion = history.last_deletion_of(&key).map_err(|failure| match current {
@@ -233,7 +265,7 @@ pub(super) fn plan(
             .is_some_and(|(_, namespace, _)| namespace == name)
     };
     let past = history.read(keys::under(root.as_bytes(), revision), Some(&is_inside))?;
-    if !is_chosen && decode(&namespace).is_null() {
+    if decode(&namespace).is_null() {
         namespace = surely_active(history, namespace, &past, &mut plan);
     }
     let source = if history.has_read_backups() {
@@ -360,7 +392,7 @@ fn select(objects: Vec<Object>, plan: &mut Plan) -> Vec<Object> {
             let resource = object.resource.rsplit('/').next().unwrap_or_default();
             *left_out.entry(resource.to_owned()).or_default() += 1;
         } else if is_terminating(&object.fields) {
-            plan.skipped.push((object.kv.key, "it was already being deleted"));
+            plan.skipped.push((object.kv.key, TERMINATING));
         } else {
             selected.push(object);
         }

@@ -72,6 +72,13 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         true => kubernetes::plan(&mut history, prefix, parsed.text("namespace"), revision)?,
         false => of_prefix(&mut history, prefix.as_bytes(), revision)?,
     };
+    // These two flags would mean a later state the next time.
+    if let Some(flag) = [moment::AT.name, moment::BEFORE_CHANGE.name]
+        .into_iter()
+        .find(|flag| parsed.given(flag))
+    {
+        plan.to_repeat = format!(" with --revision={} in place of --{flag}", plan.facts["revision"]);
+    }
     let source = if history.has_read_backups() {
         "backups"
     } else {
@@ -87,6 +94,7 @@ fn resolve(history: &mut History<'_>, moment: Moment) -> Result<i64, Failure> {
         Moment::Revision(revision) => Ok(revision.0),
         Moment::Before(revision) => Ok(revision.0 - 1),
         Moment::Time(_) | Moment::Latest => history.revision_at(&moment),
+        Moment::BeforeChange(_) if history.is_foreign() => history.revision_at(&moment),
         Moment::BeforeChange(key) => match history.present(keys::only(&key, 0))?.pop() {
             Some(kv) => Ok(kv.mod_revision - 1),
             None => Ok(history.last_deletion_of(&key)?.before),
@@ -111,20 +119,20 @@ fn of_prefix(history: &mut History<'_>, prefix: &[u8], revision: Option<i64>) ->
         None => {
             earlier = history.deletions(&keys::under(prefix, 0))?;
             let last = earlier
-                .pop()
+                .last()
                 .ok_or_else(|| no_deletion(history, prefix, &place))?;
             plan.heading = format!(
                 "The last deletion {place} removed {}{}. Restoring the state before it, at revision {}",
                 count(last.keys.len(), "key"),
                 history
-                    .time_of(&last)
+                    .time_of(last)
                     .map_or(String::new(), |time| format!(" {}", ago(time))),
                 last.before
             );
             last.before
         }
     };
-    let past = history.read(keys::under(prefix, revision), None)?;
+    let mut past = history.read(keys::under(prefix, revision), None)?;
     if past.is_empty() {
         return Err(
             failed(format!("there were no keys {place} at revision {revision}"))
@@ -139,14 +147,7 @@ fn of_prefix(history: &mut History<'_>, prefix: &[u8], revision: Option<i64>) ->
     let present = by_key(history.present(keys::under(prefix, 0))?);
     let known: BTreeSet<&Bytes> = past.iter().map(|kv| &kv.key).chain(present.keys()).collect();
     plan.notes.extend(advise_on_earlier(&earlier, &known));
-    if past
-        .iter()
-        .any(|kv| kubernetes::is_namespace(&kv.key) && !present.contains_key(&kv.key))
-    {
-        let text =
-            "Kubernetes deletes a namespace again if it is restored this way. Use --namespace=NAME instead.";
-        plan.warnings.push(text.to_owned());
-    }
+    kubernetes::revive(history, &mut plan, &mut past, &present);
     add_steps(history, &mut plan, past, present, overwrites)?;
     plan.facts.insert("revision".into(), revision.into());
     Ok(plan)
@@ -186,22 +187,29 @@ fn add_steps(
     Ok(())
 }
 
-/// Points out keys that were deleted before the last deletion, as happens when a script deletes keys one by one.
+/// Points out keys that were deleted before the last of `deletions`, as happens when a script deletes keys one by one.
 /// `known` are the keys that exist, or that the plan covers.
-fn advise_on_earlier(earlier: &[Deletion], known: &BTreeSet<&Bytes>) -> Option<String> {
-    let (mut missing, mut before) = (BTreeSet::new(), None);
-    for deletion in earlier.iter().rev() {
-        for (key, _) in (deletion.keys.iter()).filter(|(key, lease)| *lease == 0 && !known.contains(key)) {
-            missing.insert(key);
-            before = Some(deletion.before);
+fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Option<String> {
+    let (mut missing, mut before, mut written) = (BTreeSet::new(), 0, 0);
+    for deletion in deletions.iter().rev() {
+        // Going further back would lose the last values of the keys that were deleted later.
+        if deletion.before < written {
+            break;
         }
+        let keys = deletion
+            .keys
+            .iter()
+            .filter(|(key, lease)| *lease == 0 && !known.contains(key));
+        for (key, _) in keys {
+            missing.insert(key);
+            before = deletion.before;
+        }
+        written = written.max(deletion.written);
     }
     Some(format!(
-        "This leaves out {} deleted earlier, such as {}. To go further back, add --deleted-only and a time such as \
-         --at=\"10m ago\", or --revision={} for the state before all of those deletions.",
+        "This leaves out {} deleted earlier, such as {}. To restore everything, add --revision={before} --deleted-only.",
         count(missing.len(), "key"),
         shown(missing.first()?),
-        before?
     ))
 }
 
@@ -218,6 +226,7 @@ fn no_deletion(history: &History<'_>, prefix: &[u8], place: &str) -> Failure {
             shown(&kv.key),
             kv.mod_revision
         ),
+        None if history.limits().contains("no backups") => "if you have a backup from before the deletion, give its location with --backup-target".to_owned(),
         None => "check the spelling of the prefix, including a leading slash. 'mainstay undo \"\"' finds the last deletion anywhere".to_owned(),
     })
 }

@@ -12,6 +12,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 use types::MemberId;
 
+use crate::Failure;
+
 /// The kind of value that a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -271,35 +273,41 @@ impl Tool {
         let mut args: Vec<String> = flags.remove_many(ARGS).into_iter().flatten().collect();
         let separator = behind.map(|_| args.len());
         args.extend(behind.into_iter().flatten().cloned());
-        let parsed = Parsed {
+        Ok(Parsed {
             command: *command,
             args,
             separator,
             flags,
             replaced: BTreeMap::new(),
-        };
-        self.check_values(&parsed)?;
-        Ok(parsed)
+        })
     }
 
     /// Whether the first word of `args` that is neither a flag nor a flag's value names one of the commands.
     pub(crate) fn has_command(&self, args: &[String]) -> bool {
         let (words, _) = self.split(args);
-        (self.commands.iter()).any(|command| command.path.first() == words.first())
+        // The server accepts long flags with a single dash too, as in `-name status`, and we would misread those.
+        let is_server_flag = |arg: &String| match arg.strip_prefix('-') {
+            Some(name) if name.starts_with('w') => name.contains('-'),
+            name => name.is_some_and(|name| name.len() > 1 && !name.starts_with('-')),
+        };
+        let mut before = args.iter().take_while(|arg| words.first() != Some(&arg.as_str()));
+        !before.any(is_server_flag)
+            && (self.commands.iter()).any(|command| command.path.first() == words.first())
     }
 
     fn form(&self, flag: &str) -> Option<&ValueForm> {
         self.values.iter().find(|form| form.flags.contains(&flag))
     }
 
-    fn check_values(&self, parsed: &Parsed) -> Result<(), clap::Error> {
+    /// Rejects a bad value of a text flag before the command runs, with an example of a good one.
+    pub(crate) fn check_values(&self, parsed: &Parsed) -> Result<(), Failure> {
         let flags = self.globals.iter().chain(parsed.command.flags);
         for Flag { name, .. } in flags.filter(|flag| flag.kind == Kind::Text && parsed.given(flag.name)) {
             let value = parsed.text(name);
             if let Some(problem) = self.form(name).and_then(|form| (form.check)(value)) {
-                let tip = self.example(name).unwrap_or_default();
-                let text = format!("invalid value '{value}' for '--{name}': {problem}\n\n  tip: {tip}");
-                return Err(clap::Error::raw(ErrorKind::ValueValidation, text));
+                let text = format!("invalid value {value:?} for --{name}: {problem}");
+                let text = config::without_credentials(&text);
+                return Err(Failure::bad_args(text).with_tip(self.example(name).unwrap_or_default()));
             }
         }
         Ok(())

@@ -80,7 +80,7 @@ fn serve(members: u16, has_journal: bool) -> io::Result<()> {
     }
     let program = std::env::args().next().unwrap_or_default();
     let text = format!(
-        "Mainstay {}: a cluster of {members} member{}\n\n  clients  {}\n  console  {}/console/\n  logs     {}/*.log\n  try      {program} ctl member list\n\n\
+        "Mainstay {}: a cluster of {members} member{}\n\n  clients  {}\n  console  {}/console/\n  logs     {}/*.log\n  try      {program} status\n\n\
          {}Ctrl-C ends the cluster and deletes its data.\n",
         env!("CARGO_PKG_VERSION"),
         if members == 1 { "" } else { "s" },

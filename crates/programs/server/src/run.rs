@@ -118,7 +118,7 @@ fn greeting(program: &str, config: &Config, line: ReleaseLine) -> String {
          \x20 clients  {clients}{reach}\n\
          {console}\
          \x20 data     {data}\n\
-         \x20 try      {program} ctl {endpoints}put greeting hello\n\n\
+         \x20 try      {program} {endpoints}put greeting hello\n\n\
          Ctrl-C stops the server. Warnings appear here, and --log-format=console shows the whole log.\n"
     )
 }
@@ -438,7 +438,7 @@ mod tests {
             "{usual}"
         );
         assert!(usual.contains("default.etcd\n"), "{usual}");
-        assert!(usual.contains("./mainstay ctl put greeting hello\n"), "{usual}");
+        assert!(usual.contains("./mainstay put greeting hello\n"), "{usual}");
         let open = greeting(&[
             "--listen-client-urls=http://0.0.0.0:1",
             "--advertise-client-urls=http://a:1",

@@ -311,6 +311,12 @@ fn a_flag_beats_a_chosen_context_which_beats_the_environment_which_beats_the_cur
         .output();
     assert_eq!(hidden.expect("it runs").stdout, b"name\ntwo\n");
     assert_eq!(json(&bare.ok("context list -w json"))["current"], "two");
+    let nested = format!("lock job --context=two -- {} get name", one.program.display());
+    assert_eq!(one.ok(&nested), "name\ntwo\n");
+    // The current context's user, for whom the command would ask for a password, isn't used for another endpoint.
+    bare.ok("context set two --user=root");
+    assert!(bare.attempt("get name").1.starts_with("Password: "));
+    assert_eq!(name(&bare, &format!("--endpoints={}", one.endpoints)), "name=one");
 
     let etcdctl = Shell {
         program: one.dir.join("etcdctl"),
@@ -429,17 +435,18 @@ fn mistakes_get_a_suggestion_or_an_example() {
         ("put a b --ttl=soon", 1, "write --ttl=30s"),
         ("put a b --ttl=0", 128, "write --ttl=30s"),
         ("put a b --ttl=5 --lease=7", 128, "can't be combined"),
-        ("put a b --lease=10m", 1, "write --lease=694d"),
+        ("put a b --lease=10m", 128, "write --lease=694d"),
         ("get a --rev=x", 1, "write --rev=42"),
         ("get a --limit", 1, "write --limit=100"),
-        ("get a --order=up", 1, "write --order=DESCEND"),
-        ("get a -w xml", 1, "write --write-out=json"),
+        ("get a --order=up", 128, "write --order=DESCEND"),
+        ("get a -w xml", 128, "write --write-out=json"),
         ("get a --command-timeout=5", 1, "write --command-timeout=30s"),
-        ("undo a --at=yesterday", 1, "write --at=\"10m ago\""),
-        ("export a --format=xml", 1, "write --format=yaml"),
+        ("undo a --at=yesterday", 128, "write --at=\"10m ago\""),
+        ("export a --format=xml", 128, "write --format=yaml"),
         ("tree --depth=-1", 128, "write --depth=2"),
         ("undo", 128, "mainstay undo app/"),
         ("undo --help", 0, "--at <TIME>"),
+        ("-name status --version", 0, "Mainstay Version"),
         ("--help", 0, "Work with keys:"),
     ] {
         shell.expect(line, code, &[expected]);
@@ -534,7 +541,7 @@ fn an_export_can_be_imported_again_and_a_malformed_file_changes_nothing() {
     );
 }
 
-/// A `mainstay lock` or `elect` whose command is a shell with a child of its own.
+/// A `mainstay lock` or `elect` whose command is a shell that has started another process, which has left its parent.
 struct Holder {
     supervisor: Child,
     token: i64,
@@ -546,7 +553,9 @@ struct Holder {
 impl Holder {
     /// Starts `mainstay LINE -- COMMAND` without waiting. The command first runs `prelude`.
     fn start(shell: &Shell, line: &str, prelude: &str) -> Child {
-        let script = format!("{prelude} sleep 600 & echo $MAINSTAY_FENCING_TOKEN $ETCD_LOCK_KEY $$ $!; wait");
+        let script = format!(
+            "{prelude} (sleep 600 & echo $MAINSTAY_FENCING_TOKEN $ETCD_LOCK_KEY $$ $!); while :; do sleep 1; done"
+        );
         let mut command = shell.command(&format!("{line} -- sh -c"));
         command
             .arg(script)
@@ -623,6 +632,10 @@ fn a_supervisor_passes_on_signals_and_exit_codes_and_is_never_outlived() {
     let holder = Holder::once_running(Holder::start(&shell, "lock job --ttl=1h", "trap 'exit 9' TERM;"));
     signal(&holder.supervisor, "TERM");
     holder.ends_with(9);
+    // With Ctrl-C, the command can die before the supervisor notices the signal.
+    let holder = Holder::once_running(Holder::start(&shell, "lock job --ttl=1h", ""));
+    conformance::run(Path::new("sh"), &["-c", &format!("kill {}", holder.processes[0])]);
+    holder.ends_with(143);
     assert_eq!(shell.pairs("job"), "");
 
     let mut holder = Holder::once_running(Holder::start(&shell, "lock job", ""));

@@ -244,6 +244,9 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
     let is_own = program.starts_with(OWN_NAME);
     let tool = if is_own { &*own::OWN_TOOL } else { &TOOL };
     let mut parsed = tool.parse(program, args)?;
+    if program == OWN_NAME {
+        tool.check_values(&parsed)?;
+    }
     if let ["context", command] = parsed.command.path {
         return contexts::run(&parsed, command);
     }

@@ -110,6 +110,12 @@ pub(crate) fn apply(parsed: &mut Parsed) -> Result<Option<String>, Failure> {
     let has_variable = |flag| parsed.given(flag) && !parsed.is_on_command_line(flag);
     // These commands are about the member on this machine, whichever cluster the user has been working with.
     let is_local = matches!(parsed.command.path, ["recover"] | ["migrate", _]) || parsed.is("preflight");
+    if has_variable(CONTEXT.name) && has_variable("endpoints") {
+        return Err(
+            Failure::bad_args("both ETCDCTL_CONTEXT and ETCDCTL_ENDPOINTS are set")
+                .with_tip("unset one of them, or choose the cluster with --context or --endpoints"),
+        );
+    }
     if !is_chosen && (is_local || has_variable("endpoints") || parsed.given("discovery-srv")) {
         return Ok(None);
     }
@@ -119,8 +125,17 @@ pub(crate) fn apply(parsed: &mut Parsed) -> Result<Option<String>, Failure> {
         return Ok(None);
     };
     let settings = saved.get(&name)?;
+    // `--endpoints` may lead to another cluster, which must not receive the current context's password. Certificates are
+    // safe to use there, and spare the user some typing if it is just another member.
+    let known: Vec<&str> = settings
+        .get("endpoints")
+        .into_iter()
+        .flat_map(|list| list.split(','))
+        .collect();
+    let is_elsewhere =
+        parsed.given("endpoints") && !parsed.list("endpoints").iter().all(|url| known.contains(&&**url));
     for flag in SETTINGS.into_iter().chain(["discovery-srv", "auth-jwt-token"]) {
-        if is_chosen || !parsed.given(flag) {
+        if is_chosen || !parsed.given(flag) && (!is_elsewhere || FILES.contains(&flag)) {
             parsed.replace(flag, settings.get(flag).cloned());
         }
     }

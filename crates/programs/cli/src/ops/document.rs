@@ -62,7 +62,14 @@ impl Document {
             Some('{') => serde_json::from_str(text),
             Some(_) => serde_json::from_value(parse_yaml(text)?),
         };
-        let Fields { prefix, keys } = fields.map_err(|error| error.to_string())?;
+        let Fields { prefix, keys } = fields.map_err(|error| {
+            // serde quotes a value of the wrong type, which may be a secret.
+            let text = error.to_string();
+            let expected = text
+                .rsplit_once(", expected ")
+                .filter(|_| text.starts_with("invalid type"));
+            expected.map_or(text.clone(), |(_, what)| format!("expected {what}"))
+        })?;
         let pairs = keys.into_iter().zip(1..).map(|(item, number)| {
             let pair = || {
                 let key = either("key", item.key, item.key_base64)?;
@@ -298,10 +305,13 @@ mod tests {
             ("prefix: b\nkeys: [{key: a, value: x}]", "doesn't begin with"),
             ("prefix: &p a\nkeys: *p", "aliases"),
             ("keys: []\n---\nkeys: []", "one YAML document"),
-            ("just some words", "as 'mainstay export' writes it"),
+            ("PASSWORD=hunter2", "as 'mainstay export' writes it"),
         ] {
             let error = Document::parse(file.as_bytes()).unwrap_err();
-            assert!(error.contains(expected), "{file}: {error}");
+            assert!(
+                error.contains(expected) && !error.contains("hunter2"),
+                "{file}: {error}"
+            );
         }
     }
 }

@@ -56,7 +56,8 @@ pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
     let write = match context.parsed.text("format") {
         "yaml" => Document::write_yaml,
         "" if file.ends_with(".yaml") || file.ends_with(".yml") => Document::write_yaml,
-        _ => Document::write_json,
+        "" | "json" => Document::write_json,
+        _ => return Err(Failure::bad_args("--format is json or yaml")),
     };
     let (client, mut pairs, mut leased) = (context.connect().await?, Vec::new(), 0);
     let request = keys::under(prefix.as_bytes(), 0);

@@ -248,8 +248,10 @@ fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
         clusters => clusters?.contains(&cluster_id),
     };
     if !has_backups {
-        return Err(failed(format!("the members' target is {url}, but from here it has none of their backups"))
-            .with_tip("run the command on a member's machine, or give --backup-target"));
+        return Err(failed(format!(
+            "the members' target is {url}, but from here it has none of their backups"
+        ))
+        .with_tip("run the command on a member's machine, or give --backup-target"));
     }
     note!("The target comes from the cluster: {url}");
     Ok((location, Some(cluster_id)))

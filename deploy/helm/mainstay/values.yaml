@@ -24,7 +24,7 @@ journal:
 
 image:
   repository: mainstay
-  # Defaults to the chart's appVersion. To pin a digest, append it: "1.0.0@sha256:...".
+  # Defaults to the chart's appVersion. To pin a digest, append it: "1.1.0@sha256:...".
   tag: ""
   pullPolicy: IfNotPresent
   # Names of Secrets with registry credentials.

@@ -2,7 +2,7 @@
 //!
 //! The editor gets a [`Draft`]: the stored text, with a numbered placeholder such as `‹masked 1›` in place of each
 //! masked field. When the user saves, `edit` puts the stored bytes back. Both steps work on the text rather
-//! than on the parsed tree, so formatting, comments and long numbers are preserved.
+//! than on the parsed tree, so formatting and long numbers are preserved.
 
 use std::ops::Range;
 
@@ -10,7 +10,6 @@ use serde::de::IgnoredAny;
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::scanner::{Marker, TScalarStyle};
 
-use crate::mask::Rules;
 use crate::node::Node;
 
 /// How every placeholder begins.
@@ -42,7 +41,7 @@ pub(crate) enum Syntax {
 
 impl Draft {
     /// Makes the draft of `source`, whose masked form is `tree`. Returns `None` unless every secret can be cut out.
-    pub(crate) fn new(syntax: Syntax, source: &str, tree: &Node, rules: Rules<'_>) -> Option<Draft> {
+    pub(crate) fn new(syntax: Syntax, source: &str, tree: &Node) -> Option<Draft> {
         if source.len() > BYTES_MAX
             || source.contains(MARK)
             || tree.masked_count() > SECRETS_MAX
@@ -73,14 +72,9 @@ impl Draft {
             });
         }
         text += source.get(end..)?;
-        // The masked view leaves out YAML comments, but the draft has them. A comment may hold a secret of its own, and
-        // one next to a secret may well be its previous value.
-        let is_risky = |line: &str| {
-            line.split_once('#').is_some_and(|(before, comment)| {
-                before.contains(MARK) || rules.suspects(comment.trim_start().as_bytes())
-            })
-        };
-        (syntax == Syntax::Json || !text.lines().any(is_risky)).then_some(Draft { text, secrets })
+        // The masked view leaves out YAML comments, but the draft would have them, and one may well hold an old secret.
+        let has_comment = text.split_whitespace().any(|word| word.starts_with('#'));
+        (syntax == Syntax::Json || !has_comment).then_some(Draft { text, secrets })
     }
 }
 

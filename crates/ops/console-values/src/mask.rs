@@ -423,11 +423,10 @@ fn is_switch(node: &Node) -> bool {
 
 /// Whether any part of a node could be a secret.
 fn has_content(node: &Node) -> bool {
-    let may_be_secret = |node: &Node| match node {
-        Node::Text(text) => !text.is_empty() && !is_boolean(text),
-        other => matches!(other, Node::Number(_)),
-    };
-    node.count(may_be_secret) > 0
+    // In a map of booleans, the names may be the secrets, as in a set of tokens.
+    let is_filled =
+        |node: &Node| matches!(node, Node::Number(_)) || matches!(node, Node::Text(text) if !text.is_empty());
+    !is_switch(node) && node.count(is_filled) > 0
 }
 
 fn is_reference(node: &Node) -> bool {

@@ -189,6 +189,8 @@ fn secrets_are_masked_by_key_and_by_content() {
         "a: 1\n# password: hunter2\nb: 2\n",
         "token: abc\n# password: hunter2\nb: 2\n",
         "token: abc # was hunter2\nb: 2\n",
+        "# until March: hunter2\ntoken: abc\nb: 2\n",
+        r#"{"api_tokens":{"hunter2":"true"}}"#,
         "a: 1\ntoken: abc\n  hunter2\n",
         "a: 1\ntoken: 'a''hunter2'\n",
         "a: 1\ncredentials:\n  user: hunter2\n",
@@ -460,7 +462,7 @@ fn an_edit_keeps_the_secrets_and_the_formatting() {
         r#"{"pool":3,"password":"hunter2"}"#,
         "{ \"é\" : [ [], {} ],\n\t\"token\": {\"a\": [\"hunter2\"]}, \"pool\": 3, \"id\": 123456789012345678901234567890 }",
         r#"[{"url":"postgres://u:hunter2@db","pwd":1},{"secret":"\"hunter2\u0021","pool":3}]"#,
-        "# Größe\npool: 3 # enough\né: {ü: a, password: hunter2}\nlist:\n  - token: \"hunter2\"\n  - pwd: 'hunter2'\n",
+        "größe: 1\npool: 3\né: {ü: a, password: hunter2}\nlist:\n  - token: \"hunter2\"\n  - pwd: 'hunter2'\n",
     ] {
         check_masked("/a", stored.as_bytes());
         let shown = value("/a", stored);

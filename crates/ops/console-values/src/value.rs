@@ -323,8 +323,8 @@ impl Value {
             self.source = Some(source);
         } else if let (Some(tree), Ok(source)) = (&self.tree, str::from_utf8(&source)) {
             self.draft = match self.format {
-                Format::Json => Draft::new(Syntax::Json, source, tree, rules),
-                Format::Yaml => Draft::new(Syntax::Yaml, source, tree, rules),
+                Format::Json => Draft::new(Syntax::Json, source, tree),
+                Format::Yaml => Draft::new(Syntax::Yaml, source, tree),
                 _ => None,
             };
         }

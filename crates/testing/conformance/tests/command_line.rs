@@ -629,6 +629,15 @@ fn a_supervisor_passes_on_signals_and_exit_codes_and_is_never_outlived() {
         &["can't run \"no-such-program\""],
     );
     shell.expect("elect job", 128, &["a proposal"]);
+    // A process that the supervisor has inherited from a shell is none of its business.
+    let script = "sleep 600 >&- 2>&- & echo $!; exec $0 lock job -- sh -c 'exit 255'";
+    let mut sh = Command::new("sh");
+    sh.args(["-c", script])
+        .arg(&shell.program)
+        .env("ETCDCTL_ENDPOINTS", &shell.endpoints);
+    let bystander = String::from_utf8(sh.output().expect("it runs").stdout).expect("a process ID");
+    assert!(is_running(bystander.trim()));
+    conformance::run(Path::new("sh"), &["-c", &format!("kill {bystander}")]);
     let holder = Holder::once_running(Holder::start(&shell, "lock job --ttl=1h", "trap 'exit 9' TERM;"));
     signal(&holder.supervisor, "TERM");
     holder.ends_with(9);

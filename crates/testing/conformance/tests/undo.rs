@@ -37,7 +37,7 @@ fn undo_from_the_history(shell: &Shell) {
         &[
             "removed 1202 keys",
             "1186 more",
-            "1 key deleted earlier, such as app/old",
+            "1 key deleted just before, such as app/old",
             "--yes",
         ],
     );
@@ -283,9 +283,14 @@ fn the_advice_for_keys_that_were_deleted_one_by_one_restores_them_all() {
         shell.ok(&format!("del app/{key}"));
     }
     let preview = shell.ok("undo app/ --dry-run");
-    let (_, flags) = preview
-        .trim_end_matches(['.', '\n'])
-        .split_once("everything, add ")
+    assert!(
+        preview.contains("Older deletions removed 1 key, such as app/old"),
+        "{preview}"
+    );
+    let flags = preview
+        .split("back, add ")
+        .nth(1)
+        .and_then(|rest| rest.split('.').next())
         .expect("advice");
     shell.ok(&format!("undo app/ --yes {flags}"));
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2 app/c=3");
@@ -307,13 +312,13 @@ fn backups_of_a_history_that_a_restore_has_abandoned_are_refused() {
     let (harness, member) = (Harness::find(), Member::new("undo-timeline"));
     let (shell, server) = (Shell::new(&harness, &member), member.start(&harness, OURS, &[]));
     let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
-    shell.put("app/a=abandoned app/b=abandoned");
+    shell.put("app/a=abandoned b=abandoned");
     shell.ok(&format!("backup now {target}"));
     // An empty start with the same settings has the same cluster ID, as has a restore with the old token.
     server.stop(Stop::Term);
     std::fs::remove_dir_all(member.data()).expect("a data directory");
     let _server = member.start(&harness, OURS, &[]);
-    shell.put("app/a=real app/b=real");
+    shell.put("app/a=real b=real");
     shell.ok("del app/a");
     shell.ok(&format!("compaction {}", shell.put("other=1 other=2")));
     shell.expect(

@@ -143,6 +143,7 @@ async fn run(
         ),
         _ => Failure::new(EXIT_ERROR, format!("exec: {program:?}: {error}")),
     };
+    let spared = process_tree::children();
     let mut child = Process::new(program)
         .args(args)
         .stdin(Stdio::null())
@@ -159,7 +160,7 @@ async fn run(
     note!(
         "The lease of the lock has ended or cannot be renewed, so the command is stopped. A longer --ttl outlasts longer outages."
     );
-    process_tree::stop(Some(pid), STOP_MAX).await;
+    process_tree::stop(Some(pid), &spared, STOP_MAX).await;
     // If the command runs as another user, our signals had no effect. `kill` then fails too, which tells the user that
     // the command couldn't be stopped.
     child.kill().map_err(failure)?;

@@ -17,18 +17,27 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How long we wait for killed processes to disappear.
 const KILL_MAX: Duration = Duration::from_secs(2);
 
-/// Sends SIGTERM to all descendants of this process, and SIGKILL to those that still run after `grace`. Returns whether
-/// they have all ended, which they may not if they belong to another user.
+/// The children that this process has so far. A shell that runs `exec`, or `> >(tee log)`, leaves us children that have
+/// nothing to do with the command.
+pub(super) fn children() -> HashSet<Pid> {
+    let children = running_processes()
+        .into_iter()
+        .filter(|(_, parent)| *parent == Some(getpid()));
+    children.map(|(pid, _)| pid).collect()
+}
+
+/// Sends SIGTERM to all our descendants except `spared` and theirs, and SIGKILL to those that still run after `grace`.
+/// Returns whether they have all ended, which they may not if they belong to another user.
 ///
 /// `child` is signalled even if `/proc` is unavailable. The caller must not reap it before this returns.
-pub(super) async fn stop(child: Option<Pid>, grace: Duration) -> bool {
+pub(super) async fn stop(child: Option<Pid>, spared: &HashSet<Pid>, grace: Duration) -> bool {
     let mut tree = HashSet::from_iter(child);
     for (signal, patience) in [(Signal::TERM, grace), (Signal::KILL, KILL_MAX)] {
         let deadline = Instant::now() + patience;
-        signal_all(&mut tree, signal);
+        signal_all(&mut tree, spared, signal);
         while !tree.is_empty() && Instant::now() < deadline {
             sleep(POLL_EVERY.min(deadline - Instant::now())).await;
-            refresh(&mut tree);
+            refresh(&mut tree, spared);
         }
     }
     tree.is_empty()
@@ -36,7 +45,7 @@ pub(super) async fn stop(child: Option<Pid>, grace: Duration) -> bool {
 
 /// Sends `signal` to every process in `tree`. The processes are paused first, so that none of them can start a new
 /// child that would miss the signal.
-fn signal_all(tree: &mut HashSet<Pid>, signal: Signal) {
+fn signal_all(tree: &mut HashSet<Pid>, spared: &HashSet<Pid>, signal: Signal) {
     let send = |tree: &HashSet<Pid>, signal| {
         for pid in tree {
             // Ignore errors. They mean that the process has already ended or belongs to another user, and we can do
@@ -48,7 +57,7 @@ fn signal_all(tree: &mut HashSet<Pid>, signal: Signal) {
     // can't pause another user's process, and it might keep forking.
     for _ in 0..32 {
         send(tree, Signal::STOP);
-        if !refresh(tree) {
+        if !refresh(tree, spared) {
             break;
         }
     }
@@ -58,7 +67,7 @@ fn signal_all(tree: &mut HashSet<Pid>, signal: Signal) {
 
 /// Updates `tree` by removing the processes that have ended, and adding our own children and those of the others.
 /// Returns whether any children were added. Does nothing if `/proc` is unavailable.
-fn refresh(tree: &mut HashSet<Pid>) -> bool {
+fn refresh(tree: &mut HashSet<Pid>, spared: &HashSet<Pid>) -> bool {
     let running = running_processes();
     if running.is_empty() {
         return false;
@@ -66,7 +75,8 @@ fn refresh(tree: &mut HashSet<Pid>) -> bool {
     tree.retain(|pid| running.iter().any(|(other, _)| other == pid));
     let known = tree.len();
     for (pid, parent) in running {
-        if parent.is_some_and(|parent| parent == getpid() || tree.contains(&parent)) {
+        if parent.is_some_and(|parent| parent == getpid() && !spared.contains(&pid) || tree.contains(&parent))
+        {
             tree.insert(pid);
         }
     }

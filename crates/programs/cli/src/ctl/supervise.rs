@@ -8,6 +8,8 @@ use std::cell::Cell;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::pin::pin;
 use std::process::{Command as Process, ExitCode, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -18,7 +20,7 @@ use rustix::process::{
 };
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use types::Revision;
 
 use super::connection::Connection;
@@ -169,31 +171,45 @@ async fn run(
         process
             .env("ETCDCTL_CONTEXT", name)
             .env_remove("ETCDCTL_ENDPOINTS");
+    } else if context.parsed.is_on_command_line("endpoints") {
+        process
+            .env("ETCDCTL_ENDPOINTS", context.endpoints.join(","))
+            .env_remove("ETCDCTL_CONTEXT");
     }
+    let is_interrupted = Arc::<AtomicBool>::default();
+    signal_hook::flag::register(SIGINT, is_interrupted.clone())?;
+    let spared = process_tree::children();
     let mut exited = reap(Pid::from_child(&process.spawn()?))?;
     // We keep the lock until the command and its children have shut down.
     let ended = async {
         let status = tokio::select! {
-            status = &mut exited => status,
-            _ = &mut *signal => {
-                process_tree::stop(None, SHUTDOWN_MAX).await;
-                return exited.await;
-            }
+            status = &mut exited => Some(status),
+            _ = signal => None,
         };
-        // Ctrl-C reaches the command as well as us, and the command may be the first to react. Only a command that
-        // ends by itself may leave processes behind, since it may have been meant to start a daemon.
-        let was_signalled = |status: &ExitStatus| status.code().is_none_or(|code| code > 128);
-        if status.as_ref().is_ok_and(was_signalled) || signal.try_recv().is_ok() {
-            process_tree::stop(None, SHUTDOWN_MAX).await;
+        let is_interrupted = is_interrupted.load(Ordering::SeqCst);
+        let status = match status {
+            // Only a command that ends by itself may leave processes behind, since it may be meant to start a daemon.
+            Some(Ok(status)) if !is_interrupted && status.code().is_some_and(|code| code <= 128) => {
+                return Ok(status);
+            }
+            // Ctrl-C at a terminal has reached the command too, and a second signal would cut its clean-up short.
+            None if is_interrupted && std::fs::File::open("/dev/tty").is_ok() => {
+                timeout(SHUTDOWN_MAX, &mut exited).await.ok()
+            }
+            status => status,
+        };
+        process_tree::stop(None, &spared, SHUTDOWN_MAX).await;
+        match status {
+            Some(status) => status,
+            None => exited.await,
         }
-        status
     };
     let (why, grace) = tokio::select! {
         biased;
         loss = loss => loss,
         status = ended => return status.map(Ok).map_err(|_| Failure::new(EXIT_ERROR, "the command's exit code is unknown")),
     };
-    if !process_tree::stop(None, grace).await {
+    if !process_tree::stop(None, &spared, grace).await {
         note!("Warning: the command is still running, probably because it belongs to another user.");
     }
     Ok(Err(why))

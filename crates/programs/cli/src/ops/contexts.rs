@@ -132,8 +132,12 @@ pub(crate) fn apply(parsed: &mut Parsed) -> Result<Option<String>, Failure> {
         .into_iter()
         .flat_map(|list| list.split(','))
         .collect();
-    let is_elsewhere =
-        parsed.given("endpoints") && !parsed.list("endpoints").iter().all(|url| known.contains(&&**url));
+    let is_known = |url: &String| {
+        known
+            .iter()
+            .any(|own| own == url || own.ends_with(&format!("://{url}")))
+    };
+    let is_elsewhere = parsed.given("endpoints") && !parsed.list("endpoints").iter().all(is_known);
     for flag in SETTINGS.into_iter().chain(["discovery-srv", "auth-jwt-token"]) {
         if is_chosen || !parsed.given(flag) && (!is_elsewhere || FILES.contains(&flag)) {
             parsed.replace(flag, settings.get(flag).cloned());

@@ -3,10 +3,10 @@
 //!
 //! Reading backups blocks for long, so each step opens a connection of its own instead of keeping one idle.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::error::{COMPACTED, FUTURE_REV};
+use api::error::{COMPACTED, FUTURE_REV, PERMISSION_DENIED};
 use api::etcdserverpb::watch_create_request::FilterType;
 use api::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use api::mvccpb::KeyValue;
@@ -30,6 +30,8 @@ const FIRST_WINDOW: i64 = 10_000;
 const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// How long a watch may stay silent while the member searches its history.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// How many keys we compare to see whether a backup belongs to the cluster's past.
+const SAMPLE_KEYS: usize = 50;
 
 /// Selects some of the keys in a range.
 pub(super) type Filter<'a> = Option<&'a dyn Fn(&[u8]) -> bool>;
@@ -207,38 +209,65 @@ impl<'a> History<'a> {
         if self.is_foreign() {
             return Ok(());
         }
-        let (content, range) = (&snapshot.content, keys::under(&self.prefix, 0));
-        // These keys haven't changed since the state's revision, so it must have them exactly as they are now.
-        let unchanged = pb::RangeRequest {
-            max_mod_revision: content.revision.0,
-            limit: 100,
-            ..range.clone()
-        };
-        let (live, status) = self.ask(async |client| {
-            let live = keys::range(self.context, client, &unchanged).await?;
+        let (context, content) = (self.context, &snapshot.content);
+        // A key that hasn't changed since the state's revision must be in that state exactly as it is now. The most
+        // recently written of these keys are the likeliest to be from after a restore.
+        let (revision, mut live, status) = self.ask(async |client| {
+            let mut newest = BTreeSet::new();
+            let mut sample = async |prefix| {
+                let names = pb::RangeRequest {
+                    keys_only: true,
+                    ..keys::under(prefix, 0)
+                };
+                keys::scan(context, client, names, |kv| {
+                    if kv.mod_revision <= content.revision.0 {
+                        newest.insert((kv.mod_revision, kv.key));
+                    }
+                    if newest.len() > SAMPLE_KEYS {
+                        newest.pop_first();
+                    }
+                })
+                .await
+            };
+            let revision = match sample(&[]).await {
+                Err(failure) if failure.text == PERMISSION_DENIED.message => sample(&self.prefix).await?,
+                revision => revision?,
+            };
+            let mut live = Vec::new();
+            for (_, key) in newest {
+                live.extend(
+                    keys::range(context, client, &keys::only(&key, revision))
+                        .await?
+                        .kvs,
+                );
+            }
             Ok((
+                revision,
                 live,
-                self.context
+                context
                     .call(client, "Maintenance/Status", &pb::StatusRequest {})
                     .await,
             ))
         })?;
-        let index = status
-            .and_then(|status| decode::<pb::StatusResponse>(&status))
-            .map(|status| status.raft_index);
-        let is_live = |key: &[u8]| live.kvs.iter().any(|kv| kv.key == key);
+        live.sort_by(|one, other| one.key.cmp(&other.key));
+        let is_live = |key: &[u8]| live.iter().any(|kv| kv.key == key);
         let saved = snapshot
-            .range_where((&range.key, &range.range_end), content.revision, &is_live)
+            .range_where((&[0], &[0]), content.revision, &is_live)
             .map_err(failed)?;
         let saved: Vec<KeyValue> = saved.iter().map(|pair| decode(pair)).collect::<Result<_, _>>()?;
-        let is_ahead = content.revision.0 > live.header.unwrap_or_default().revision
-            || index.is_ok_and(|index| content.index.0 > index);
-        if is_ahead || saved != live.kvs {
+        if content.revision.0 > revision || saved != live {
             let text = "the backups don't match the cluster's data, probably because it was restored from a snapshot since";
             return Err(failed(text).with_tip(format!(
                 "to use them anyway, add --cluster-id={:016x}, and check the values in the preview",
                 self.cluster_id
             )));
+        }
+        // A restore also starts the Raft log afresh, but that doesn't tell us on which side of it the backup is.
+        let status = status.and_then(|status| decode::<pb::StatusResponse>(&status));
+        if status.is_ok_and(|status| content.index.0 > status.raft_index) {
+            note!(
+                "Warning: the cluster was restored after this backup was taken, so check the values in the preview."
+            );
         }
         Ok(())
     }

@@ -189,28 +189,30 @@ fn add_steps(
 
 /// Points out keys that were deleted before the last of `deletions`, as happens when a script deletes keys one by one.
 /// `known` are the keys that exist, or that the plan covers.
-fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Option<String> {
-    let (mut missing, mut before, mut written) = (BTreeSet::new(), 0, 0);
+fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Vec<String> {
+    let (mut near, mut far, mut before, mut written) = (BTreeSet::new(), BTreeSet::new(), 0, 0);
     for deletion in deletions.iter().rev() {
-        // Going further back would lose the last values of the keys that were deleted later.
-        if deletion.before < written {
-            break;
-        }
-        let keys = deletion
-            .keys
-            .iter()
-            .filter(|(key, lease)| *lease == 0 && !known.contains(key));
-        for (key, _) in keys {
-            missing.insert(key);
-            before = deletion.before;
+        // An older state lacks the last values of the keys that were deleted later, so one command can't restore both.
+        let is_near = deletion.before >= written;
+        for (key, _) in (deletion.keys.iter()).filter(|(key, lease)| *lease == 0 && !known.contains(key)) {
+            if is_near {
+                near.insert(key);
+                before = deletion.before;
+            } else if !near.contains(key) {
+                far.insert(key);
+            }
         }
         written = written.max(deletion.written);
     }
-    Some(format!(
-        "This leaves out {} deleted earlier, such as {}. To restore everything, add --revision={before} --deleted-only.",
-        count(missing.len(), "key"),
-        shown(missing.first()?),
-    ))
+    let near = near.first().map(|first| {
+        let (total, first) = (count(near.len(), "key"), shown(first));
+        format!("This leaves out {total} deleted just before, such as {first}. To go further back, add --revision={before} --deleted-only.")
+    });
+    let far = far.first().map(|first| {
+        let (total, first) = (count(far.len(), "key"), shown(first));
+        format!("Older deletions removed {total}, such as {first}. To get those back, give their names as the prefix.")
+    });
+    near.into_iter().chain(far).collect()
 }
 
 /// The error for a prefix without a known deletion. The user may be looking for a value that was overwritten.
@@ -221,12 +223,12 @@ fn no_deletion(history: &History<'_>, prefix: &[u8], place: &str) -> Failure {
         .filter(|kv| kv.version > 1)
         .max_by_key(|kv| kv.mod_revision);
     failed(format!("found no deletion {place}{}", history.limits())).with_tip(match newest {
+        _ if history.limits().contains("no backups") => "if you have a backup from before the deletion, give its location with --backup-target. To undo an overwrite, add --before-change=KEY".to_owned(),
         Some(kv) => format!(
             "to undo the last change, which was to {}, add --before={}. You can also give a time, as in --at=\"10m ago\"",
             shown(&kv.key),
             kv.mod_revision
         ),
-        None if history.limits().contains("no backups") => "if you have a backup from before the deletion, give its location with --backup-target".to_owned(),
         None => "check the spelling of the prefix, including a leading slash. 'mainstay undo \"\"' finds the last deletion anywhere".to_owned(),
     })
 }

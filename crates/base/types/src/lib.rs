@@ -21,8 +21,12 @@
 //! [`MemberId`] and [`LeaseId`] do not implement `Display`, because etcd prints them in hexadecimal in some places and
 //! in decimal in others. Write `{id:x}` or `id.0` to choose.
 
+mod lookup;
+
 use std::fmt;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
+
+pub use lookup::Lookup;
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($int:ty): $($format:ident),*) => {

@@ -26,6 +26,7 @@ const DETERMINISTIC: &[&str] = &[
     "crates/net/http2/",
     "crates/net/tls/",
     "crates/ops/auto-cluster/",
+    "crates/ops/fence/",
     "crates/ops/console-values/",
     "crates/ops/usage-stats/",
 ];

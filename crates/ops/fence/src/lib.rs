@@ -1,0 +1,248 @@
+//! Keeps two clusters that stem from the same data from both accepting writes.
+//!
+//! A member is *fenced* while it has reason to believe that its clients belong with another cluster. It then refuses
+//! writes, lease renewals and linearizable reads, but keeps running and leaves its data in place. The evidence comes from
+//! the other members on the `--auto-cluster` list, and from the backup target. [`Position`] tells separate clusters
+//! apart, and [`Fence`] decides which of them continues.
+//!
+//! The crate has no I/O. docs/decisions/fencing.md explains the design.
+
+mod history;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use types::{MemberId, Revision};
+
+pub use history::{Difference, Position};
+
+/// The limit for each collection in a [`Standing`], which peers and the backup target can add to.
+const ENTRIES_MAX: usize = 256;
+
+/// Everything that decides whether a member is fenced. It is stored, so that a restart doesn't lift the fence.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Fence {
+    /// What all members of the cluster have in common.
+    pub standing: Standing,
+    /// The listed members that belong to a separate cluster, by peer URL.
+    pub rivals: BTreeMap<String, Rival>,
+    /// Whether there are rivals, and our cluster lacks a majority of the listed members.
+    pub lacks_majority: bool,
+    /// Why the member hasn't been able to confirm, since it started, that `--auto-restore` hasn't replaced its cluster.
+    #[serde(skip)]
+    pub unconfirmed: Option<String>,
+}
+
+/// The decisions that have been made between this cluster and others.
+///
+/// A recovery decides that the new cluster replaces the old one, and an operator can reverse that. The decisions between
+/// two clusters are numbered from 1, and the highest number holds. Merging only ever adds entries and raises numbers, so
+/// members can pass on what they know in any order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Standing {
+    /// For each cluster ID, the number of the last decision that our cluster replaces that one. Separate clusters can
+    /// have the same ID, so our own may be among them.
+    pub replaces: BTreeMap<u64, u64>,
+    /// For each cluster ID, the number of the last decision that it replaces our cluster.
+    pub replaced_by: BTreeMap<u64, u64>,
+    /// The members that `--force-new-cluster` has removed from our cluster.
+    pub evicted: Vec<MemberId>,
+}
+
+/// A member of a separate cluster, as it last described itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rival {
+    /// Its name.
+    pub name: String,
+    /// Its cluster ID.
+    pub cluster_id: u64,
+    /// Its member ID.
+    pub id: MemberId,
+    /// The revision of its store, unless it runs version 1.1.0.
+    pub revision: Option<Revision>,
+    /// One of its client URLs, unless it runs version 1.1.0.
+    pub client_url: Option<String>,
+    /// The names in its list, if that list has us.
+    pub listed: BTreeSet<String>,
+    /// Whether it knows that its cluster has been replaced.
+    pub is_replaced: bool,
+    /// Whether it has a quorum and accepts writes.
+    pub is_serving: bool,
+}
+
+/// Why a member is fenced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    /// The cluster with this ID has replaced ours.
+    Replaced(u64),
+    /// The listed members are separate clusters, and ours doesn't have most of them.
+    Split,
+    /// See [`Fence::unconfirmed`].
+    Unconfirmed(String),
+}
+
+impl Fence {
+    /// Why the member must refuse writes, if it must.
+    pub fn reason(&self) -> Option<Reason> {
+        let is_undecided =
+            |rival: &Rival| !rival.is_replaced && self.standing.against(rival.cluster_id).is_le();
+        match self.standing.successors().next() {
+            Some(id) => Some(Reason::Replaced(id)),
+            None if self.lacks_majority && self.rivals.values().any(is_undecided) => Some(Reason::Split),
+            None => self.unconfirmed.clone().map(Reason::Unconfirmed),
+        }
+    }
+
+    /// Lifts the fence, because the operator has chosen this cluster over all others that it knows of. Those clusters are
+    /// fenced in turn when they hear of it.
+    pub fn keep(&mut self) {
+        let standing = &mut self.standing;
+        let rivals = self.rivals.values().map(|rival| rival.cluster_id);
+        for id in Vec::from_iter(rivals.chain(standing.replaced_by.keys().copied())) {
+            standing.note_replaces(id, number(&standing.replaced_by, id).saturating_add(1));
+        }
+        self.unconfirmed = None;
+    }
+}
+
+impl Standing {
+    /// The standing of a new cluster that replaces these clusters.
+    pub fn replacing(ids: impl IntoIterator<Item = u64>) -> Standing {
+        let mut standing = Standing::default();
+        ids.into_iter().for_each(|id| standing.note_replaces(id, 1));
+        standing
+    }
+
+    /// The IDs of the clusters that have replaced ours.
+    pub fn successors(&self) -> impl Iterator<Item = u64> {
+        self.replaced_by
+            .keys()
+            .copied()
+            .filter(|id| self.against(*id).is_lt())
+    }
+
+    /// Whether any cluster has replaced ours.
+    pub fn is_replaced(&self) -> bool {
+        self.successors().next().is_some()
+    }
+
+    /// Takes note of a decision that our cluster replaces the cluster `id`.
+    pub fn note_replaces(&mut self, id: u64, decision: u64) {
+        // A full map must never keep the operator from reversing a decision.
+        let has_room = self.replaces.len() < ENTRIES_MAX || self.replaced_by.contains_key(&id);
+        raise(&mut self.replaces, id, decision, has_room);
+    }
+
+    /// Takes note of a decision that the cluster `id` replaces ours.
+    pub fn note_replaced_by(&mut self, id: u64, decision: u64) {
+        let has_room = self.replaced_by.len() < ENTRIES_MAX;
+        raise(&mut self.replaced_by, id, decision, has_room);
+    }
+
+    /// Takes note of members that `--force-new-cluster` has removed.
+    pub fn note_evicted(&mut self, ids: &[MemberId]) {
+        for id in ids {
+            if self.evicted.len() < ENTRIES_MAX && !self.evicted.contains(id) {
+                self.evicted.push(*id);
+            }
+        }
+    }
+
+    /// Adds what another member of our own cluster knows.
+    pub fn merge(&mut self, other: &Standing) {
+        for (id, decision) in &other.replaced_by {
+            self.note_replaced_by(*id, *decision);
+        }
+        for (id, decision) in &other.replaces {
+            self.note_replaces(*id, *decision);
+        }
+        self.note_evicted(&other.evicted);
+    }
+
+    /// `Greater` if the last decision between our cluster and the cluster `id` was in our favour.
+    fn against(&self, id: u64) -> std::cmp::Ordering {
+        number(&self.replaces, id).cmp(&number(&self.replaced_by, id))
+    }
+}
+
+fn number(decisions: &BTreeMap<u64, u64>, id: u64) -> u64 {
+    decisions.get(&id).copied().unwrap_or(0)
+}
+
+fn raise(decisions: &mut BTreeMap<u64, u64>, id: u64, decision: u64, has_room: bool) {
+    if decision > number(decisions, id) && (has_room || decisions.contains_key(&id)) {
+        decisions.insert(id, decision);
+    }
+}
+
+impl std::fmt::Display for Reason {
+    /// A clause that can follow "because".
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Reason::Replaced(id) => write!(
+                f,
+                "a recovery, a restore or an operator has replaced its cluster with another one, {id:x}"
+            ),
+            Reason::Split => write!(
+                f,
+                "the listed members are separate clusters, and its own doesn't have a majority of them"
+            ),
+            Reason::Unconfirmed(why) => write!(
+                f,
+                "--auto-restore may have replaced its cluster while all members were down, and the backup target can't \
+                 tell it: {why}"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_decision_holds_and_a_majority_only_counts_without_one() {
+        for (replaces, replaced_by, lacks_majority, wanted) in [
+            (0, 0, false, None),
+            (0, 0, true, Some(Reason::Split)),
+            (1, 0, true, None),
+            (0, 1, false, Some(Reason::Replaced(7))),
+            (2, 1, true, None),
+            (1, 1, true, Some(Reason::Split)),
+            (0, u64::MAX, false, Some(Reason::Replaced(7))),
+        ] {
+            let rival = Rival {
+                cluster_id: 7,
+                ..Rival::default()
+            };
+            let mut fence = Fence {
+                rivals: [(String::new(), rival)].into(),
+                lacks_majority,
+                ..Fence::default()
+            };
+            fence.standing.note_replaces(7, replaces);
+            fence.standing.note_replaced_by(7, replaced_by);
+            assert_eq!(fence.reason(), wanted, "{fence:?}");
+            let mut peer = fence.clone();
+            fence.keep();
+            fence.standing.merge(&peer.standing);
+            peer.standing.merge(&fence.standing);
+            assert_eq!((fence.reason(), peer.reason()), (None, None), "{fence:?}");
+        }
+    }
+
+    #[test]
+    fn a_flood_of_records_can_still_be_overruled() {
+        let mut fence = Fence {
+            standing: Standing::replacing(1000..2000),
+            ..Fence::default()
+        };
+        (0..1000).for_each(|id| fence.standing.note_replaced_by(id, 1));
+        assert_eq!(fence.standing.replaced_by.len(), ENTRIES_MAX);
+        fence.keep();
+        assert_eq!(fence.reason(), None);
+    }
+}

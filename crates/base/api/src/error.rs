@@ -433,6 +433,14 @@ pub const TOO_FULL_TO_CATCH_UP: Status = Status::new(
      space, or restart it with --serve-before-ready to read its data anyway",
 );
 
+/// Returned by a member whose cluster may not be the one that its clients should use. This error is specific to Mainstay,
+/// and uses the `Unavailable` code so that clients try another member.
+pub const FENCED: Status = Status::new(
+    Code::Unavailable,
+    "mainstay: this member refuses writes and linearizable reads, because another cluster may have taken the place of \
+     its own. Run 'mainstay doctor' to see why",
+);
+
 /// Returned for a change of the members if the log is in a journal. This error is specific to Mainstay.
 pub const MEMBERS_OF_JOURNAL: Status = Status::new(
     Code::FailedPrecondition,

@@ -5,6 +5,7 @@
 //! The stage also applies backpressure by refusing proposals when a disk is full or too much data is waiting in memory.
 //! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
+mod fenced;
 mod forwarded;
 mod gathering;
 mod leadership_transfer;
@@ -319,6 +320,9 @@ impl RaftStage {
         // If we are refusing proposals, drop a forwarded one without a reply. Its client is connected to the member
         // that forwarded it, and the request times out there.
         if message.kind == raft::MessageKind::Propose && self.refusal().is_some() {
+            return;
+        }
+        if self.shared.is_fenced() && !fenced::admits(&mut message) {
             return;
         }
         // Drop appends while memory is short. The leader will resend the entries or send a snapshot.

@@ -82,6 +82,8 @@ pub struct Shared {
     pub cluster_id: u64,
     /// The ID of this member.
     pub member_id: MemberId,
+    /// The members that `--force-new-cluster` has removed, as far as the log showed at the start.
+    pub evicted: Vec<MemberId>,
     /// Term, leader and commit index.
     pub raft_status: Arc<RaftStatus>,
     /// The state of the journal, or `None` if the members keep the log themselves.
@@ -113,6 +115,7 @@ pub struct Shared {
     void_entries: Mutex<Option<VoidEntries>>,
     /// The oldest entry that a follower needs from the WAL, or 0.
     follower_index: AtomicU64,
+    fenced: AtomicBool,
     ready: AtomicBool,
     readable: AtomicBool,
     serves_before_ready: AtomicBool,
@@ -195,6 +198,8 @@ impl Shared {
             held_bytes_max: AtomicU64::new(0),
             void_entries: Mutex::default(),
             follower_index: AtomicU64::new(0),
+            evicted: Vec::new(),
+            fenced: AtomicBool::new(false),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
             serves_before_ready: AtomicBool::new(false),
@@ -349,6 +354,25 @@ impl Shared {
             true => api::error::TOO_FULL_TO_CATCH_UP,
             false => api::error::NOT_CAUGHT_UP,
         })
+    }
+
+    /// Makes the member refuse or accept the requests that only the one true cluster may answer: writes, lease renewals
+    /// and linearizable reads of keys. Raft carries on, and entries are applied as always.
+    pub fn set_fenced(&self, is_fenced: bool) {
+        self.fenced.store(is_fenced, Ordering::SeqCst);
+    }
+
+    /// See [`Shared::set_fenced`].
+    pub fn is_fenced(&self) -> bool {
+        self.fenced.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn check_fence(&self) -> Result<(), Status> {
+        if self.is_fenced() {
+            Err(api::error::FENCED)
+        } else {
+            Ok(())
+        }
     }
 
     /// Sets whether a front thread receives [`crate::ToFront::Published`]. It needs those messages while it has

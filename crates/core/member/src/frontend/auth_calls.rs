@@ -29,10 +29,10 @@ use crate::router::JobKind;
 const PASSWORD_CHARS_MAX: usize = 72;
 
 /// Field numbers in an `InternalRaftRequest`.
-mod field {
+pub(super) mod field {
     pub(super) const AUTH_ENABLE: u32 = 1000;
     pub(super) const AUTH_DISABLE: u32 = 1011;
-    pub(super) const AUTHENTICATE: u32 = 1012;
+    pub(crate) const AUTHENTICATE: u32 = 1012;
     pub(super) const AUTH_STATUS: u32 = 1013;
     pub(super) const USER_ADD: u32 = 1100;
     pub(super) const USER_DELETE: u32 = 1101;

@@ -102,7 +102,9 @@ impl Frontend {
             Ok(Identity::Known(caller)) => {
                 context.caller = caller;
                 let answer = match self.authorize(method, &message, &context.caller) {
-                    Ok(()) if self.is_managed_by_journal(method) => Err(error::MEMBERS_OF_JOURNAL),
+                    Ok(()) if member_calls::changes_members(method) && self.shared.journal.is_some() => {
+                        Err(error::MEMBERS_OF_JOURNAL)
+                    }
                     Ok(())
                         if waited != Waited::ForUsers
                             && self.needs_current_users(method, &message, &context.caller) =>
@@ -157,6 +159,9 @@ impl Frontend {
             return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
         }
         self.check_leader_required(context)?;
+        if member_calls::changes_members(method) {
+            self.shared.check_fence()?;
+        }
         match self.shared.withholds_data() {
             Some(refusal) if method != Method::Status && !context.is_health_check => Err(refusal),
             _ => Ok(()),
@@ -175,6 +180,9 @@ impl Frontend {
     pub(super) fn check_leader_required(&self, context: &Context) -> Result<(), Status> {
         if context.require_leader && self.shared.raft_status.leader() == MemberId::NONE {
             return Err(error::NO_LEADER);
+        }
+        if context.require_leader {
+            self.shared.check_fence()?;
         }
         Ok(())
     }
@@ -520,6 +528,10 @@ impl Frontend {
     ) -> Result<Bytes, Status> {
         if self.stopped || self.shared.raft_status.is_stopped() {
             return Err(error::STOPPED);
+        }
+        // An operator has to log in to save a snapshot of a fenced member.
+        if field != super::auth_calls::field::AUTHENTICATE {
+            self.shared.check_fence()?;
         }
         if self.shared.raft_status.committed() > self.shared.applied() + APPLY_LAG_MAX {
             return Err(error::REQUEST_TOO_MANY_REQUESTS);

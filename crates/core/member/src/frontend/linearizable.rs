@@ -215,6 +215,9 @@ impl Frontend {
         if self.stopped {
             return Outcome::Done(Err(error::STOPPED));
         }
+        if self.shared.is_fenced() && matches!(read, Read::Range(_) | Read::Txn(..) | Read::RangeStream) {
+            return Outcome::Done(Err(error::FENCED));
+        }
         let index = self.shared.raft_status.read_index();
         if let Some(index) = index.filter(|index| self.views.peek().applied_index >= *index) {
             return self.read_applied(token, read, context, index);

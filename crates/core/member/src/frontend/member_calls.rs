@@ -68,6 +68,11 @@ pub(super) fn peer_urls(request: &MemberAddRequest) -> Result<Vec<String>, Statu
     Ok(urls.iter().map(ToString::to_string).collect())
 }
 
+pub(super) fn changes_members(method: Method) -> bool {
+    use Method::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
+    matches!(method, MemberAdd | MemberRemove | MemberUpdate | MemberPromote)
+}
+
 impl Frontend {
     /// The member list. Its header has no revision (etcd: v3rpc/member.go).
     pub(super) fn members(&self) -> Bytes {
@@ -157,13 +162,6 @@ impl Frontend {
                 self.member_remove(token, MemberRemoveRequest { id }.encode_to_vec().into(), context)
             }
         }
-    }
-
-    /// Whether `method` would change the members of a journal, which join and leave by themselves.
-    pub(super) fn is_managed_by_journal(&self, method: Method) -> bool {
-        use Method::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
-        matches!(method, MemberAdd | MemberRemove | MemberUpdate | MemberPromote)
-            && self.shared.journal.is_some()
     }
 
     /// Refuses a membership change that could leave the cluster without a quorum. Clients get the error at once, even

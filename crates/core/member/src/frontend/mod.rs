@@ -953,13 +953,13 @@ impl Frontend {
     }
 
     /// If there has been no leader for three election timeouts, ends the streams that require one (etcd:
-    /// v3rpc/interceptor.go, monitorLeader).
+    /// v3rpc/interceptor.go, monitorLeader). A fenced cluster's leader doesn't count, so that watchers move elsewhere.
     fn check_leader(&mut self) {
         if self.now < self.leader.next_check {
             return;
         }
         self.leader.next_check = self.now + self.config.election_timeout;
-        if self.shared.raft_status.leader() != MemberId::NONE {
+        if self.shared.raft_status.leader() != MemberId::NONE && !self.shared.is_fenced() {
             self.leader.absent_checks = 0;
             return;
         }

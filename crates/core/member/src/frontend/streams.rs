@@ -326,6 +326,7 @@ impl Frontend {
         stream.caller = caller;
         match stream.kind {
             Kind::Watch => Ok(()),
+            Kind::KeepAlive(_) if self.shared.is_fenced() => Err(error::FENCED),
             Kind::KeepAlive(_) => decode(message).map(|request| self.keep_alive(token, &request)),
             Kind::RangeStream(_) => decode(message).and_then(|request| self.range_stream(token, request)),
             Kind::Snapshot(_) => decode(message).map(|request| self.snapshot(token, &request)),

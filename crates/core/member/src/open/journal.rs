@@ -279,6 +279,7 @@ fn assemble(
         membership: None,
         repair: Default::default(),
         newest_id: None,
+        evicted: Vec::new(),
         journal: Some(journal),
     };
     let loaded = Loaded::new(disk, config, db, identity, startup, log)?;

@@ -191,6 +191,15 @@ pub(super) fn removes(entry: &wal::Entry, member_id: MemberId) -> bool {
     })
 }
 
+/// The members that `--force-new-cluster` has removed in `entries`. In etcd as in Mainstay, such a change is the only one
+/// that has no request ID, because nobody has proposed it.
+pub(super) fn evicted(entries: &[wal::Entry]) -> Vec<MemberId> {
+    changes(entries)
+        .filter(|change| change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode && change.id() == 0)
+        .map(|change| MemberId(change.node_id()))
+        .collect()
+}
+
 /// Whether an add-node change is in fact a request to promote an existing learner.
 fn is_promotion(change: &raftpb::ConfChange) -> bool {
     let context = change.context.as_deref().unwrap_or_default();

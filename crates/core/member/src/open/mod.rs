@@ -171,6 +171,7 @@ struct Identity {
     repair: MembershipRepair,
     /// The member's newest request ID in the log.
     newest_id: Option<u64>,
+    evicted: Vec<MemberId>,
     journal: Option<crate::journal_state::State>,
 }
 
@@ -242,6 +243,7 @@ impl Loaded {
             config.auth_token_ttl(),
         );
         shared.memory = budget::Budget::new(config.client_memory_bytes);
+        shared.evicted = identity.evicted;
         shared.journal = identity.journal;
         let storage_version = storage_version(&db, config)?;
         shared.set_cluster_info(ClusterInfo::of(&machine, storage_version));
@@ -315,6 +317,7 @@ fn assemble(
         membership: log.seed,
         repair: log.repair,
         newest_id: log.newest_id,
+        evicted: log.evicted,
         journal: None,
     };
     let loaded = Loaded::new(disk, config, db, identity, startup, logger)?;

@@ -48,6 +48,8 @@ pub(super) struct OpenedWal {
     pub(super) applied_bytes: u64,
     /// The newest request ID in the WAL that this member generated.
     pub(super) newest_id: Option<u64>,
+    /// See [`crate::Shared::evicted`].
+    pub(super) evicted: Vec<MemberId>,
 }
 
 /// The identity of a member that has no WAL yet.
@@ -246,6 +248,7 @@ pub(super) fn create(
         snapshot_index: LogIndex::ZERO,
         applied_bytes: 0,
         newest_id: None,
+        evicted: Vec::new(),
     })
 }
 
@@ -396,6 +399,7 @@ pub(super) fn open(
         wal,
         cluster_id,
         member_id,
+        evicted: super::membership::evicted(&entries),
         restored: Restored {
             hard_state: raft_hard_state(&hard_state),
             conf_state: known.conf_state,

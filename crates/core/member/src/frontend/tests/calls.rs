@@ -57,6 +57,29 @@ fn questions(rig: &mut Rig) -> Vec<u64> {
 }
 
 #[test]
+fn a_fenced_member_only_serves_what_may_be_stale() {
+    let mut rig = Rig::new();
+    rig.shared.set_fenced(true);
+    let refused = Outcome::Done(Err(error::FENCED));
+    assert_eq!(rig.call(1, Method::Put, &put("a", "b")), refused);
+    assert_eq!(rig.call(1, Method::Range, &get("a")), refused);
+    for method in [
+        Method::Compact,
+        Method::LeaseRevoke,
+        Method::MemberRemove,
+        Method::AuthEnable,
+    ] {
+        assert_eq!(rig.call(1, method, &()), refused, "{method:?}");
+    }
+    let serializable = pb::RangeRequest {
+        serializable: true,
+        ..get("a")
+    };
+    decode::<pb::RangeResponse>(rig.call(1, Method::Range, &serializable));
+    assert!(rig.decided().is_empty());
+}
+
+#[test]
 fn a_put_is_proposed_and_answered_when_applied() {
     let mut rig = Rig::new();
     let request = put("k", "v");

@@ -85,5 +85,5 @@ pub use retention::{Policy, Reason};
 pub use schedule::{Schedule, parse_seconds};
 pub use settings::Settings;
 pub use snapshot::{KeyRange, Snapshot};
-pub use successor::Successor;
+pub use successor::{CopyOf, LastActive, Successor};
 pub use target::{Listing, Target};

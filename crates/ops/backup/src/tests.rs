@@ -409,6 +409,56 @@ fn backups_of_a_cluster_that_lost_its_data_do_not_replace_the_last_good_one() {
 }
 
 #[test]
+fn a_restore_follows_replacements_and_never_adopts_a_drill() {
+    // The cluster 8 at the URL `b` was made from the cluster 7 at `a`, which may have gone on running afterwards.
+    #[rustfmt::skip]
+    let table: [(_, _, _, &[u64]); 12] = [
+        ("copy", false, "a", &[7]), ("copy", false, "b", &[8]), ("copy", false, "ab", &[7, 8]),
+        ("copy", true, "a", &[7]), ("copy", true, "b", &[7, 8]), ("copy", true, "ab", &[7]),
+        ("of 1.1.0", false, "a", &[7, 8]), ("of 1.1.0", false, "b", &[8]), ("of 1.1.0", true, "b", &[7, 8]),
+        ("replacement", false, "a", &[8]), ("replacement", true, "b", &[8]),
+        ("reversed", false, "b", &[7]),
+    ];
+    for (kind, goes_on, here, wanted) in table {
+        let mut fixture = Fixture::new(&["a=1"]);
+        let (old, new) = (fixture.archive.clone(), fixture.archive.location.archive(8));
+        fixture.back_up(DAY, &[]);
+        let copy = (kind == "copy").then(|| CopyOf {
+            listed_urls: ["b".to_owned()].into(),
+            last_active: old.last_active().unwrap(),
+        });
+        old.add_successor(&Successor {
+            cluster_id: 8,
+            peer_urls: vec!["b".to_owned()],
+            copy,
+            ..Default::default()
+        })
+        .unwrap();
+        if goes_on {
+            fixture.apply("a=2");
+            fixture.back_up(3 * DAY, &[]);
+        }
+        fixture.archive = new.clone();
+        fixture.back_up(2 * DAY, &[]);
+        if ["replacement", "reversed"].contains(&kind) {
+            new.record_replacement_of(7, 1).unwrap();
+        }
+        if kind == "reversed" {
+            old.record_replacement_of(8, 2).unwrap();
+        }
+        let latest = old
+            .location
+            .latest_clusters(Some(&here.chars().map(String::from).collect()));
+        assert_eq!(latest.unwrap(), wanted, "{kind} {goes_on} {here}");
+        let (standing, unclear) = old.standing(&Default::default()).unwrap();
+        assert_eq!(
+            (standing.is_replaced(), !unclear.is_empty()),
+            (kind == "replacement", kind == "of 1.1.0")
+        );
+    }
+}
+
+#[test]
 fn pruning_keeps_foreign_damaged_and_new_unfinished_files() {
     let fixture = Fixture::new(&["a=1"]);
     let [expired, abandoned, running, intact, damaged] =

@@ -45,4 +45,25 @@ pub const MUTANTS: &[Mutant] = &[
         "let _ = url;",
         "sim/lib auto_cluster::",
     ),
+    mutant(
+        "believe a forced member that says that we were removed",
+        "crates/ops/fence/src/history.rs",
+        "Some(Difference::Forced)",
+        "None",
+        "sim/lib auto_cluster::",
+    ),
+    mutant(
+        "let a minority of the list accept writes in a split",
+        "crates/ops/auto-cluster/src/sides.rs",
+        "> names.len()",
+        "> names.len().min(0)",
+        "sim/lib auto_cluster::",
+    ),
+    mutant(
+        "restore beside a cluster that is still writing to the target",
+        "crates/ops/auto-cluster/src/silence.rs",
+        "*mark != activity.mark",
+        "*mark > activity.mark",
+        "auto-cluster/lib newcomer",
+    ),
 ];

@@ -10,13 +10,16 @@
 //! - Replying to the founder is a promise to ignore the answers to all earlier questions. So an invitation from a
 //!   cluster that has since vanished can't bring that cluster back after the founder has looked.
 //! - It looks at the backup target after the second round, when no cluster is left that could add a backup.
+//!
+//! A cluster may also be running where none of the listed members can see it, so a restore first waits for `silence`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use types::MemberId;
+use types::{Lookup, MemberId};
 
 use crate::report::{Answer, Backups, Empty, List, Member, Reply, Report, Running, State, Target};
+use crate::silence::{Activity, Silence};
 
 /// How long the founder listens before it may act. A member that has data but is missing from the founder's list can
 /// only be discovered through its own questions, which it repeats more often than this.
@@ -42,13 +45,17 @@ pub struct Newcomer {
     tickets: Option<BTreeMap<String, MemberId>>,
     /// The last member with data that has asked us.
     caller: Option<Caller>,
+    silence: Silence,
+    /// When the last round ended, which is before the look at the target that follows it.
+    round_ended: Duration,
     ticket_is_spent: bool,
     start: Option<Start>,
 }
 
 struct Caller {
     name: String,
-    url: String,
+    /// Where we can ask back, if it runs with `--auto-cluster`.
+    url: Option<String>,
     asked_at: Duration,
 }
 
@@ -71,8 +78,9 @@ pub enum Action {
     DrawTicket,
     /// List the backup target, and pass the result to [`Newcomer::handle_backups`].
     CheckBackups,
-    /// Restore the newest backup as a cluster whose only member has our ticket as its ID. If that fails, pass the
-    /// reason to [`Newcomer::set_note`] and continue with the next round.
+    /// Restore the newest backup as a cluster whose only member has our ticket as its ID. That takes a while, so only
+    /// prepare the files at first, and install them if the next round ends with this action too. If anything fails, pass
+    /// the reason to [`Newcomer::set_note`] and continue with the next round.
     Restore,
     /// Create the member's files, delete the stored ticket, and only then talk to other members.
     Start(Start),
@@ -107,6 +115,8 @@ impl Newcomer {
             promised_round: 0,
             tickets: None,
             caller: None,
+            silence: Silence::default(),
+            round_ended: Duration::ZERO,
             ticket_is_spent: false,
             start: None,
         }
@@ -139,7 +149,7 @@ impl Newcomer {
             State::Running(_) => {
                 self.caller = Some(Caller {
                     name: asker.name.clone(),
-                    url: asker.url.clone(),
+                    url: Some(asker.url.clone()),
                     asked_at: now,
                 });
             }
@@ -152,6 +162,19 @@ impl Newcomer {
         })
     }
 
+    /// Takes note of a Raft request, which only a member with data sends. This is how we learn of read replicas and of
+    /// other members that ask no questions. `name` describes the sender.
+    pub fn handle_raft_request(&mut self, name: String, now: Duration) {
+        if (self.caller.as_ref()).is_none_or(|caller| caller.url.is_none() || now >= caller.asked_at + LISTEN)
+        {
+            self.caller = Some(Caller {
+                name,
+                url: None,
+                asked_at: now,
+            });
+        }
+    }
+
     /// Begins a round with the current list. Answers to earlier rounds are ignored from now on.
     pub fn begin_round(&mut self, list: List) -> Round {
         if list != self.list {
@@ -162,12 +185,14 @@ impl Newcomer {
         peers.remove(&self.name);
         // If the list replaces all members at once, we can only find the cluster by asking back.
         let has_data = |name| self.answers.get(name)?.report()?.running();
-        if let Some(caller) = self
+        if let Some(Caller {
+            name, url: Some(url), ..
+        }) = self
             .caller
             .as_ref()
             .filter(|_| peers.keys().find_map(has_data).is_none())
         {
-            peers.entry(caller.name.clone()).or_insert(caller.url.clone());
+            peers.entry(name.clone()).or_insert(url.clone());
         }
         self.answers.clear();
         Round {
@@ -201,6 +226,7 @@ impl Newcomer {
         if let Some(start) = &self.start {
             return Action::Start(start.clone());
         }
+        self.round_ended = now;
         let before = self.tickets.take();
         self.caller.take_if(|caller| now >= caller.asked_at + REMEMBER);
         if self.ticket_is_spent {
@@ -219,8 +245,19 @@ impl Newcomer {
         }
     }
 
-    /// Continues after [`Action::CheckBackups`].
-    pub fn handle_backups(&mut self, backups: Backups) -> Action {
+    /// Continues after [`Action::CheckBackups`], with the signs of life of the clusters in the target, if it has any.
+    pub fn handle_backups(&mut self, found: Lookup<Activity>, now: Duration) -> Action {
+        // While we can't read the target, a running cluster may be unable to write to it, so the silence starts over.
+        let mut silence = std::mem::take(&mut self.silence);
+        let (backups, noise) = match found {
+            Lookup::Found(activity) => {
+                let noise = silence.observe(&activity, self.round_ended, now);
+                self.silence = silence;
+                (Backups::Present, noise)
+            }
+            Lookup::Absent => (Backups::Absent, None),
+            Lookup::Unknown(reason) => (Backups::Unknown(reason), None),
+        };
         let Some(target) = &mut self.own.target else {
             return Action::Wait;
         };
@@ -236,7 +273,7 @@ impl Newcomer {
             )),
             _ if !self.is_founder() => self.found(),
             // A directory can have the same path on all machines and yet be a different one on each.
-            _ => match self.other_view_of_target(&backups) {
+            _ => match self.other_view_of_target(&backups).or(noise) {
                 Some(reason) => self.wait(reason),
                 None if backups == Backups::Present => Action::Restore,
                 None => self.found(),
@@ -250,7 +287,10 @@ impl Newcomer {
             url: self.url.clone(),
             list: self.list.clone(),
             note: self.note.clone(),
-            state: State::Empty(self.own.clone()),
+            state: State::Empty(Empty {
+                caller: self.caller.as_ref().map(|caller| caller.name.clone()),
+                ..self.own.clone()
+            }),
         }
     }
 
@@ -259,7 +299,8 @@ impl Newcomer {
         Action::Wait
     }
 
-    fn is_founder(&self) -> bool {
+    /// Whether this is the member that would form or restore the cluster.
+    pub fn is_founder(&self) -> bool {
         founder(&self.list) == Some(&self.name)
     }
 
@@ -292,11 +333,6 @@ impl Newcomer {
         }
         if let Some(reason) = self.existing_cluster() {
             return Err(reason);
-        }
-        if let Some(Caller { name, .. }) = &self.caller {
-            return Err(format!(
-                "{name} has data, but it is not in the list of members or can't be reached from here"
-            ));
         }
         let own = self.report();
         let (mut tickets, mut silent) = (BTreeMap::new(), Vec::new());
@@ -359,6 +395,12 @@ impl Newcomer {
             Some(_) if report.name != name || report.url != url => Err(format!(
                 "the list has {name}={url}, but the server there was started as {}={}",
                 report.name, report.url
+            )),
+            Some(Empty {
+                caller: Some(caller), ..
+            }) => Err(format!(
+                "{caller} has data, but it is not in the list of members or can't be reached from {name}; if it is all \
+                 that is left of the cluster, save a snapshot from it before you stop it"
             )),
             Some(empty) if empty.must_join => Err(format!(
                 "{name} has set aside the data of an earlier member, and waits to rejoin that cluster; if the cluster \

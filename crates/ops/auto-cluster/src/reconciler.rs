@@ -8,9 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use fence::{Difference, Fence};
 use types::MemberId;
 
-use crate::report::{Answer, List, Member, Report, Running};
+use crate::report::{Answer, List, Member, Report, Running, Survey};
+use crate::sides::Sides;
 
 /// How long we keep questioning an address that isn't in our list, after the process there has asked us.
 const CALLER_MEMORY: Duration = Duration::from_secs(10);
@@ -30,16 +32,7 @@ pub struct Reconciler {
     callers: BTreeMap<String, Duration>,
     silent_since: BTreeMap<MemberId, Duration>,
     moved: BTreeMap<MemberId, String>,
-}
-
-/// The result of a round of questions.
-pub struct Survey {
-    /// Our own report, taken before any question was sent.
-    pub own: Report,
-    /// The answers, by URL.
-    pub answers: BTreeMap<String, Answer>,
-    /// The members to which we have a raft connection.
-    pub connected: BTreeSet<MemberId>,
+    sides: Sides,
 }
 
 /// What the caller has to do after a round.
@@ -53,6 +46,8 @@ pub enum Step {
     Change(Change, String),
     /// Stop, because the cluster has removed this member.
     Leave,
+    /// Exit with this error, and leave the data where it is.
+    Fail(String),
 }
 
 /// A change that the leader makes. Each is harmless if it is repeated or delayed, because IDs are never reused.
@@ -80,14 +75,14 @@ impl Reconciler {
         }
     }
 
-    /// The URLs to question in the next round.
+    /// The URLs to question in the next round. They include our own, since its name may now lead to another machine.
     pub fn urls(&self, own: &Report, now: Duration) -> BTreeSet<String> {
         let members = own.running().into_iter().flat_map(|cluster| &cluster.members);
         let members = members.filter(|member| !member.id.is_replica());
         let stored = members.flat_map(|member| &member.peer_urls);
         let recent = self.callers.iter().filter(|(_, at)| now < **at + CALLER_MEMORY);
         let all = own.list.values().chain(stored).chain(recent.map(|(url, _)| url));
-        all.filter(|url| **url != own.url).cloned().collect()
+        all.cloned().collect()
     }
 
     /// The members that were last found at an address that the membership doesn't have yet. Raft must use these
@@ -96,16 +91,23 @@ impl Reconciler {
         &self.moved
     }
 
-    /// Ends a round.
-    pub fn next(&mut self, survey: &Survey, now: Duration) -> Step {
+    /// Ends a round, and updates `fence` with its findings.
+    pub fn next(&mut self, survey: &Survey, fence: &mut Fence, now: Duration) -> Step {
         let Some(own) = survey.own.running() else {
             return Step::Idle;
         };
-        let cluster = Cluster::new(survey, own);
-        if cluster.has_removed_us() {
+        if let Some(error) = copy_of_running_member(survey, own) {
+            return Step::Fail(error);
+        }
+        let strangers = self.sides.sort(survey, own, fence, now);
+        let cluster = Cluster::new(survey, own, strangers);
+        if !fence.standing.is_replaced() && cluster.has_removed_us() {
             return Step::Leave;
         }
         self.remember(&cluster, now);
+        if let Some(reason) = fence.reason() {
+            return Step::Wait(format!("{} refuses writes, because {reason}", survey.own.name));
+        }
         match own.leader {
             MemberId::NONE => Step::Wait(cluster.why_no_leader()),
             leader if leader == own.id && own.is_ready => self.lead(&cluster, now),
@@ -153,7 +155,7 @@ impl Reconciler {
                     .filter(|member| !cluster.is_silent(member))
                     .filter_map(|member| cluster.shrink(member)),
             )
-            .chain(cluster.strangers());
+            .chain(cluster.rivals());
         let mut reasons = Vec::new();
         for step in steps {
             match step {
@@ -175,7 +177,7 @@ impl Reconciler {
         }
         let name = &newcomer.name;
         let mut learners = cluster.managed().filter(|member| member.is_learner);
-        let Some(learner) = learners.find(|learner| !cluster.is_unmanaged(learner)) else {
+        let Some(learner) = learners.find(|learner| !cluster.survey.is_unmanaged(learner)) else {
             let member = Member {
                 id: newcomer.id(),
                 name: name.clone(),
@@ -201,36 +203,59 @@ impl Reconciler {
     }
 }
 
+/// Returns an error if another process with our member ID answers at that member's address. Our peers would take us for
+/// it, and the two of us would share one vote.
+fn copy_of_running_member(survey: &Survey, own: &Running) -> Option<String> {
+    let stored = own
+        .members
+        .iter()
+        .find(|member| member.id == own.id)
+        .filter(|_| own.members.len() > 1)?;
+    let (url, original, _) = survey.running().find(|(url, _, other)| {
+        stored.peer_urls.contains(url)
+            && own.position().difference(&other.position()) == Some(Difference::Twin)
+    })?;
+    Some(format!(
+        "{} at {url} is running with the same member ID, so one data directory is a copy of the other. This member has \
+         stopped with its data unchanged. To add a member, start it with an empty data directory",
+        original.name
+    ))
+}
+
 /// A survey, sorted by who has answered.
 struct Cluster<'a> {
     survey: &'a Survey,
     own: &'a Running,
-    /// The reports of the processes that have a member's ID, including our own.
+    /// The URLs at which a member with another history has answered.
+    strangers: BTreeSet<&'a String>,
+    /// The report of each member of our cluster that has answered, and our own.
     reports: BTreeMap<MemberId, &'a Report>,
     /// The processes without data that are not members yet.
     newcomers: Vec<&'a Report>,
 }
 
 impl<'a> Cluster<'a> {
-    fn new(survey: &'a Survey, own: &'a Running) -> Cluster<'a> {
+    fn new(survey: &'a Survey, own: &'a Running, strangers: BTreeSet<&'a String>) -> Cluster<'a> {
         let (mut reports, mut newcomers) = (BTreeMap::new(), Vec::new());
         for (url, answer) in &survey.answers {
             // Trust a process's URL only if asking that URL has led us to it.
             let Some(report) = answer.report().filter(|report| report.url == *url) else {
                 continue;
             };
-            let is_member = own.members.iter().any(|member| member.id == report.id());
-            match report.running() {
-                Some(other) if other.cluster_id != own.cluster_id => {}
-                _ if is_member => drop(reports.insert(report.id(), report)),
-                None => newcomers.push(report),
-                Some(_) => {}
+            match own.members.iter().find(|member| member.id == report.id()) {
+                _ if strangers.contains(url) => {}
+                // If a member answers both at its stored address and at another one, it has been copied and hasn't moved.
+                Some(member) if member.peer_urls.contains(url) => drop(reports.insert(member.id, report)),
+                Some(member) => drop(reports.entry(member.id).or_insert(report)),
+                None if report.empty().is_some() => newcomers.push(report),
+                None => {}
             }
         }
         reports.insert(own.id, &survey.own);
         Cluster {
             survey,
             own,
+            strangers,
             reports,
             newcomers,
         }
@@ -249,25 +274,30 @@ impl<'a> Cluster<'a> {
         2 * voters > self.voters().count()
     }
 
+    /// Whether a later state of our own history has removed us. Nobody's word counts while we have a quorum, or while
+    /// enough voters to form one still take us for a member.
     fn has_removed_us(&self) -> bool {
-        self.survey.answers.values().any(|answer| match answer {
-            Answer::Reply(reply) => {
-                let cluster_id = reply.report.running().map(|other| other.cluster_id);
-                reply.asker_was_removed && cluster_id == Some(self.own.cluster_id)
+        let (mut is_claimed, mut supporters) = (false, BTreeSet::from([self.own.id]));
+        for (url, _, other) in self
+            .survey
+            .running()
+            .filter(|(url, ..)| !self.strangers.contains(url))
+        {
+            match &self.survey.answers[url] {
+                Answer::Reply(reply) if reply.asker_was_removed => {
+                    is_claimed |= !other.is_fenced && other.applied >= self.own.applied;
+                }
+                _ => drop(supporters.insert(other.id)),
             }
-            _ => false,
-        })
-    }
-
-    fn is_unmanaged(&self, member: &Member) -> bool {
-        let mut answers = member.peer_urls.iter().map(|url| self.survey.answers.get(url));
-        answers.any(|answer| answer == Some(&Answer::Unmanaged))
+        }
+        let supporters = self.voters().filter(|voter| supporters.contains(&voter.id));
+        is_claimed && !self.own.has_quorum && !self.is_majority(supporters.count())
     }
 
     fn is_silent(&self, member: &Member) -> bool {
         !(self.reports.contains_key(&member.id)
             || self.survey.connected.contains(&member.id)
-            || self.is_unmanaged(member))
+            || self.survey.is_unmanaged(member))
     }
 
     /// Whether a member follows us, and has caught up with what we had applied when the round began.
@@ -455,15 +485,17 @@ impl<'a> Cluster<'a> {
     }
 
     /// Points out listed addresses at which a member of a different cluster runs. We never touch such a member's data.
-    fn strangers(&self) -> impl Iterator<Item = Step> {
-        self.survey.own.list.iter().filter_map(|(name, url)| {
-            let other = self.survey.answers.get(url)?.report()?.running()?;
-            (other.cluster_id != self.own.cluster_id).then(|| {
-                Step::Wait(format!(
-                    "{name} has the data of another cluster, {:x}; if you don't need that data, empty its data directory",
-                    other.cluster_id
-                ))
-            })
+    fn rivals(&self) -> impl Iterator<Item = Step> {
+        let listed = self
+            .survey
+            .own
+            .list
+            .iter()
+            .filter(|(_, url)| self.strangers.contains(url));
+        listed.map(|(name, _)| {
+            Step::Wait(format!(
+                "{name} has the data of another cluster; 'mainstay doctor' shows how to continue"
+            ))
         })
     }
 
@@ -489,19 +521,17 @@ impl<'a> Cluster<'a> {
             .filter(|voter| self.is_silent(voter))
             .map(label)
             .collect();
-        let silent = (!silent.is_empty()).then(|| format!("{} can't be reached", silent.join(" and ")));
-        let others = self.survey.answers.values().filter_map(Answer::report);
-        let mut others = others.filter_map(|report| Some((&report.name, report.running()?)));
-        let stranger = others
-            .find(|(_, other)| other.cluster_id != self.own.cluster_id && other.leader != MemberId::NONE);
-        match (stranger, silent) {
-            (Some((name, other)), _) => format!(
-                "{} has the data of the cluster {:x}, but {name} works as a member of {:x}; to join that cluster, move \
-                 the data of {0} away",
-                self.survey.own.name, self.own.cluster_id, other.cluster_id
+        match silent.is_empty() {
+            _ if self.survey.is_refused => {
+                "there is no leader, and a peer says that this member was removed, which can't \
+                be confirmed; stop this member, and run 'mainstay recover --plan'"
+                    .to_owned()
+            }
+            false => format!(
+                "there is no leader, and {} can't be reached",
+                silent.join(" and ")
             ),
-            (None, Some(silent)) => format!("there is no leader, and {silent}"),
-            (None, None) => "there is no leader".to_owned(),
+            true => "there is no leader".to_owned(),
         }
     }
 }

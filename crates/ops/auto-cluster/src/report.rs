@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use fence::{Position, Standing};
 use serde::{Deserialize, Serialize};
-use types::{LogIndex, MemberId};
+use types::{LogIndex, MemberId, Revision, Term};
 
 /// The members that the cluster should have: the peer URL for each name.
 pub type List = BTreeMap<String, String>;
@@ -34,7 +35,7 @@ pub enum State {
 }
 
 /// The state of a process without data.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {
     /// The member ID that it will have.
     pub ticket: MemberId,
@@ -42,6 +43,9 @@ pub struct Empty {
     pub must_join: bool,
     /// Its backup target, if it has one.
     pub target: Option<Target>,
+    /// The member with data that has recently contacted it, if there is one.
+    #[serde(default)]
+    pub caller: Option<String>,
 }
 
 /// A backup target, as one process sees it.
@@ -85,6 +89,24 @@ pub struct Running {
     pub has_only_founders: bool,
     /// The names that were once in its list, and no longer are.
     pub dropped: BTreeSet<String>,
+    /// A random number that identifies the process. Version 1.1.0 sends neither this field nor the following ones.
+    pub process: Option<u64>,
+    /// The index, the term and the revision of one recent view of its store.
+    pub store: Option<(LogIndex, Term, Revision)>,
+    /// One of its client URLs.
+    pub client_url: Option<String>,
+    /// Whether it is connected to its leader or, if it leads, to a quorum.
+    #[serde(default)]
+    pub has_quorum: bool,
+    /// Whether it refuses writes for any [`fence::Reason`].
+    #[serde(default)]
+    pub is_fenced: bool,
+    /// Whether it has yet to confirm that no restore has replaced its cluster.
+    #[serde(default)]
+    pub is_unconfirmed: bool,
+    /// The decisions between its cluster and others.
+    #[serde(default)]
+    pub standing: Standing,
 }
 
 /// An entry of a cluster's membership.
@@ -122,7 +144,57 @@ pub enum Answer {
     Silent(String),
 }
 
+/// The result of a round of questions from a member with data.
+pub struct Survey {
+    /// Our own report, taken before any question was sent.
+    pub own: Report,
+    /// The answers, by URL.
+    pub answers: BTreeMap<String, Answer>,
+    /// The members to which we have a raft connection.
+    pub connected: BTreeSet<MemberId>,
+    /// Whether a peer has recently refused a raft connection, saying that we were removed.
+    pub is_refused: bool,
+}
+
+impl Survey {
+    /// The members with data that have answered, with the URLs at which we asked them.
+    pub(crate) fn running(&self) -> impl Iterator<Item = (&String, &Report, &Running)> {
+        (self.answers.iter())
+            .filter_map(|(url, answer)| Some((url, answer.report()?, answer.report()?.running()?)))
+    }
+
+    pub(crate) fn is_unmanaged(&self, member: &Member) -> bool {
+        let mut answers = member.peer_urls.iter().map(|url| self.answers.get(url));
+        answers.any(|answer| answer == Some(&Answer::Unmanaged))
+    }
+}
+
+impl Running {
+    /// The facts that tell its history from others.
+    pub fn position(&self) -> Position<'_> {
+        Position {
+            cluster_id: self.cluster_id,
+            id: self.id,
+            process: self.process,
+            applied: self.store,
+            evicted: &self.standing.evicted,
+        }
+    }
+}
+
 impl Report {
+    /// A question that has no effect on the member at `url`. A member asks back at the URL in a question, so we give it
+    /// its own.
+    pub fn of_onlooker(url: &str) -> Report {
+        Report {
+            name: String::new(),
+            url: url.to_owned(),
+            list: List::new(),
+            note: String::new(),
+            state: State::Empty(Empty::default()),
+        }
+    }
+
     /// The member ID, or the ticket of a process without data.
     pub fn id(&self) -> MemberId {
         match &self.state {
@@ -147,6 +219,11 @@ impl Report {
 }
 
 impl Answer {
+    /// Whether a member with data has answered.
+    pub fn has_data(&self) -> bool {
+        *self == Answer::Unmanaged || self.report().and_then(Report::running).is_some()
+    }
+
     pub(crate) fn report(&self) -> Option<&Report> {
         match self {
             Answer::Reply(reply) => Some(&reply.report),

@@ -4,7 +4,7 @@
 //! majority of its voters can talk, and the leader's changes reach the members that it can talk to. Questions are
 //! delayed or lost, and processes pause between a decision and its effect.
 //!
-//! A run is one of two kinds. In a *disaster*, the list is fixed, and any disk can be lost at any time, most often
+//! A run is one of three kinds. In a *disaster*, the list is fixed, and any disk can be lost at any time, most often
 //! right after a decision. In a *long life*, the operator grows, shrinks and moves the cluster, and the new list reaches
 //! the machines one by one. The following must hold in both:
 //!
@@ -12,16 +12,22 @@
 //! - No member ID is used by two disks.
 //! - A voter that still has its disk is only removed if the operator has dropped it from the list.
 //! - Once the faults end, the voters come to match the list. If too much was lost for that, every machine says why.
+//!
+//! In the third kind, the operator's `mistakes` create separate clusters. Then no member may give up its data unless its
+//! own cluster has removed it, and once the network is calm, at most one cluster may accept writes.
+
+mod mistakes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::clock::Instant;
 use auto_cluster::{
-    Action, Answer, Backups, Change, Empty, List, Member, Newcomer, Reconciler, Reply, Report, Running,
+    Action, Activity, Answer, Change, Empty, List, Member, Newcomer, Reconciler, Reply, Report, Running,
     Start, State, Step, Survey, Target,
 };
-use types::{LogIndex, MemberId};
+use fence::Fence;
+use types::{LogIndex, Lookup, MemberId};
 
 use crate::coverage::Counter;
 use crate::plan::Plan;
@@ -31,6 +37,8 @@ const MACHINES: usize = 6;
 /// Times are in milliseconds.
 const FAULTY_MS: u64 = 40_000;
 const CALM_MS: u64 = 120_000;
+/// How long the members get to notice a split, and again to follow the operator's choice.
+const SPLIT_MS: u64 = 30_000;
 const TICK_MS: u64 = 200;
 /// Much longer than in the server, because safety must not depend on it.
 const TIMEOUT_MS: u64 = 6_000;
@@ -40,7 +48,8 @@ pub(crate) fn run(plan: &Plan, trace: &mut Trace) -> Result<(), String> {
     let mut rng = plan.rng("auto-cluster");
     let size = [1, 2, 3, 3, 3, 5][rng.usize(..6)];
     let mut world = World {
-        is_disaster: rng.u8(..3) > 0,
+        kind: [Kind::Disaster, Kind::Disaster, Kind::LongLife, Kind::Mistakes][rng.usize(..4)],
+        clusters: vec![Cluster::default()],
         has_target: rng.bool(),
         restores: rng.u8(..4) > 0,
         list: (0..size).map(|at| (name_of(at), format!("{at}.0"))).collect(),
@@ -60,10 +69,18 @@ pub(crate) fn run(plan: &Plan, trace: &mut Trace) -> Result<(), String> {
     result.map_err(|violation| format!("auto-cluster, at {} ms: {violation}", world.now))
 }
 
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Kind {
+    #[default]
+    Disaster,
+    LongLife,
+    Mistakes,
+}
+
 #[derive(Default)]
 struct World {
     rng: fastrand::Rng,
-    is_disaster: bool,
+    kind: Kind,
     has_target: bool,
     restores: bool,
     now: u64,
@@ -76,23 +93,55 @@ struct World {
     dropped: BTreeSet<String>,
     /// A swap is the last edit, because dropping a member halfway through it would leave two machines at one address.
     has_swapped: bool,
-    /// The committed state of the newest cluster.
-    cluster: Log,
-    leader: Option<usize>,
+    /// Every history that has existed, the one that is meant to run, and the one that the operator has chosen in a split.
+    clusters: Vec<Cluster>,
+    current: usize,
+    kept: Option<usize>,
     has_backup: bool,
+    heartbeats: u64,
     target_is_down: bool,
     used_ids: BTreeSet<MemberId>,
     counts: BTreeMap<Counter, u64>,
     lines: Vec<(u64, String)>,
 }
 
+#[derive(Default)]
+struct Cluster {
+    /// The committed state.
+    log: Log,
+    leader: Option<usize>,
+    /// The history from which the disk of one of several voters was copied.
+    copy_of: Option<usize>,
+}
+
 /// The state of a cluster after a prefix of its log.
 #[derive(Clone, Default)]
 struct Log {
+    /// The index in [`World::clusters`].
+    history: usize,
     founders: BTreeSet<MemberId>,
     index: u64,
     members: Vec<Member>,
     removed: BTreeSet<MemberId>,
+}
+
+impl Log {
+    fn of_founders(members: Vec<Member>) -> Log {
+        Log {
+            founders: members.iter().map(|member| member.id).collect(),
+            index: members.len() as u64,
+            members,
+            ..Log::default()
+        }
+    }
+
+    fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    fn has_voter(&self, id: MemberId) -> bool {
+        self.voters().any(|voter| voter.id == id)
+    }
 }
 
 #[derive(Default)]
@@ -115,6 +164,7 @@ struct Disk {
     must_join: bool,
     data: Option<(MemberId, Log)>,
     names: BTreeSet<String>,
+    fence: Fence,
 }
 
 #[derive(Default)]
@@ -136,11 +186,13 @@ struct Server {
 enum Event {
     Tick,
     Fault,
+    ChooseSide,
+    Reunite,
     Boot(usize),
     LoseDisk(usize),
     NewList(usize),
     /// The leader's change takes effect, if the cluster has a leader by then.
-    Commit(BTreeSet<MemberId>, Change),
+    Commit(usize, Change),
     Question(Asker, Box<Report>),
     /// Something happens to one life of a machine's process.
     Process(usize, u64, Task),
@@ -174,11 +226,17 @@ impl World {
         }
         self.after(0, Event::Tick);
         self.after(0, Event::Fault);
+        let mut calm_from = FAULTY_MS;
+        if self.kind == Kind::Mistakes {
+            calm_from += 2 * SPLIT_MS;
+            self.after(FAULTY_MS + SPLIT_MS, Event::ChooseSide);
+            self.after(calm_from, Event::Reunite);
+        }
         while let Some(((now, _), event)) = self.events.pop_first() {
             self.now = now;
-            if matches!(event, Event::Tick) && now > FAULTY_MS + 2 * TIMEOUT_MS {
+            if matches!(event, Event::Tick) && now > calm_from + 2 * TIMEOUT_MS {
                 match self.is_settled() {
-                    Err(violation) if now > FAULTY_MS + CALM_MS => return Err(violation),
+                    Err(violation) if now > calm_from + CALM_MS => return Err(violation),
                     Err(_) => {}
                     Ok(()) => break,
                 }
@@ -229,10 +287,9 @@ impl World {
             Event::Boot(at) => self.boot(at),
             Event::LoseDisk(at) => self.lose_disk(at),
             Event::NewList(at) => self.new_list(at),
-            Event::Commit(founders, change) if founders == self.cluster.founders => {
-                return self.commit(change);
-            }
-            Event::Commit(..) => {}
+            Event::ChooseSide => return self.choose_side(),
+            Event::Reunite => return self.reunite(),
+            Event::Commit(history, change) => return self.commit(history, change),
             Event::Question(asker, report) => self.question(asker, &report),
             Event::Process(at, life, _) if life != self.machines[at].life => {}
             Event::Process(at, _, Task::BeginRound) => self.begin_round(at),
@@ -254,7 +311,7 @@ impl World {
         }
         self.within(4_000, Event::Fault);
         let at = self.rng.usize(
-            ..if self.is_disaster {
+            ..if self.kind != Kind::LongLife {
                 self.list.len()
             } else {
                 MACHINES
@@ -274,8 +331,11 @@ impl World {
             6 => self.crash(at, 20_000),
             7 => self.crash(at, 500),
             8 => self.lose_disk(at),
-            _ if self.is_disaster => (0..MACHINES).for_each(|at| self.within(2_000, Event::LoseDisk(at))),
-            _ if self.leader.is_some() && !self.has_swapped => self.edit_list(),
+            _ if self.kind == Kind::Mistakes => self.make_mistake(at),
+            _ if self.kind == Kind::Disaster => {
+                (0..MACHINES).for_each(|at| self.within(2_000, Event::LoseDisk(at)))
+            }
+            _ if self.cluster().leader.is_some() && !self.has_swapped => self.edit_list(),
             _ => {}
         }
     }
@@ -320,7 +380,9 @@ impl World {
     fn crash(&mut self, at: usize, down_max: u64) {
         let machine = &mut self.machines[at];
         (machine.process, machine.life) = (Process::Down, machine.life + 1);
-        self.leader.take_if(|leader| *leader == at);
+        for cluster in &mut self.clusters {
+            cluster.leader.take_if(|leader| *leader == at);
+        }
         self.note(None, format!("m{at} stops"));
         self.within(down_max, Event::Boot(at));
     }
@@ -330,7 +392,7 @@ impl World {
         // A long life is spared the loss of the quorum, even that of a membership which is about to be committed.
         let survivors = self.voters().filter(|voter| self.has_disk(voter.id)).count();
         let is_complete = survivors + 1 >= self.voters().count() && survivors >= 2;
-        if !self.is_faulty() || !self.is_disaster && !is_complete {
+        if !self.is_faulty() || self.kind != Kind::Disaster && !is_complete {
             self.machines[at].disk = disk;
             return;
         }
@@ -361,6 +423,7 @@ impl World {
                 let own = Empty {
                     ticket: *machine.disk.ticket.get_or_insert(ticket),
                     must_join: machine.disk.must_join,
+                    caller: None,
                     target: self.has_target.then(|| Target {
                         url: "target".to_owned(),
                         backups: None,
@@ -386,7 +449,7 @@ impl World {
         let (Process::Running(server), Some((id, log))) = (&machine.process, &machine.disk.data) else {
             return None;
         };
-        let leader = self.leader.filter(|leader| self.can_talk(*leader, at));
+        let leader = self.leader_of(at);
         let dropped = machine
             .disk
             .names
@@ -414,6 +477,11 @@ impl World {
                     .collect::<BTreeSet<_>>()
                     == log.founders,
                 dropped: dropped.cloned().collect(),
+                process: Some(machine.life * MACHINES as u64 + at as u64),
+                has_quorum: leader.is_some(),
+                is_fenced: machine.disk.fence.reason().is_some(),
+                standing: machine.disk.fence.standing.clone(),
+                ..Running::default()
             }),
         })
     }
@@ -433,6 +501,7 @@ impl World {
                     own: own.clone(),
                     answers: BTreeMap::new(),
                     connected: BTreeSet::new(),
+                    is_refused: false,
                 });
                 (0, own, urls.into_iter().map(|url| (url.clone(), url)).collect())
             }
@@ -504,9 +573,11 @@ impl World {
 
     fn end_round(&mut self, at: usize) -> Result<(), String> {
         let clock = self.clock(at);
-        let reachable = (0..MACHINES).filter(|other| self.can_talk(at, *other));
+        let reachable = (0..MACHINES).filter(|other| *other != at && self.can_talk(at, *other));
         let connected = reachable.filter_map(|other| self.id_of(other)).collect();
-        let server = match &mut self.machines[at].process {
+        let history = self.history_of(at).unwrap_or_default();
+        let machine = &mut self.machines[at];
+        let server = match &mut machine.process {
             Process::Down => return Ok(()),
             Process::Waiting(newcomer) => {
                 let action = newcomer.end_round(clock);
@@ -516,14 +587,29 @@ impl World {
             Process::Running(server) => server,
         };
         let survey = server.survey.take().ok_or("a round ended twice")?;
-        let step = server.reconciler.next(&Survey { connected, ..survey }, clock);
+        let step = server
+            .reconciler
+            .next(&Survey { connected, ..survey }, &mut machine.disk.fence, clock);
         server.note.clear();
         let pause = if step == Step::Idle { 1_000 } else { 250 };
         match step {
             Step::Idle => {}
             Step::Wait(reason) => server.note = reason,
-            Step::Change(change, _) => self.soon(Event::Commit(self.cluster.founders.clone(), change)),
+            Step::Change(change, _) => self.soon(Event::Commit(history, change)),
+            Step::Fail(error) if self.kind != Kind::Mistakes => return Err(error),
+            Step::Fail(_) => {
+                self.crash(at, 5_000);
+                return Ok(());
+            }
             Step::Leave => {
+                // A copy of a disk counts as removed along with the original, unless it has become a cluster of its own.
+                let has_removed =
+                    |cluster: &Cluster| self.id_of(at).is_some_and(|id| cluster.log.removed.contains(&id));
+                if !has_removed(&self.clusters[self.clusters[history].copy_of.unwrap_or(history)]) {
+                    return Err(format!(
+                        "m{at} gives up its data, although its cluster hasn't removed it"
+                    ));
+                }
                 let disk = &mut self.machines[at].disk;
                 (disk.data, disk.must_join) = (None, true);
                 self.note(
@@ -539,18 +625,14 @@ impl World {
     }
 
     fn act(&mut self, at: usize, action: Action) -> Result<(), String> {
+        let clock = self.clock(at);
         let fresh_ticket = MemberId(self.number());
         let machine = &mut self.machines[at];
         let Process::Waiting(newcomer) = &mut machine.process else {
             return Ok(());
         };
         let id = newcomer.ticket();
-        let log_of = |members: Vec<Member>| Log {
-            founders: members.iter().map(|member| member.id).collect(),
-            index: members.len() as u64,
-            members,
-            removed: BTreeSet::new(),
-        };
+        let log_of = Log::of_founders;
         let (log, counter) = match action {
             Action::Wait => {
                 self.after(250, self.task(at, Task::BeginRound));
@@ -561,11 +643,17 @@ impl World {
                 return self.act(at, Action::Wait);
             }
             Action::CheckBackups => {
-                let action = newcomer.handle_backups(match (self.target_is_down, self.has_backup) {
-                    (true, _) => Backups::Unknown("timeout".to_owned()),
-                    (false, true) => Backups::Present,
-                    (false, false) => Backups::Absent,
-                });
+                let action = newcomer.handle_backups(
+                    match (self.target_is_down, self.has_backup) {
+                        (true, _) => Lookup::Unknown("timeout".to_owned()),
+                        (false, true) => Lookup::Found(Activity {
+                            mark: self.heartbeats,
+                            interval: Duration::from_secs(1),
+                        }),
+                        (false, false) => Lookup::Absent,
+                    },
+                    clock,
+                );
                 self.soon(self.task(at, Task::Act(action)));
                 return Ok(());
             }
@@ -588,12 +676,25 @@ impl World {
                 version.is_none().then_some(Counter::ClustersFormed),
             ),
             Action::Start(Start::Join(cluster)) => {
-                let founders = self.cluster.founders.clone();
-                if cluster.cluster_id != state_machine::cluster_id(founders.iter().copied()) {
-                    return Err(format!("m{at} joins a cluster that has been replaced"));
-                }
+                let has_invited = |log: &&Log| {
+                    log.removed.contains(&id) || log.members.iter().any(|member| member.id == id)
+                };
+                let mut logs = self
+                    .clusters
+                    .iter()
+                    .map(|cluster| &cluster.log)
+                    .filter(has_invited);
+                let Some(Log {
+                    founders, history, ..
+                }) = logs
+                    .find(|log| cluster.cluster_id == state_machine::cluster_id(log.founders.iter().copied()))
+                    .cloned()
+                else {
+                    return Err(format!("m{at} joins a cluster that hasn't invited it"));
+                };
                 // The transport knows the members from the invitation until the log arrives.
                 let log = Log {
+                    history,
                     founders,
                     members: cluster.members,
                     ..Log::default()
@@ -605,7 +706,13 @@ impl World {
     }
 
     /// Creates a member's files. `created` is set if that begins a cluster.
-    fn start(&mut self, at: usize, id: MemberId, log: Log, created: Option<Counter>) -> Result<(), String> {
+    fn start(
+        &mut self,
+        at: usize,
+        id: MemberId,
+        mut log: Log,
+        created: Option<Counter>,
+    ) -> Result<(), String> {
         self.note(
             created,
             format!("m{at} starts as {id:x} in the cluster of {:?}", log.founders),
@@ -625,16 +732,26 @@ impl World {
                 self.events.clear();
                 return Ok(());
             }
-            self.cluster = log.clone();
+            self.current = self.clusters.len();
+            log.history = self.current;
+            self.clusters.push(Cluster {
+                log: log.clone(),
+                ..Cluster::default()
+            });
+        } else if log.index > 0 {
+            log.history = self
+                .clusters
+                .iter()
+                .position(|cluster| cluster.log.founders == log.founders)
+                .unwrap_or_default();
         }
         let disk = &mut self.machines[at].disk;
         (disk.data, disk.ticket, disk.must_join) = (Some((id, log)), None, false);
-        for (other, machine) in self.machines.iter().enumerate() {
-            if machine
-                .disk
-                .data
-                .as_ref()
-                .is_some_and(|(_, log)| log.founders != self.cluster.founders)
+        disk.fence = Fence::default();
+        for other in (0..MACHINES).filter(|_| self.kind != Kind::Mistakes) {
+            if self
+                .history_of(other)
+                .is_some_and(|history| history != self.current)
             {
                 return Err(format!(
                     "m{other} has the data of one cluster, but another one has been started"
@@ -643,7 +760,7 @@ impl World {
         }
         self.crash(at, 50);
         // The next moments are the dangerous ones, so lose a disk now more often than at other times.
-        if self.is_disaster && self.rng.u8(..3) == 0 {
+        if self.kind == Kind::Disaster && self.rng.u8(..3) == 0 {
             let victim = if self.rng.bool() {
                 at
             } else {
@@ -658,16 +775,36 @@ impl World {
         self.machines[at].disk.data.as_ref().map(|(id, _)| *id)
     }
 
+    fn history_of(&self, at: usize) -> Option<usize> {
+        self.machines[at].disk.data.as_ref().map(|(_, log)| log.history)
+    }
+
+    fn leader_of(&self, at: usize) -> Option<usize> {
+        self.clusters[self.history_of(at)?]
+            .leader
+            .filter(|leader| self.can_talk(*leader, at))
+    }
+
+    fn cluster(&self) -> &Cluster {
+        &self.clusters[self.current]
+    }
+
     fn has_disk(&self, id: MemberId) -> bool {
         (0..MACHINES).any(|at| self.id_of(at).or(self.machines[at].disk.ticket) == Some(id))
     }
 
     fn voters(&self) -> impl Iterator<Item = &Member> {
-        self.cluster.members.iter().filter(|member| !member.is_learner)
+        self.cluster().log.voters()
     }
 
     /// Whether raft messages pass between two members. That needs one of them to know the other's address.
     fn can_talk(&self, one: usize, other: usize) -> bool {
+        let Some(history) = self
+            .history_of(one)
+            .filter(|history| self.history_of(other) == Some(*history))
+        else {
+            return false;
+        };
         let knows = |from: usize, to: usize| {
             let (from, id, to) = (&self.machines[from], self.id_of(to)?, &self.machines[to]);
             let (Process::Running(server), Process::Running(_)) = (&from.process, &to.process) else {
@@ -682,108 +819,111 @@ impl World {
                 .iter()
                 .find(|member| member.id == id)?;
             let url = server.reconciler.moved().get(&id).or(stored.peer_urls.first())?;
-            (from.side == to.side && *url == to.url && !self.cluster.removed.contains(&id)).then_some(())
+            (from.side == to.side && *url == to.url && !self.clusters[history].log.removed.contains(&id))
+                .then_some(())
         };
         let is_running = matches!(self.machines[one].process, Process::Running(_));
         is_running && one == other || knows(one, other).or(knows(other, one)).is_some()
     }
 
-    fn can_lead(&self, at: usize) -> bool {
-        let is_voter = |at: usize| self.voters().any(|voter| Some(voter.id) == self.id_of(at));
+    fn can_lead(&self, history: usize, at: usize) -> bool {
+        let committed = &self.clusters[history].log;
+        let is_voter = |at: usize| self.id_of(at).is_some_and(|id| committed.has_voter(id));
         let followers = (0..MACHINES).filter(|other| is_voter(*other) && self.can_talk(at, *other));
-        self.machines[at]
-            .disk
-            .data
-            .as_ref()
-            .is_some_and(|(_, log)| log.index == self.cluster.index)
+        (self.machines[at].disk.data.as_ref())
+            .is_some_and(|(_, log)| (log.history, log.index) == (history, committed.index))
             && is_voter(at)
-            && 2 * followers.count() > self.voters().count()
+            && 2 * followers.count() > committed.voters().count()
     }
 
-    /// The model of raft: elects a leader, which commits an entry and replicates its log.
+    /// The model of raft: each cluster elects a leader, which commits an entry and replicates its log.
     fn tick(&mut self) {
         self.after(TICK_MS, Event::Tick);
         let candidate = self.rng.usize(..MACHINES);
-        self.leader = self
-            .leader
-            .into_iter()
-            .chain([candidate])
-            .find(|at| self.can_lead(*at));
-        if self.leader.is_some() {
-            self.replicate();
-            self.has_backup |= self.has_target && !self.target_is_down && self.rng.u8(..10) == 0;
+        for history in 0..self.clusters.len() {
+            let mut candidates = self.clusters[history].leader.into_iter().chain([candidate]);
+            self.clusters[history].leader = candidates.find(|at| self.can_lead(history, *at));
+            self.replicate(history);
+        }
+        if self.cluster().leader.is_some() && self.has_target && !self.target_is_down {
+            self.has_backup |= self.rng.u8(..10) == 0;
+            self.heartbeats += 1;
         }
     }
 
-    fn replicate(&mut self) {
-        let Some(leader) = self.leader else { return };
+    fn replicate(&mut self, history: usize) {
+        let Some(leader) = self.clusters[history].leader else {
+            return;
+        };
         let reached: Vec<usize> = (0..MACHINES).filter(|at| self.can_talk(leader, *at)).collect();
-        self.cluster.index += 1;
+        let committed = &mut self.clusters[history].log;
+        committed.index += 1;
         for at in reached {
             let Machine { disk, process, .. } = &mut self.machines[at];
             let (Some((id, log)), Process::Running(server)) = (&mut disk.data, process) else {
                 continue;
             };
-            if let Some(member) = self.cluster.members.iter_mut().find(|member| member.id == *id) {
+            if let Some(member) = committed.members.iter_mut().find(|member| member.id == *id) {
                 (member.has_started, server.is_ready) = (true, true);
+                member.name = name_of(at);
             }
-            *log = self.cluster.clone();
+            *log = committed.clone();
         }
     }
 
-    fn commit(&mut self, change: Change) -> Result<(), String> {
-        if !self.leader.is_some_and(|leader| self.can_lead(leader)) {
+    fn commit(&mut self, history: usize, change: Change) -> Result<(), String> {
+        if !self.clusters[history]
+            .leader
+            .is_some_and(|leader| self.can_lead(history, leader))
+        {
             return Ok(());
         }
-        let find = |id| self.cluster.members.iter().position(|member| member.id == id);
-        let url_is_free = |url: &String| {
-            self.cluster
-                .members
-                .iter()
-                .all(|member| !member.peer_urls.contains(url))
-        };
+        let mut log = self.clusters[history].log.clone();
+        let find = |id| log.members.iter().position(|member| member.id == id);
+        let url_is_free = |url: &String| log.members.iter().all(|member| !member.peer_urls.contains(url));
         let counter = match change.clone() {
             Change::Add(member) => {
-                let is_new = find(member.id).is_none() && !self.cluster.removed.contains(&member.id);
-                let has_learner = self.cluster.members.iter().any(|member| member.is_learner);
+                let is_new = find(member.id).is_none() && !log.removed.contains(&member.id);
+                let has_learner = log.members.iter().any(|member| member.is_learner);
                 if !is_new || has_learner || !member.peer_urls.iter().all(url_is_free) {
                     return Ok(());
                 }
-                self.cluster.members.push(member);
+                log.members.push(member);
                 None
             }
             Change::Promote(id) => {
                 let Some(place) = find(id) else { return Ok(()) };
-                self.cluster.members[place].is_learner = false;
+                log.members[place].is_learner = false;
                 None
             }
             Change::Move(id, url) => {
                 let Some(place) = find(id).filter(|_| url_is_free(&url)) else {
                     return Ok(());
                 };
-                self.cluster.members[place].peer_urls = vec![url];
+                log.members[place].peer_urls = vec![url];
                 Some(Counter::AddressesFollowed)
             }
             Change::TransferLeadership(id) => {
-                self.leader = (0..MACHINES).find(|at| self.id_of(*at) == Some(id) && self.can_lead(*at));
+                self.clusters[history].leader =
+                    (0..MACHINES).find(|at| self.id_of(*at) == Some(id) && self.can_lead(history, *at));
                 None
             }
             Change::Remove(id) => {
                 let Some(place) = find(id) else { return Ok(()) };
-                let member = self.cluster.members[place].clone();
+                let member = log.members[place].clone();
                 // The real leader refuses to remove the last voter.
-                if !member.is_learner && self.voters().count() == 1 {
+                if !member.is_learner && log.voters().count() == 1 {
                     return Ok(());
                 }
                 let is_intact_voter = !member.is_learner && self.has_disk(id);
-                if is_intact_voter && !self.dropped.contains(&member.name) {
+                if is_intact_voter && self.kind != Kind::Mistakes && !self.dropped.contains(&member.name) {
                     return Err(format!(
                         "{} was removed, although it is listed and has its disk",
                         member.name
                     ));
                 }
-                self.cluster.members.remove(place);
-                self.cluster.removed.insert(id);
+                log.members.remove(place);
+                log.removed.insert(id);
                 Some(if is_intact_voter {
                     Counter::ClustersShrunk
                 } else {
@@ -792,7 +932,8 @@ impl World {
             }
         };
         self.note(counter, format!("committed {change:?}"));
-        self.replicate();
+        self.clusters[history].log = log;
+        self.replicate(history);
         Ok(())
     }
 
@@ -830,7 +971,7 @@ impl World {
                         .any(|at| has_data(&self.machines[at]) && self.machines[at].disk.names.contains(name))
                 };
                 let mut unlisted = self.voters().filter(|voter| !self.list.contains_key(&voter.name));
-                self.leader.is_some()
+                self.cluster().leader.is_some()
                     && listed.all(is_in_place)
                     && unlisted.all(|voter| !is_remembered(&voter.name))
             }
@@ -839,7 +980,7 @@ impl World {
             true => Ok(()),
             false => Err(format!(
                 "not settled: members {:?}, notes {notes:?}",
-                self.cluster.members
+                self.cluster().log.members
             )),
         }
     }
@@ -852,7 +993,7 @@ mod tests {
     /// Races around the formation of a cluster are rare, so this runs more seeds than the full simulator can afford.
     #[test]
     fn no_seed_forms_a_second_cluster_or_gets_stuck() {
-        let seeds = std::env::var("MAINSTAY_AUTO_CLUSTER_SEEDS").map_or(300, |count| count.parse().unwrap());
+        let seeds = std::env::var("MAINSTAY_AUTO_CLUSTER_SEEDS").map_or(400, |count| count.parse().unwrap());
         for seed in 0..seeds {
             let mut trace = Trace::default();
             if let Err(violation) = run(&Plan::new(seed, Duration::ZERO), &mut trace) {

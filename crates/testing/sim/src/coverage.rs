@@ -118,6 +118,7 @@ goals {
     AddressesFollowed => "changed addresses followed",
     ClustersShrunk => "voters removed because they were dropped from the list",
     RemovedMembersSetAside => "removed members that set their data aside",
+    ClustersForked => "members forced, restored or copied by mistake",
     JournalResponses => "journal: successful responses",
     JournalWatchMessages => "journal: messages to watchers",
     JournalTerms => "journal: terms with a leader",

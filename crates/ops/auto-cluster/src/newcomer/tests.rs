@@ -13,8 +13,7 @@ fn list() -> List {
 fn newcomer(name: &str, ticket: u64) -> Newcomer {
     let own = Empty {
         ticket: MemberId(ticket),
-        must_join: false,
-        target: None,
+        ..Empty::default()
     };
     Newcomer::new(name.to_owned(), format!("http://{name}:1"), own, false)
 }
@@ -105,6 +104,10 @@ fn the_founder_waits_and_says_why() {
             changed(|report, _| report.name = "b".to_owned()),
             "was started as b=",
         ),
+        (
+            changed(|_, state| state.caller = Some("r".to_owned())),
+            "r has data",
+        ),
         (other_target, "different --backup-target"),
     ] {
         let mut a = newcomer("a", 9);
@@ -156,8 +159,55 @@ fn all_members_must_see_the_same_in_the_backup_target() {
         (a.own.target, a.restores) = (target(None), restores);
         round(&mut a, other("b", 2), other("c", 3));
         assert_eq!(round(&mut a, other("b", 2), other("c", 3)), Action::CheckBackups);
-        let found = format!("{:?} {}", a.handle_backups(own), a.note());
+        let own = match own {
+            Backups::Present => Lookup::Found(Activity {
+                mark: 0,
+                interval: Duration::from_secs(1),
+            }),
+            Backups::Absent => Lookup::Absent,
+            Backups::Unknown(reason) => Lookup::Unknown(reason),
+        };
+        a.silence.observe(
+            &Activity {
+                mark: 0,
+                interval: Duration::ZERO,
+            },
+            Duration::ZERO,
+            Duration::ZERO,
+        );
+        let found = format!("{:?} {}", a.handle_backups(own, LATER), a.note());
         assert!(found.contains(wanted), "{found}");
+    }
+}
+
+#[test]
+fn a_restore_waits_for_an_unbroken_silence() {
+    // The target is read every 20 s, and the cluster's interval is 10 s. A digit is the mark that a look finds.
+    for (looks, wanted) in [
+        ("11", false),
+        ("111", true),
+        ("12345", false),
+        ("11222", true),
+        ("11?11", false),
+    ] {
+        let mut a = newcomer("a", 1);
+        a.restores = true;
+        a.own.target = Some(Target {
+            url: String::new(),
+            backups: None,
+        });
+        let mut action = Action::Wait;
+        for (look, step) in looks.chars().zip(1..) {
+            let now = Duration::from_secs(20 * step);
+            a.begin_round(list().into_iter().take(1).collect());
+            a.end_round(now);
+            let found = look.to_digit(10).map(|mark| Activity {
+                mark: mark.into(),
+                interval: Duration::from_secs(10),
+            });
+            action = a.handle_backups(found.map_or(Lookup::Unknown(String::new()), Lookup::Found), now);
+        }
+        assert_eq!(action == Action::Restore, wanted, "{looks}");
     }
 }
 

@@ -32,8 +32,7 @@ fn next(members: &str, processes: &str) -> String {
             state: match word.ends_with('!') {
                 true => State::Empty(Empty {
                     ticket: MemberId(1000 + u64::from(name)),
-                    must_join: false,
-                    target: None,
+                    ..Empty::default()
                 }),
                 false => State::Running(Running {
                     id: MemberId(name.into()),
@@ -57,10 +56,14 @@ fn next(members: &str, processes: &str) -> String {
         own: reports.next().unwrap(),
         answers: reports.map(answer).collect(),
         connected: BTreeSet::new(),
+        is_refused: false,
     };
     let mut reconciler = Reconciler::default();
-    reconciler.next(&survey, Duration::ZERO);
-    format!("{:?}", reconciler.next(&survey, Duration::from_secs(60)))
+    reconciler.next(&survey, &mut Fence::default(), Duration::ZERO);
+    format!(
+        "{:?}",
+        reconciler.next(&survey, &mut Fence::default(), Duration::from_secs(60))
+    )
 }
 
 #[test]

@@ -1,0 +1,120 @@
+//! Sorts the processes that have answered a member's questions into its own cluster and its *rivals*, which run at
+//! listed addresses but have another history. The result goes into the member's [`Fence`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use fence::{Difference, Fence, Rival};
+
+use crate::report::{Answer, Report, Running, Survey};
+
+/// Two members that each have a quorum under a different leader are separate clusters if that lasts this long. For a
+/// moment, it can also happen within one cluster.
+const TWO_LEADERS_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Sides {
+    /// Since when the member at each URL has had a quorum of its own.
+    apart_since: BTreeMap<String, Duration>,
+}
+
+impl Sides {
+    /// Updates `fence` after a round, and returns the URLs at which a member with another history has answered.
+    pub(crate) fn sort<'a>(
+        &mut self,
+        survey: &'a Survey,
+        own: &Running,
+        fence: &mut Fence,
+        now: Duration,
+    ) -> BTreeSet<&'a String> {
+        let is_listed = |url: &String| survey.own.list.values().any(|listed| listed == url);
+        let was_apart = std::mem::take(&mut self.apart_since);
+        let before = fence.rivals.clone();
+        // A rival that has fallen silent may merely be cut off from us, so we only forget it when we know better.
+        fence
+            .rivals
+            .retain(|url, _| is_listed(url) && survey.answers.get(url).and_then(Answer::report).is_none());
+        fence
+            .rivals
+            .values_mut()
+            .for_each(|rival| rival.is_serving = false);
+        let mut strangers = BTreeSet::new();
+        for (url, report, other) in survey.running() {
+            let is_connected = survey.connected.contains(&other.id);
+            let is_apart = own.has_quorum && other.has_quorum && own.leader != other.leader && !is_connected;
+            let since = was_apart.get(url).copied().unwrap_or(now);
+            if is_apart {
+                self.apart_since.insert(url.clone(), since);
+            }
+            let is_stranger = match own.position().difference(&other.position()) {
+                Some(Difference::Cluster | Difference::Twin | Difference::Forced) => true,
+                // Raft compares the logs of members that talk to each other, and stops the one that doesn't fit.
+                _ if is_connected || other.id == own.id => false,
+                Some(Difference::Diverged) => true,
+                None => {
+                    is_apart && now >= since + TWO_LEADERS_MAX
+                        || before.get(url).is_some_and(|rival| rival.id == other.id)
+                }
+            };
+            if !is_stranger {
+                if is_connected {
+                    fence.standing.merge(&other.standing);
+                    fence.unconfirmed.take_if(|_| !other.is_unconfirmed);
+                }
+                continue;
+            }
+            strangers.insert(url);
+            // A typing error in an unrelated cluster's list must not affect us.
+            let lists_us = report.list.get(&survey.own.name) == Some(&survey.own.url);
+            if is_listed(url) || lists_us && other.cluster_id == own.cluster_id {
+                if let Some(decision) = other.standing.replaces.get(&own.cluster_id) {
+                    fence.standing.note_replaced_by(other.cluster_id, *decision);
+                }
+                fence.rivals.insert(url.clone(), rival(report, other, lists_us));
+            }
+        }
+        // A member of ours that runs without --auto-cluster rules out a restore, which needs all members to be empty.
+        let mut connected = own
+            .members
+            .iter()
+            .filter(|member| survey.connected.contains(&member.id));
+        fence
+            .unconfirmed
+            .take_if(|_| connected.any(|member| survey.is_unmanaged(member)));
+        fence.lacks_majority = !fence.rivals.is_empty() && !has_majority(survey, own, fence);
+        strangers
+    }
+}
+
+fn rival(report: &Report, state: &Running, lists_us: bool) -> Rival {
+    Rival {
+        name: report.name.clone(),
+        cluster_id: state.cluster_id,
+        id: state.id,
+        revision: state.store.map(|(_, _, revision)| revision),
+        client_url: state.client_url.clone(),
+        listed: report.list.keys().filter(|_| lists_us).cloned().collect(),
+        is_replaced: state.standing.is_replaced(),
+        is_serving: state.has_quorum && !state.is_fenced,
+    }
+}
+
+/// Whether most listed members are running in our cluster. We count the rivals' lists too, because two clusters could
+/// each have a majority of their own list.
+fn has_majority(survey: &Survey, own: &Running, fence: &Fence) -> bool {
+    let mut names: BTreeSet<&String> = survey.own.list.keys().collect();
+    names.extend(fence.rivals.values().flat_map(|rival| &rival.listed));
+    let is_ours = |(name, url): &(&String, &String)| {
+        let answered = survey
+            .answers
+            .get(*url)
+            .and_then(Answer::report)
+            .and_then(Report::running);
+        let is_present = own.members.iter().any(|member| {
+            answered.is_some_and(|other| other.id == member.id)
+                || member.name == **name && survey.connected.contains(&member.id)
+        });
+        (is_present || **name == survey.own.name) && !fence.rivals.contains_key(*url)
+    };
+    2 * survey.own.list.iter().filter(is_ours).count() > names.len()
+}

@@ -31,6 +31,7 @@ const DOCS: [&str; 16] = [
     "runbooks/lost-member",
     "runbooks/missing-backups",
     "runbooks/quorum-loss",
+    "runbooks/split",
     "tutorials/first-cluster",
 ];
 

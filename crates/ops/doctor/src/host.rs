@@ -29,6 +29,10 @@ pub struct Host {
     pub wal_is_stalled: bool,
     /// Whether a commit of the data file has been hanging for longer than the request timeout.
     pub data_file_is_stalled: bool,
+    /// What the member knows of other clusters that compete with its own.
+    pub fence: fence::Fence,
+    /// Why it refuses writes for their sake, if it does.
+    pub fence_reason: Option<fence::Reason>,
     /// The certificate files in the settings.
     pub certificates: Vec<CertificateFile>,
     /// The URLs on which the member accepts clients without a certificate.

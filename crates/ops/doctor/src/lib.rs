@@ -34,7 +34,7 @@ pub use host::{
 };
 pub use metrics::{Buckets, Metrics, Window};
 pub use migration::{Assessment, Verdict, assess};
-pub use page::{Access, EXAMINE_METHOD, Listed, PageFacts, TIMES_METHOD};
+pub use page::{Access, EXAMINE_METHOD, KEEP_METHOD, Listed, PageFacts, TIMES_METHOD};
 
 /// The result of all checks.
 #[derive(Debug, Default, serde::Serialize)]

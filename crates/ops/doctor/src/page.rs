@@ -22,6 +22,10 @@ pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 /// revision. Whatever the member doesn't remember is null.
 pub const TIMES_METHOD: &str = "/mainstay.Doctor/Times";
 
+/// The gRPC method behind `mainstay recover --keep`. It authenticates like [`EXAMINE_METHOD`], and needs the root role.
+/// The response is a JSON object with either the boolean `was_fenced` or the text `refusal`.
+pub const KEEP_METHOD: &str = "/mainstay.Doctor/Keep";
+
 /// How much a client may learn about a member. Everybody is root while authentication is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

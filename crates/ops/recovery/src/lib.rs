@@ -25,6 +25,7 @@ mod members;
 pub mod new_cluster;
 mod rebuild;
 mod remains;
+pub mod state_file;
 
 pub use decision::{Answers, Plan, Probe, Refusal, Response, Situation, Source};
 pub use error::Error;

@@ -52,6 +52,7 @@ mod clock;
 mod console;
 mod driver;
 mod embedded;
+mod fencing;
 mod front_thread;
 mod grpc;
 mod http;

@@ -5,7 +5,7 @@
 //! caller (`run` or `embedded`) waits for events, and lets clients in once the member can serve them.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -31,6 +31,7 @@ use crate::backups;
 use crate::bootstrap::{self, Once, SelfJoin, StartError, discovery, initial_cluster};
 use crate::clock::{Clock, unix_ms};
 use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, READ_THREADS};
+use crate::fencing::{FIRST_LOOK_MAX, Fencing};
 use crate::front_thread::Common;
 use crate::http::wal_failure;
 use crate::metrics::{MeasuredDisk, Metrics};
@@ -207,16 +208,25 @@ impl Server {
         }
         let front_parts = std::mem::take(&mut opened.fronts);
         let shared = opened.shared.clone();
-        let auto_cluster = config.auto_cluster.as_ref();
-        if let (Some(settings), Some(backups)) = (auto_cluster.filter(|settings| settings.restore), &backups)
-        {
-            auto_cluster::check_history(&backups.location, settings, shared.cluster_id, &log)?;
-        }
-        let auto_cluster =
-            auto_cluster.map(|settings| auto_cluster::Running::open(&config, settings, &disk, &shared));
-        let auto_cluster = auto_cluster.transpose()?;
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
+        let fencing = Fencing::open(&config, &disk, &shared, &log)?;
+        let auto_cluster = config
+            .auto_cluster
+            .as_ref()
+            .map(|settings| auto_cluster::Running::open(&config, settings, &disk, &shared, &views, &fencing));
+        let auto_cluster = auto_cluster.transpose()?;
+        let (first_look, first_looks) = mpsc::channel();
+        if let Some(backups) = backups.as_ref().filter(|_| has_peers) {
+            fencing.watch(backups, first_look.clone())?;
+            if let Some(settings) = config.auto_cluster.as_ref().filter(|settings| settings.restore) {
+                auto_cluster::warn_of_other_clusters(
+                    backups.location.archive(shared.cluster_id),
+                    settings,
+                    &log,
+                )?;
+            }
+        }
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
         let peer_kinds = crate::peer_kinds::PeerKinds::default();
         // Start backups before the driver, because the driver purges old WAL segments. The log archive must first have
@@ -265,6 +275,7 @@ impl Server {
             views: views.clone(),
             clock,
             calls_in_flight_max: limits.forwarded,
+            auto_cluster: auto_cluster.clone(),
         };
         let usage = driver.timeline().map(|timeline| {
             usage_host::start(
@@ -278,6 +289,7 @@ impl Server {
         let common = Arc::new(Common {
             usage: usage.transpose()?,
             gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
+            fencing: fencing.clone(),
             console: Default::default(),
             console_pools: Default::default(),
             dialer: dialer.clone(),
@@ -328,24 +340,38 @@ impl Server {
         }
         let front = server.fronts.first().expect("there is at least one front thread");
         if has_peers {
-            peers::start(&server.driver, peer_options, dialer, front, peer_listeners)?;
+            peers::start(
+                &server.driver,
+                peer_options,
+                dialer.clone(),
+                front,
+                peer_listeners,
+            )?;
         }
         if let Some(password) = root_password {
             let _ = front.send(FrontCommand::EnableAuth(password));
         }
         if let Some(running) = &server.auto_cluster {
             let front = front.clone();
-            running.start(auto_cluster::Parts {
-                driver: server.driver.clone(),
-                submit: Box::new(move |request, result| {
-                    drop(front.send(FrontCommand::OwnRequest(request, result)))
-                }),
-                events: server.sender.clone(),
-                log: server.log.clone(),
-            })?;
+            running.start(
+                auto_cluster::Parts {
+                    driver: server.driver.clone(),
+                    submit: Box::new(move |request, result| {
+                        drop(front.send(FrontCommand::OwnRequest(request, result)))
+                    }),
+                    events: server.sender.clone(),
+                    dialer,
+                    log: server.log.clone(),
+                },
+                first_look.clone(),
+            )?;
         }
         // Serve metrics right away, so that monitoring can reach a member that is still waiting for a quorum.
         server.open(metrics_listeners);
+        // A cluster that has been replaced should find out before it accepts its first write.
+        drop(first_look);
+        let _ = first_looks.recv_timeout(FIRST_LOOK_MAX);
+        fencing.end_first_look();
         Ok(server)
     }
 

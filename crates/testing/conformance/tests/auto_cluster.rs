@@ -7,7 +7,7 @@ use conformance::{Harness, Program, Stop, eventually, page};
 use serde_json::Value;
 
 /// Makes the cluster read its list from a file, and elect its leaders quickly.
-fn configure(cluster: &mut Cluster<'_>, listed: &[usize]) {
+pub fn configure(cluster: &mut Cluster<'_>, listed: &[usize]) {
     let file = cluster.members[0].dir.join("list");
     cluster
         .flags
@@ -24,7 +24,7 @@ fn set_list(cluster: &Cluster<'_>, listed: &[usize]) {
 }
 
 /// Waits until exactly the listed members vote, at their current addresses and under the IDs that they now have.
-fn wait_for_voters(cluster: &Cluster<'_>, listed: &[usize]) {
+pub fn wait_for_voters(cluster: &Cluster<'_>, listed: &[usize]) {
     eventually(&format!("the voters are {listed:?}"), || {
         let (_, text) = cluster.try_ctl(listed[0], &["member", "list"], "");
         let is_voter = |&at: &usize| {
@@ -38,19 +38,19 @@ fn wait_for_voters(cluster: &Cluster<'_>, listed: &[usize]) {
     });
 }
 
-fn wait_for_reason(cluster: &Cluster<'_>, at: usize, words: &str) {
+pub fn wait_for_reason(cluster: &Cluster<'_>, at: usize, words: &str) {
     let health = || page(cluster.members[at].client_port(), "/health");
     eventually(&format!("m{at} says {words:?}"), || {
         health().contains(words).then_some(())
     });
 }
 
-fn lose_disk(cluster: &mut Cluster<'_>, at: usize) {
+pub fn lose_disk(cluster: &mut Cluster<'_>, at: usize) {
     cluster.stop(at, Stop::Kill);
     fs::remove_dir_all(cluster.members[at].data()).expect("the test's own files");
 }
 
-fn get(cluster: &Cluster<'_>, at: usize, key: &str) -> Value {
+pub fn get(cluster: &Cluster<'_>, at: usize, key: &str) -> Value {
     let output = cluster.ctl_until_success(at, &["get", key, "-w", "json"]);
     serde_json::from_str(output.lines().next().unwrap_or_default()).expect("JSON")
 }
@@ -148,7 +148,7 @@ fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
     let spawn_all =
         |cluster: &mut Cluster<'_>| cluster.all().into_iter().for_each(|at| cluster.spawn(at, &[]));
     spawn_all(&mut cluster);
-    wait_for_reason(&cluster, 0, "is not a directory");
+    wait_for_reason(&cluster, 0, "it can't be read");
     fs::create_dir(&target).expect("the test's own files");
 
     // The second restore has to choose between the backups of two clusters.
@@ -185,18 +185,33 @@ fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
         assert!(place("promote member") < place("serving client traffic"));
     }
 
+    // After all members have been down, only the target or the operator can rule out another restore.
+    let unmounted = target.with_extension("unmounted");
+    cluster
+        .all()
+        .into_iter()
+        .for_each(|at| cluster.stop(at, Stop::Kill));
+    fs::rename(&target, &unmounted).expect("the test's own files");
+    spawn_all(&mut cluster);
+    wait_for_reason(&cluster, 1, "FENCED");
+    cluster.ctl_until_success(0, &["recover", "--keep"]);
+    cluster.put(1, "kept");
+    cluster.restart(0, Stop::Kill);
+    cluster.put(0, "rejoined");
+    fs::rename(&unmounted, &target).expect("the test's own files");
+
     // A disk of the first cluster comes back, and must not revive that cluster.
     lose_disk(&mut cluster, 1);
     fs::rename(cluster.members[1].dir.join("first"), cluster.members[1].data())
         .expect("the test's own files");
     cluster.spawn(1, &[]);
-    assert!(!cluster.server(1).wait().success());
-    assert!(
+    eventually("the old disk is fenced", || {
         cluster
             .server(1)
             .log()
-            .contains("a restore has replaced that cluster")
-    );
+            .contains("has replaced its cluster")
+            .then_some(())
+    });
 }
 
 #[test]

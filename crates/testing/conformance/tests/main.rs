@@ -54,6 +54,7 @@ mod service;
 mod settings;
 mod side_by_side;
 mod space;
+mod split;
 mod srv;
 mod swap;
 mod tls;

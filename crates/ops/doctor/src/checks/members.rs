@@ -216,8 +216,9 @@ pub(super) const DOWN: Check = Check {
             // Membership changes need a leader, so we only suggest them if there is one.
             match has_leader {
                 // This member may have the only good copy of the data, so we must not suggest replacing it. The
-                // `data-lost` check tells the operator what to do.
+                // `data-lost` and `split` checks tell the operator what to do.
                 _ if member.has_met_other_history => finding,
+_ if cluster.hosts().any(|(_, host)| host.fence.rivals.values().any(|rival| rival.name == member.name)) => finding,
                 true if member.is_learner => finding.run(
                     format!("etcdctl member remove {:x}", member.id),
                     "if you no longer need it",

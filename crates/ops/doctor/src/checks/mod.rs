@@ -19,6 +19,7 @@ mod replicas;
 mod safety;
 mod settings;
 mod space;
+mod split;
 mod stopped;
 mod usage;
 
@@ -56,6 +57,7 @@ pub const CHECKS: &[Check] = &[
     stopped::PEERS,
     journal::HALTED,
     journal::CONNECTION,
+    split::SPLIT,
     members::NO_LEADER,
     members::DATA_LOST,
     backup::STARTED_EMPTY,
@@ -173,6 +175,7 @@ const ONLY_JOURNAL: &[Check] = &[
 const ONLY_RAFT: &[Check] = &[
     stopped::FILES,
     stopped::PEERS,
+    split::SPLIT,
     members::NO_LEADER,
     members::DATA_LOST,
     members::RUNS_ETCD,

@@ -403,6 +403,32 @@ type Change = fn(&mut Cluster);
 
 /// Each case names a check, the expected severity, a phrase from the finding, and the change that causes it.
 const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
+    (
+        "split",
+        Severity::Error,
+        "m1 refuses writes, because a recovery",
+        |c| c.members[0].host.as_mut().unwrap().fence_reason = Some(fence::Reason::Replaced(7)),
+    ),
+    (
+        "split",
+        Severity::Error,
+        "m3 was last seen in the cluster 7 at revision 9",
+        |c| {
+            let rival = fence::Rival {
+                name: "m3".into(),
+                cluster_id: 7,
+                revision: Some(types::Revision(9)),
+                ..Default::default()
+            };
+            c.members[0]
+                .host
+                .as_mut()
+                .unwrap()
+                .fence
+                .rivals
+                .insert(String::new(), rival);
+        },
+    ),
     ("journal-halted", Severity::Error, "has lost writes", |c| {
         let (name, url) = pair("m2", "https://10.0.0.2:2379");
         with_journal(c, "mainstay_journal_halted 1").halt = Some(crate::JournalHalt::LostWrites { name, url })

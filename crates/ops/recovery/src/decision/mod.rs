@@ -45,6 +45,8 @@ pub struct Situation {
     pub successors: Vec<u64>,
     /// Whether the plan will only be shown. In that case, it is fine if a leaderless minority is still running.
     pub is_preview: bool,
+    /// Whether the operator has asked for a copy or for a replacement, if they have said so.
+    pub is_copy: Option<bool>,
 }
 
 /// The result of a request to one URL.
@@ -104,6 +106,8 @@ pub struct Plan {
     pub others: BTreeSet<String>,
     /// The IDs of the clusters from earlier recoveries, in hexadecimal.
     pub successors: BTreeSet<String>,
+    /// Whether the new cluster is only a copy, as in a restore drill, so that the old one must not be fenced.
+    pub is_copy: bool,
 }
 
 /// What the operator has confirmed.
@@ -304,7 +308,18 @@ impl Situation {
         // A snapshot file has no cluster ID, so derive it from the member IDs. That gives the right ID unless the
         // membership has changed since the cluster was founded.
         let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
+        // Every machine has the default URL, so that URL proves nothing unless the member's files are here too.
+        let is_ours = |url: &String| {
+            self.peer_urls.contains(url)
+                && (url != "http://localhost:2380" || self.local.files != Files::Empty)
+        };
+        let is_elsewhere = !self
+            .members
+            .iter()
+            .flat_map(|member| &member.peer_urls)
+            .any(is_ours);
         Ok(Plan {
+            is_copy: self.is_copy.unwrap_or(is_elsewhere),
             cluster_id: self.cluster_id.unwrap_or_else(derived),
             source,
             others: others.map(label).collect(),

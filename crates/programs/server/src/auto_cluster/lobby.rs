@@ -4,7 +4,9 @@
 //! and tells probes and people why the server isn't ready.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -29,10 +31,10 @@ use rafthttp::{Dialer, HttpResponse};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{LocalSet, spawn_local};
-use types::MemberId;
+use types::{Lookup, MemberId};
 
 use super::record::Record;
-use super::{ListWatcher, Reasons, directories, restore, wire};
+use super::{ListWatcher, Reasons, directories, restore, start_checks, wire};
 use crate::bootstrap::{self, StartError};
 use crate::peer_codec::AUTO_CLUSTER_PATH;
 
@@ -100,10 +102,11 @@ impl Lobby<'_> {
         }
         config.new_cluster = false;
         let must_join = wal::awaits_join(&**self.disk, &config.wal_dir());
+        if config.force_new_cluster {
+            return start_checks::may_force(&config.name, self.settings, self.dialer);
+        }
         // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
-        if config.force_new_cluster
-            || !must_join && wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true)
-        {
+        if !must_join && wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
             return Ok(());
         }
         if self.settings.file.is_empty() && !self.settings.list.contains_key(&config.name) {
@@ -119,6 +122,7 @@ impl Lobby<'_> {
                 _ => self.draw_ticket()?,
             },
             must_join,
+            caller: None,
             target: self.backups.map(|backups| Target {
                 url: backups.location.url.clone(),
                 backups: None,
@@ -151,6 +155,8 @@ impl Lobby<'_> {
         let (mut list, mut reasons) = (ListWatcher::new(self.settings), Reasons::new());
         let newcomer = || lock(&waiting.newcomer);
         let data_file = self.lock_data_file(config)?;
+        let dirs = directories(self.given, self.disk);
+        let mut staged: Option<restore::Staged> = None;
         loop {
             let list = list.poll(self.log);
             if list
@@ -164,21 +170,23 @@ impl Lobby<'_> {
                 return Err(StartError::Changed("the data directory has been replaced"));
             }
             let round = newcomer().begin_round(list);
-            thread::scope(|scope| {
-                for (name, url) in &round.peers {
-                    let (number, question) = (round.number, wire::question(&round.report));
-                    // A question whose thread can't be started stays unanswered, which makes the newcomer wait.
-                    let _ = thread::Builder::new().spawn_scoped(scope, move || {
-                        let answer = wire::answer(bootstrap::send(self.dialer, url, question));
-                        newcomer().handle_answer(number, name, answer);
-                    });
-                }
+            wire::ask_all(self.dialer, &round.peers, &round.report, &|name, answer| {
+                newcomer().handle_answer(round.number, name, answer)
             });
+            let here = round.report.list.values().cloned().collect();
             let (mut action, mut pause) = (newcomer().end_round(waiting.since.elapsed()), PAUSE);
             if let (Action::CheckBackups, Some(backups)) = (&action, self.backups) {
-                let found = restore::look(&backups.location);
-                action = newcomer().handle_backups(found);
-                pause += TARGET_PAUSE;
+                let would_restore = self.settings.restore && newcomer().is_founder();
+                let found = restore::look(backups, would_restore.then_some(&here));
+                pause += match &found {
+                    Lookup::Found(activity) => (activity.interval / 10).clamp(TARGET_PAUSE, RESTORE_PAUSE),
+                    Lookup::Absent | Lookup::Unknown(_) => TARGET_PAUSE,
+                };
+                action = newcomer().handle_backups(found, waiting.since.elapsed());
+            }
+            // A disk or the old cluster may have come back while we were downloading.
+            if action != Action::Restore && staged.take().is_some() {
+                let _ = dirs.discard();
             }
             match (action, self.backups) {
                 (Action::Start(start), _) => return Ok(Some(start)),
@@ -187,12 +195,28 @@ impl Lobby<'_> {
                     newcomer().set_ticket(ticket);
                 }
                 (Action::Restore, Some(backups)) => {
-                    if let Some(staged) = self.restore(waiting, backups) {
-                        drop(data_file);
-                        return staged
-                            .install(&directories(self.given, self.disk), self.log)
-                            .map(|()| None);
-                    }
+                    let error = match staged.take().map(|ready| (ready.announce(), ready)) {
+                        Some((Ok(()), ready)) => {
+                            drop(data_file);
+                            return ready.install(&dirs, self.log).map(|()| None);
+                        }
+                        Some((Err(error), _)) => error.into(),
+                        None => match self.stage(waiting, backups, &here) {
+                            Ok(ready) => {
+                                staged = Some(ready);
+                                continue;
+                            }
+                            Err(error) => error,
+                        },
+                    };
+                    let _ = dirs.discard();
+                    self.log
+                        .error("cannot restore the cluster from its backups")
+                        .error(&error)
+                        .emit();
+                    newcomer().set_note(format!(
+                        "the restore has failed, and will be tried again: {error}"
+                    ));
                     pause += RESTORE_PAUSE;
                 }
                 _ => {}
@@ -218,8 +242,13 @@ impl Lobby<'_> {
         }
     }
 
-    /// Restores the cluster to the staging directories. If that fails, it reports the reason and returns `None`.
-    fn restore(&self, waiting: &Waiting, backups: &backup::Settings) -> Option<restore::Staged> {
+    /// Restores the cluster to the staging directories.
+    fn stage(
+        &self,
+        waiting: &Waiting,
+        backups: &backup::Settings,
+        here: &BTreeSet<String>,
+    ) -> Result<restore::Staged, Box<dyn Error>> {
         let newcomer = || lock(&waiting.newcomer);
         let (reasons, step) = (RefCell::new(Reasons::new()), Cell::new(("", 0)));
         let progress = |what: &'static str, bytes: u64, total: u64| {
@@ -243,20 +272,7 @@ impl Lobby<'_> {
             ..state_machine::Member::default()
         };
         let dirs = directories(self.given, self.disk);
-        match restore::stage(backups, self.settings, &dirs, &member, &progress) {
-            Ok(staged) => Some(staged),
-            Err(error) => {
-                let _ = dirs.discard();
-                self.log
-                    .error("cannot restore the cluster from its backups")
-                    .error(&error)
-                    .emit();
-                newcomer().set_note(format!(
-                    "the restore has failed, and will be tried again: {error}"
-                ));
-                None
-            }
-        }
+        restore::stage(backups, self.settings, &dirs, &member, here, &progress)
     }
 
     /// Draws a ticket and stores it. If it weren't stored, members that all restarted right after the founder had
@@ -381,7 +397,18 @@ async fn respond(waiting: &Waiting, kind: ListenerKind, request: Request<Incomin
                 lock(&waiting.newcomer).reply(asker, waiting.since.elapsed())
             })
         }
-        (ListenerKind::Peer, _) => HttpResponse::error(503, &reason),
+        (ListenerKind::Peer, path) => {
+            // Members send their peer URLs with each Raft request (etcd: rafthttp/util.go, setPeerURLsHeader).
+            if let Some(urls) = request
+                .headers()
+                .get("x-peerurls")
+                .filter(|_| path.starts_with("/raft"))
+            {
+                let name = format!("the member at {}", urls.as_bytes().escape_ascii());
+                lock(&waiting.newcomer).handle_raft_request(name, waiting.since.elapsed());
+            }
+            HttpResponse::error(503, &reason)
+        }
         // Restarting the process wouldn't end the wait, so a liveness probe must succeed.
         (_, "/livez") => HttpResponse::error(200, "ok"),
         (_, "/metrics") => {

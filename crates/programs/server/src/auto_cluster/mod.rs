@@ -12,6 +12,7 @@ mod lobby;
 mod record;
 mod restore;
 mod running;
+mod start_checks;
 mod wire;
 
 use std::os::unix::process::CommandExt;
@@ -28,7 +29,7 @@ use recovery::{Directories, REMOVED_MEMBER};
 use crate::bootstrap::StartError;
 pub use helm_hook::HelmHook;
 pub use lobby::Lobby;
-pub use restore::check_history;
+pub use restore::warn_of_other_clusters;
 pub use running::{Parts, Running};
 
 /// Tells the process after [`restart`] that its member was removed. The value is the process ID, which `exec` keeps.

@@ -1,15 +1,14 @@
 //! `member/auto-cluster.json`, the state of `--auto-cluster` that has to survive a restart. etcd ignores the file.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use auto_cluster::List;
-use disk::{Disk, Open};
+use disk::Disk;
+use recovery::state_file;
 use serde::{Deserialize, Serialize};
-use types::MemberId;
+use types::{Lookup, MemberId};
 
-const FILE_BYTES_MAX: usize = 256 << 10;
 /// How many names we remember. Beyond that, we forget those that left the list longest ago.
 const NAMES_MAX: usize = 256;
 
@@ -29,26 +28,15 @@ impl Record {
     /// Reads the record. A missing or damaged record counts as empty, which is safe: the member then draws a new
     /// ticket, and has no evidence that anyone was dropped from the list.
     pub fn read(disk: &dyn Disk, data_dir: &Path) -> Record {
-        let read = || {
-            let mut text = vec![0; FILE_BYTES_MAX];
-            let length = disk.open(&path(data_dir), Open::Read)?.read_at(&mut text, 0)?;
-            Ok::<Record, io::Error>(serde_json::from_slice(&text[..length])?)
-        };
-        read().unwrap_or_default()
+        match state_file::read(disk, &path(data_dir)) {
+            Lookup::Found(record) => record,
+            Lookup::Absent | Lookup::Unknown(_) => Record::default(),
+        }
     }
 
     /// Replaces the record atomically and durably.
     pub fn write(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), String> {
-        let path = path(data_dir);
-        let temporary = path.with_extension("tmp");
-        let write = || {
-            let file = disk.open(&temporary, Open::Truncate)?;
-            file.write_at(serde_json::json!(self).to_string().as_bytes(), 0)?;
-            file.sync_all()?;
-            disk.rename(&temporary, &path)?;
-            disk::sync_parent(disk, &path)
-        };
-        write().map_err(|error| format!("cannot write {}: {error}", path.display()))
+        state_file::write(disk, &path(data_dir), self).map_err(|error| error.to_string())
     }
 
     /// Remembers the names in `list`, and returns the remembered names that it lacks.

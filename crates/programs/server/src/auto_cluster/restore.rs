@@ -3,20 +3,21 @@
 //! Nobody is there to confirm anything, so this is stricter than `mainstay recover`. If the target is damaged or holds
 //! several unrelated clusters, the restore fails and leaves the choice to the operator.
 
+use std::collections::BTreeSet;
 use std::error::Error;
-use std::path::Path;
-use std::sync::mpsc;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::thread;
 use std::time::Duration;
 
-use auto_cluster::Backups;
+use auto_cluster::Activity;
 use backup::age::Identity;
-use backup::{Archive, Location, Moment, OnProgress, Restorer, Successor, format_time};
+use backup::{Archive, CopyOf, Location, Moment, OnProgress, Restorer, Successor, format_time};
 use bbolt::Db;
 use config::AutoCluster;
+use fence::{Fence, Standing};
 use logging::Log;
-use recovery::{Directories, new_cluster};
-use types::Revision;
+use recovery::{Directories, Members, new_cluster, state_file};
+use types::{Lookup, MemberId, Revision};
 
 use super::record::Record;
 use crate::bootstrap::StartError;
@@ -24,33 +25,51 @@ use crate::bootstrap::StartError;
 /// The directory that receives the empty files which the restored ones replace. It is deleted afterwards.
 pub const REPLACED: &str = "replaced-by-restore";
 
-/// How long a starting member waits for the backup target to say whether its cluster was replaced.
-const HISTORY_PATIENCE: Duration = Duration::from_secs(5);
+/// How often we expect a cluster to write to the target if neither its heartbeats nor our own settings say so.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Restored files that are ready to be installed.
 pub struct Staged {
-    old_cluster_id: u64,
+    archive: Archive,
     old_revision: Revision,
     old_time: i64,
-    revision: Revision,
+    successor: Successor,
+    id: MemberId,
+    fence: Fence,
     notes: Vec<String>,
 }
 
-/// Finds out whether the target has backups.
-pub fn look(location: &Location) -> Backups {
-    // Other code treats a missing directory as empty, but here it may be a volume that hasn't been mounted.
-    if let Some(dir) = location.url.strip_prefix("file://")
-        && !Path::new(dir).is_dir()
-    {
-        return Backups::Unknown(format!(
-            "{dir} is not a directory; mount it, or create it for a new cluster"
-        ));
-    }
-    match location.clusters() {
-        Ok(clusters) if clusters.is_empty() => Backups::Absent,
-        Ok(_) => Backups::Present,
-        Err(error) => Backups::Unknown(error.to_string()),
-    }
+/// Finds out whether the target has backups. If we would restore them at the peer URLs `here`, this also collects the
+/// signs of life of the cluster that we would restore, and of those that may have replaced it.
+pub fn look(backups: &backup::Settings, here: Option<&BTreeSet<String>>) -> Lookup<Activity> {
+    let location = &backups.location;
+    let own_interval = backups
+        .log_schedule
+        .map_or(DEFAULT_INTERVAL, |schedule| schedule.interval());
+    let look = || -> Result<_, backup::Error> {
+        if location.clusters()?.is_empty() {
+            return Ok(None);
+        }
+        let (mut mark, mut interval) = (DefaultHasher::new(), Duration::ZERO);
+        for id in here.map_or(Ok(Vec::new()), |_| location.latest_clusters(here))? {
+            let heirs = location.archive(id).heirs()?;
+            for id in BTreeSet::from_iter(heirs.iter().map(|heir| heir.cluster_id).chain([id])) {
+                let archive = location.archive(id);
+                let heartbeat = archive.last_heartbeat()?;
+                interval = interval.max(
+                    heartbeat
+                        .as_ref()
+                        .map_or(own_interval, |heartbeat| heartbeat.interval),
+                );
+                (id, archive.last_active()?).hash(&mut mark);
+            }
+        }
+        Ok(Some(Activity {
+            mark: mark.finish(),
+            interval,
+        }))
+    };
+    look().into()
 }
 
 /// Reads the private keys for encrypted backups. A server also calls this when it starts, because a mistake in these
@@ -77,76 +96,43 @@ pub fn identities(backups: &backup::Settings, settings: &AutoCluster) -> Result<
     }
 }
 
-/// Looks up a starting member's cluster in the backup target, and warns if a restore would find several clusters.
-///
-/// # Errors
-/// If a restore has replaced the cluster. That happens when all disks were missing for a while and have come back, and
-/// the old cluster would then serve revisions that clients have already left behind. If the target doesn't respond in
-/// time, the member starts anyway, because an outage of the target must not keep a cluster down.
-pub fn check_history(
-    location: &Location,
-    settings: &AutoCluster,
-    cluster_id: u64,
-    log: &Log,
-) -> Result<(), StartError> {
-    let archive = Archive {
-        location: location.clone(),
-        cluster_id,
-    };
-    let ((sender, found), log) = (mpsc::channel(), log.clone());
-    thread::Builder::new().name("history".into()).spawn(move || {
-        let successors = archive.successors().unwrap_or_default();
-        let has_successors = !successors.is_empty();
-        let _ = sender.send(successors);
-        // The other folder would be a successor's, which may have the only copy of newer writes.
-        if has_successors {
-            return;
-        }
-        let is_ours = |id: &u64| {
-            let earlier = Archive { cluster_id: *id, location: archive.location.clone(), };
-            let successors = || earlier.successors().unwrap_or_default();
-            *id == cluster_id || successors().iter().any(|successor| successor.cluster_id == cluster_id)
+/// Warns, from a thread of its own, if a restore would have to choose between our cluster and an unrelated one.
+pub fn warn_of_other_clusters(archive: Archive, settings: &AutoCluster, log: &Log) -> std::io::Result<()> {
+    let (log, here) = (log.clone(), settings.list.values().cloned().collect());
+    let check = move || -> Result<(), backup::Error> {
+        let Archive { location, cluster_id } = &archive;
+        let leads_to = |from, to| {
+            location
+                .archive(from)
+                .successors()
+                .map(|all| all.iter().any(|next| next.cluster_id == to))
         };
-        let latest = archive.location.latest_clusters().unwrap_or_default();
-        if let Some(other) = latest.iter().find(|id| !is_ours(id)) {
-            log.warn("--auto-restore will not work until you move another cluster's folder out of the backup target")
-                .text("folder", format!("{}/{other:016x}", archive.location.url))
-                .emit();
+        for other in location.latest_clusters(Some(&here))? {
+            if other != *cluster_id && !leads_to(other, *cluster_id)? && !leads_to(*cluster_id, other)? {
+                log.warn("--auto-restore will not work until you move another cluster's folder out of the backup target")
+                    .text("folder", format!("{}/{other:016x}", location.url))
+                    .emit();
+            }
         }
-    })?;
-    // A successor at another address is a copy, for example from a restore drill, and not a replacement.
-    let is_here = |successor: &Successor| {
-        settings
-            .list
-            .values()
-            .any(|url| successor.peer_urls.contains(url))
+        Ok(())
     };
-    match found
-        .recv_timeout(HISTORY_PATIENCE)
-        .unwrap_or_default()
-        .into_iter()
-        .find(is_here)
-    {
-        None => Ok(()),
-        Some(Successor { cluster_id: new, .. }) => Err(StartError::Settings(format!(
-            "this member has the data of the cluster {cluster_id:x}, but a restore has replaced that cluster with {new:x}. \
-             To join the new cluster, move this member's data away, and start it with an empty directory. To return to \
-             the old cluster instead, and give up all writes since the restore, stop all members, and move the folders \
-             {cluster_id:016x}/successors and {new:016x} out of {}",
-            location.url
-        ))),
-    }
+    thread::Builder::new()
+        .name("other-clusters".into())
+        .spawn(move || drop(check()))
+        .map(drop)
 }
 
-/// Writes the files of a new cluster, whose only member is `member`, to the staging directories.
+/// Writes the files of a new cluster, whose only member is `member`, to the staging directories. `here` has the peer
+/// URLs of all listed members.
 pub fn stage(
     backups: &backup::Settings,
     settings: &AutoCluster,
     dirs: &Directories,
     member: &state_machine::Member,
+    here: &BTreeSet<String>,
     progress: OnProgress<'_>,
 ) -> Result<Staged, Box<dyn Error>> {
-    let archive = newest_cluster(&backups.location)?;
+    let archive = newest_cluster(&backups.location, here)?;
     let identities = identities(backups, settings)?;
     let restorer = Restorer {
         archive: &archive,
@@ -163,6 +149,7 @@ pub fn stage(
         )
         .into());
     }
+    let is_copy = is_copy(&restored.snapshot.rows(), here)?;
     dirs.prepare()?;
     let path = dirs.staged_snap_dir().join("db");
     restored.snapshot.save_data_file(&path)?;
@@ -182,24 +169,73 @@ pub fn stage(
     }
     let revision = new_cluster::first_revision(known, backup::now());
     new_cluster::stage(dirs, &db, member, revision)?;
-    archive.add_successor(&Successor {
+    let mut successor = Successor {
         cluster_id: state_machine::cluster_id([member.id]),
         peer_urls: member.peer_urls.clone(),
         revision,
-    })?;
+        copy: None,
+    };
+    let mut fence = Fence::default();
+    if is_copy {
+        successor.copy = Some(CopyOf {
+            listed_urls: here.clone(),
+            last_active: archive.last_active()?,
+        });
+    } else {
+        let heirs = archive.heirs()?.into_iter().map(|heir| heir.cluster_id);
+        // An attempt that crashed has left a record with our own ID.
+        fence.standing = Standing::replacing(
+            heirs
+                .filter(|id| *id != successor.cluster_id)
+                .chain([archive.cluster_id]),
+        );
+    }
     Ok(Staged {
-        old_cluster_id: archive.cluster_id,
+        archive: archive.clone(),
+        fence,
+        id: member.id,
         old_revision,
         // The archive rounds times up, so writes from earlier in that second may be missing too.
         old_time: restored.time - 1,
-        revision,
+        successor,
         notes: restored.notes,
     })
 }
 
+/// Whether a restore at the peer URLs `here` only makes a copy of the cluster whose data file is `rows`. It replaces that
+/// cluster if it runs at the addresses of most of its voters, which proves that the cluster has lost its quorum.
+fn is_copy(rows: &bbolt::Snapshot, here: &BTreeSet<String>) -> Result<bool, Box<dyn Error>> {
+    let mut members = Members::default();
+    members.add_file(rows)?;
+    let voters = members.iter().filter(|member| !member.is_learner);
+    let (listed, others): (Vec<_>, Vec<_>) =
+        voters.partition(|voter| voter.peer_urls.iter().any(|url| here.contains(url)));
+    if listed.is_empty() || listed.len() > others.len() {
+        return Ok(listed.is_empty());
+    }
+    let others: Vec<String> = others.into_iter().map(recovery::label).collect();
+    Err(format!(
+        "the list lacks the addresses of {}, which may still have the data; correct the list, or run 'mainstay recover' \
+         if those members are gone",
+        others.join(" and ")
+    )
+    .into())
+}
+
 impl Staged {
+    /// Records the new cluster in the target. Whether it replaces the old one is recorded once it runs.
+    pub fn announce(&self) -> Result<(), backup::Error> {
+        self.archive.add_successor(&self.successor)
+    }
+
     /// Makes the staged files the member's files, and logs which writes may have been lost.
     pub fn install(self, dirs: &Directories, log: &Log) -> Result<(), StartError> {
+        state_file::write(
+            &*dirs.disk,
+            &state_file::of_fence(&dirs.data, self.id),
+            &self.fence,
+        )
+        .map_err(|error| StartError::Settings(error.to_string()))?;
         let mut record = Record::read(&*dirs.disk, &dirs.data);
         record.is_only_copy = true;
         record
@@ -211,11 +247,12 @@ impl Staged {
             .and_then(|_| dirs.delete_old(REPLACED));
         installed.map_err(|error| StartError::Settings(error.to_string()))?;
         log.warn("restored the cluster from its backups")
-            .text("restored-cluster-id", format!("{:x}", self.old_cluster_id))
+            .text("restored-cluster-id", format!("{:x}", self.archive.cluster_id))
             .num("restored-revision", self.old_revision.0)
             .text("restored-until", format_time(self.old_time))
             .text("writes-may-be-lost-until", format_time(backup::now()))
-            .num("new-revision", self.revision.0)
+            .num("new-revision", self.successor.revision.0)
+            .flag("replaces-old-cluster", self.successor.copy.is_none())
             .list("notes", &self.notes)
             .emit();
         Ok(())
@@ -223,10 +260,10 @@ impl Staged {
 }
 
 /// Chooses the cluster to restore.
-fn newest_cluster(location: &Location) -> Result<Archive, Box<dyn Error>> {
-    let (newest, url) = (location.latest_clusters()?, &location.url);
+fn newest_cluster(location: &Location, here: &BTreeSet<String>) -> Result<Archive, Box<dyn Error>> {
+    let (newest, url) = (location.latest_clusters(Some(here))?, &location.url);
     match newest[..] {
-        [cluster_id] => Ok(Archive { location: location.clone(), cluster_id }),
+        [cluster_id] => Ok(location.archive(cluster_id)),
         [] => Err(format!("{url} has files of a cluster, but no complete backup; move them away to start an empty cluster").into()),
         _ => Err(format!(
             "{url} has backups of separate clusters, {newest:016x?}; move the folders of the others away, or choose \

@@ -9,19 +9,20 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use api::error::{self, Status};
-use auto_cluster::{Answer, Change, List, Reconciler, Reply, Report, State, Step, Survey};
+use auto_cluster::{Change, List, Reconciler, Reply, Report, State, Step, Survey};
 use config::{AutoCluster, Config};
 use disk::Disk;
 use logging::Log;
 use member::frontend::{PeerRequest, Reconfiguration};
-use member::{Router, Shared, ToRaft};
+use member::{Fatal, Shared};
 use mutex::lock;
-use rafthttp::HttpResponse;
+use rafthttp::{Dialer, HttpResponse};
 
 use super::record::Record;
-use super::{ListWatcher, Reasons, wire};
+use super::{ListWatcher, Reasons, start_checks, wire};
 use crate::bootstrap::StartError;
 use crate::driver::{Driver, Event};
+use crate::fencing::Fencing;
 
 /// The pause between two rounds while there is something to do, and while there isn't.
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
@@ -38,6 +39,7 @@ pub struct Parts {
     /// Passes a request to a front thread, which sends back the result.
     pub submit: Box<dyn Fn(PeerRequest, ResultSender) + Send>,
     pub events: Sender<Event>,
+    pub dialer: Dialer,
     pub log: Log,
 }
 
@@ -48,6 +50,11 @@ pub struct Running {
     data_dir: PathBuf,
     disk: Arc<dyn Disk>,
     shared: Arc<Shared>,
+    views: mvcc::ViewSource,
+    fencing: Arc<Fencing>,
+    client_url: Option<String>,
+    /// See [`Survey::is_refused`].
+    is_refused: AtomicBool,
     since: Instant,
     holds_clients: AtomicBool,
     latest: Mutex<Latest>,
@@ -66,13 +73,16 @@ impl Running {
     /// never be used again once the member may have voted.
     ///
     /// # Errors
-    /// If the ticket cannot be deleted.
+    /// If the ticket cannot be deleted, or the data directory is another member's.
     pub fn open(
         config: &Config,
         settings: &AutoCluster,
         disk: &Arc<dyn Disk>,
         shared: &Arc<Shared>,
+        views: &mvcc::ViewSource,
+        fencing: &Arc<Fencing>,
     ) -> Result<Arc<Running>, StartError> {
+        start_checks::has_own_data(&config.name, settings, shared)?;
         let mut record = Record::read(&**disk, &config.data_dir);
         if record.ticket.take().is_some() {
             record
@@ -85,6 +95,10 @@ impl Running {
             data_dir: config.data_dir.clone(),
             disk: disk.clone(),
             shared: shared.clone(),
+            views: views.clone(),
+            fencing: fencing.clone(),
+            client_url: config.advertise_client_urls.first().map(ToString::to_string),
+            is_refused: AtomicBool::new(false),
             since: Instant::now(),
             holds_clients: AtomicBool::new(record.is_only_copy),
             latest: Mutex::new(Latest {
@@ -100,6 +114,12 @@ impl Running {
     /// shouldn't acknowledge writes that the loss of a single disk would undo.
     pub fn holds_clients(&self) -> bool {
         self.holds_clients.load(Ordering::SeqCst)
+    }
+
+    /// Takes note that a peer has refused a raft connection, saying that this member was removed. One peer's word isn't
+    /// enough to act on, because it may have been started with `--force-new-cluster`.
+    pub fn note_refusal(&self) {
+        self.is_refused.store(true, Ordering::SeqCst);
     }
 
     /// Responds to another process's question.
@@ -120,16 +140,16 @@ impl Running {
         })
     }
 
-    /// Starts the thread, which ends when the member stops.
-    pub fn start(self: &Arc<Self>, parts: Parts) -> std::io::Result<()> {
+    /// Starts the thread, which ends when the member stops. It drops `first_look` after its first round.
+    pub fn start(self: &Arc<Self>, parts: Parts, first_look: Sender<()>) -> std::io::Result<()> {
         let this = self.clone();
         thread::Builder::new()
             .name("auto-cluster".into())
-            .spawn(move || this.run(&parts))
+            .spawn(move || this.run(&parts, Some(first_look)))
             .map(drop)
     }
 
-    fn run(&self, parts: &Parts) {
+    fn run(&self, parts: &Parts, mut first_look: Option<Sender<()>>) {
         let log = &parts.log;
         let (mut watcher, mut reasons) = (ListWatcher::new(&self.settings), Reasons::new());
         let mut stored = Record::read(&*self.disk, &self.data_dir);
@@ -140,14 +160,17 @@ impl Running {
             if record != stored && record.write(&*self.disk, &self.data_dir).is_ok() {
                 stored = record.clone();
             }
-            let survey = self.survey(&parts.driver);
-            let (step, moved) = {
+            let survey = self.survey(&parts.dialer);
+            let (step, moved) = self.fencing.update(|fence| {
                 let reconciler = &mut lock(&self.latest).reconciler;
                 (
-                    reconciler.next(&survey, self.since.elapsed()),
+                    reconciler.next(&survey, fence, self.since.elapsed()),
                     reconciler.moved().clone(),
                 )
-            };
+            });
+            if !matches!(step, Step::Fail(_)) {
+                drop(first_look.take());
+            }
             parts.driver.set_moved_members(moved);
             let pause = if step == Step::Idle {
                 IDLE_PAUSE
@@ -167,8 +190,11 @@ impl Running {
                 Step::Leave => {
                     log.warn("another member reports that this member was removed from the cluster")
                         .emit();
-                    parts.driver.to_raft(ToRaft::Stop);
-                    return parts.driver.run_stages();
+                    return parts.driver.leave();
+                }
+                Step::Fail(reason) => {
+                    let what = "--auto-cluster".to_owned();
+                    return parts.driver.fail(Fatal { what, reason });
                 }
             };
             match note.as_str() {
@@ -194,31 +220,20 @@ impl Running {
         latest.list = list;
     }
 
-    fn survey(&self, driver: &Driver) -> Survey {
+    fn survey(&self, dialer: &Dialer) -> Survey {
         let own = self.report();
         let urls = lock(&self.latest).reconciler.urls(&own, self.since.elapsed());
-        let (sender, responses) = mpsc::channel();
-        for text in urls {
-            let url = api::url::parse_all([text.as_str()])
-                .ok()
-                .and_then(|mut urls| urls.pop());
-            if let (Some(url), Some(transport)) = (url, driver.transport()) {
-                let sender = sender.clone();
-                transport.call(url, wire::question(&own), move |response| {
-                    let _ = sender.send((text, response.map_err(|error| error.to_string())));
-                });
-            }
-        }
-        drop(sender);
-        let answers: BTreeMap<String, Answer> = responses
-            .iter()
-            .map(|(url, response)| (url, wire::answer(response)))
-            .collect();
+        let answers = Mutex::new(BTreeMap::new());
+        wire::ask_all(dialer, urls.iter().zip(&urls), &own, &|url, answer| {
+            drop(lock(&answers).insert(url.to_owned(), answer))
+        });
+        let answers = std::mem::take(&mut *lock(&answers));
         let info = self.shared.cluster_info();
         let ids = info.members.iter().map(|member| member.id);
         Survey {
             own,
             answers,
+            is_refused: self.is_refused.swap(false, Ordering::SeqCst),
             connected: ids.filter(|id| self.shared.active_since(*id).is_some()).collect(),
         }
     }
@@ -243,6 +258,15 @@ impl Running {
         let stored_url = own
             .and_then(|own| own.peer_urls.first())
             .filter(|_| !self.settings.list.contains_key(&self.name));
+        let is_present = |id| id == shared.member_id || shared.active_since(id).is_some();
+        let voters = || info.members.iter().filter(|member| !member.is_learner);
+        let has_quorum = match raft.leader() {
+            leader if leader == shared.member_id => {
+                2 * voters().filter(|voter| is_present(voter.id)).count() > voters().count()
+            }
+            leader => is_present(leader),
+        };
+        let (fence, view) = (self.fencing.current(), self.views.load());
         let latest = lock(&self.latest);
         Report {
             name: self.name.clone(),
@@ -262,6 +286,13 @@ impl Running {
                 has_only_founders: state_machine::cluster_id(info.members.iter().map(|member| member.id))
                     == shared.cluster_id,
                 dropped: latest.dropped.clone(),
+                process: Some(self.fencing.process),
+                store: Some((view.applied_index, view.applied_term, view.revision)),
+                client_url: self.client_url.clone(),
+                has_quorum,
+                is_fenced: fence.reason().is_some(),
+                is_unconfirmed: fence.unconfirmed.is_some(),
+                standing: fence.standing,
             }),
         }
     }

@@ -1,10 +1,12 @@
 //! Encodes questions and their answers as HTTP requests to the peer port.
 
+use std::thread;
 use std::time::Duration;
 
 use auto_cluster::{Answer, Reply, Report};
-use rafthttp::{Call, HttpResponse};
+use rafthttp::{Call, Dialer, HttpResponse};
 
+use crate::bootstrap;
 use crate::peer_codec::AUTO_CLUSTER_PATH;
 
 /// The size limit for a report, which is far above that of the longest list.
@@ -12,6 +14,26 @@ pub const REPORT_BYTES_MAX: usize = 256 << 10;
 
 /// How long a peer may take to answer.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Asks one process. Every question gets a new connection, so that it goes to wherever the host name points now.
+pub fn ask(dialer: &Dialer, url: &str, own: &Report) -> Answer {
+    answer(bootstrap::send(dialer, url, question(own)))
+}
+
+/// Asks at the URLs in `peers` all at once, and passes each answer to `take` as it arrives, along with its key. A
+/// question whose thread can't be started stays unanswered.
+pub fn ask_all<'a>(
+    dialer: &Dialer,
+    peers: impl IntoIterator<Item = (&'a String, &'a String)>,
+    own: &Report,
+    take: &(dyn Fn(&str, Answer) + Sync),
+) {
+    thread::scope(|scope| {
+        for (key, url) in peers {
+            let _ = thread::Builder::new().spawn_scoped(scope, move || take(key, ask(dialer, url, own)));
+        }
+    });
+}
 
 pub fn question(report: &Report) -> Call {
     Call {

@@ -87,7 +87,12 @@ impl Source {
             is_readable: shared.is_readable(),
             is_stopped: shared.raft_status.is_stopped(),
             own: shared.member_id,
-            leader: shared.raft_status.leader(),
+            // A fenced member must not add to the backups, which may by now be another cluster's.
+            leader: if shared.is_fenced() {
+                MemberId::NONE
+            } else {
+                shared.raft_status.leader()
+            },
             running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
             has_peers: info.members.len() > 1,
             formats: self.peer_kinds.backup_formats(shared, own_format),

@@ -256,6 +256,19 @@ impl Driver {
         self.run_stages();
     }
 
+    /// Stops a member that was removed from its cluster.
+    pub fn leave(&self) {
+        self.stop();
+        // A graceful shutdown waits for the disks, but a hung disk may be the very reason why this member was removed.
+        // Its files are no longer needed, so after a timeout we report it as stopped anyway. If this thread can't be
+        // spawned, the shutdown simply has no such timeout.
+        let (events, patience) = (self.options.events.clone(), 2 * self.options.request_timeout);
+        let _ = std::thread::Builder::new().name("removed".into()).spawn(move || {
+            std::thread::sleep(patience);
+            let _ = events.send(Event::Stopped);
+        });
+    }
+
     /// Ends the threads and closes the member's files. Call this after `Event::Stopped`.
     pub fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);

@@ -94,6 +94,7 @@ pub struct Common {
     pub dialer: rafthttp::Dialer,
     /// Responds to the questions of other members. `None` unless `--auto-cluster` is given.
     pub auto_cluster: Option<PeerHandler>,
+    pub fencing: Arc<crate::fencing::Fencing>,
 }
 
 /// Turns the body of a request to the peer port into its response.

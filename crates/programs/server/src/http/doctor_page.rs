@@ -88,6 +88,7 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
     }
     page["access"] = json!(access);
     page["member_id"] = json!(common.shared.member_id);
+    page["process"] = json!(common.fencing.process);
     page["cluster_id"] = json!(common.shared.cluster_id);
     // `backup now` can't reach the peer ports, so it asks here which format all members can read.
     let own_format = backup::Settings::format(&common.config);
@@ -129,6 +130,24 @@ pub async fn times(
         }))
     });
     grpc_response(&page.await.flatten().unwrap_or_else(|| json!({})))
+}
+
+/// Responds to [`doctor::KEEP_METHOD`].
+pub async fn keep(front: &Rc<Front>, headers: &HeaderMap, connection: console::Connection) -> Response<Body> {
+    let (authorization, lane) = authorization(headers);
+    let kept = crate::console::run(front, lane, None, move |local| {
+        match local.common.console.access(local, &connection, &authorization) {
+            Ok(Access::Root) => local.common.fencing.keep(),
+            _ => Err("this needs the root role; give --user=root and its password"),
+        }
+    });
+    grpc_response(&match kept
+        .await
+        .unwrap_or(Err("the member has too many requests; try again"))
+    {
+        Ok(reason) => json!({"was_fenced": reason.is_some()}),
+        Err(refusal) => json!({"refusal": refusal}),
+    })
 }
 
 /// A call's credentials, and the lane on which they may be checked.
@@ -263,7 +282,10 @@ fn host(common: &Common) -> doctor::Host {
     // Don't compare the member's data with the backups until it has caught up. Before that, it is normal for its data
     // to be older than the backups.
     let backups = common.backups.as_ref().filter(|_| common.shared.is_ready());
+    let fence = common.fencing.current();
     doctor::Host {
+        fence_reason: fence.reason(),
+        fence,
         earlier_data: backups
             .into_iter()
             .flat_map(|status| mutex::lock(status).earlier_data())

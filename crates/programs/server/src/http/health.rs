@@ -68,6 +68,9 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
         }
     }
     let shared = &front.common.shared;
+    if !serializable && shared.is_fenced() {
+        return Some(format!("FENCED: {}", error::FENCED.message));
+    }
     if !serializable && shared.raft_status.leader() == MemberId::NONE {
         return Some(match wal_failure(shared).or_else(|| journal_failure(shared)) {
             Some(failure) => format!("RAFT NO LEADER: {failure}"),

@@ -82,6 +82,7 @@ fn write_member_state(text: &mut Text, common: &Common) {
     };
     text.gauge("etcd_server_has_leader", "Whether a leader is known.", u8::from(leader != MemberId::NONE));
     text.gauge("mainstay_disk_full", "Whether a disk is full, so that the member refuses writes.", u8::from(raft_status.a_disk_is_full()));
+    text.gauge("mainstay_fenced", "Whether the member refuses writes because another cluster may have taken the place of its own.", u8::from(shared.is_fenced()));
     text.gauge("etcd_server_is_leader", "Whether this member is the leader.", u8::from(leader == shared.member_id));
     text.gauge("etcd_server_is_learner", "Whether this member is a learner.", u8::from(raft_status.is_learner()));
     text.gauge("mainstay_is_replica", "Whether this member is a read replica.", u8::from(shared.member_id.is_replica()));

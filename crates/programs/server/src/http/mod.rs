@@ -72,7 +72,7 @@ pub enum HttpRoutes {
     },
     /// Only metrics and health checks, for `--listen-metrics-urls`.
     Metrics,
-    /// Serves only [`doctor::EXAMINE_METHOD`] and [`doctor::TIMES_METHOD`], which are available on every gRPC listener.
+    /// Serves only our own methods, such as [`doctor::EXAMINE_METHOD`], which are available on every gRPC listener.
     Doctor {
         common_name: Option<Arc<str>>,
         client: Option<IpAddr>,
@@ -191,6 +191,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
             };
             match request.uri().path() {
                 doctor::TIMES_METHOD => doctor_page::times(&front, request.headers(), connection).await,
+                doctor::KEEP_METHOD => doctor_page::keep(&front, request.headers(), connection).await,
                 _ => doctor_page::call(&front, request.headers(), connection).await,
             }
         }

@@ -60,6 +60,8 @@ pub struct PeerOptions {
     /// The clock that was used to open the member.
     pub clock: Clock,
     pub calls_in_flight_max: usize,
+    /// With `--auto-cluster`, this decides whether to believe a peer that says that we were removed.
+    pub auto_cluster: Option<Arc<crate::auto_cluster::Running>>,
 }
 
 /// Makes the dialer for connections to other members.
@@ -215,6 +217,9 @@ impl RaftHandler for Peers {
     }
 
     fn removed_from_cluster(&self) {
+        if let Some(running) = &self.options.auto_cluster {
+            return running.note_refusal();
+        }
         if self.is_leaving.swap(true, Ordering::SeqCst) {
             return;
         }
@@ -228,17 +233,9 @@ impl RaftHandler for Peers {
             .log
             .warn("data-dir used by this member must be removed")
             .emit();
-        self.tell(ToRaft::Stop);
-        // A graceful shutdown waits for the disks, but a hung disk may be the very reason why this member was removed.
-        // Its files are no longer needed, so after a timeout we report it as stopped anyway. If this thread can't be
-        // spawned, the shutdown simply has no such timeout.
-        let (driver, patience) = (self.driver.clone(), 2 * self.options.config.request_timeout());
-        let _ = std::thread::Builder::new().name("removed".into()).spawn(move || {
-            std::thread::sleep(patience);
-            if let Some(driver) = driver.upgrade() {
-                driver.stopped();
-            }
-        });
+        if let Some(driver) = self.driver.upgrade() {
+            driver.leave();
+        }
     }
 
     fn serve_http(&self, request: HttpRequest, responder: Responder) {

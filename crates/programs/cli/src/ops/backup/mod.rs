@@ -100,7 +100,7 @@ impl Backups<'_> {
             return Backups::at(context, location, id);
         }
         let is_ambiguous = context.parsed.text(CLUSTER_ID.name).is_empty() && location.clusters()?.len() > 1;
-        let latest = is_ambiguous.then(|| location.latest_clusters()).transpose()?;
+        let latest = is_ambiguous.then(|| location.latest_clusters(None)).transpose()?;
         let cluster_id = match latest.as_deref() {
             Some(&[id]) => {
                 note!(

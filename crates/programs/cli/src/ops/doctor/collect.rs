@@ -171,10 +171,8 @@ pub(super) async fn glance(
 
 /// Builds the member list from a sweep, and takes the contacts that belong to that cluster out of the sweep.
 fn identify(context: &Context, sweep: &mut Sweep) -> Result<(Cluster, Vec<Contact>), Failure> {
-    let cluster_id = sweep.cluster_id(context)?;
-    let (contacts, foreign): (Vec<_>, Vec<_>) = std::mem::take(&mut sweep.contacts)
-        .into_iter()
-        .partition(|contact| contact.cluster_id.is_none_or(|id| Some(id) == cluster_id));
+    let foreign = sweep.take_foreign(context)?;
+    let contacts = std::mem::take(&mut sweep.contacts);
     let mut cluster = listed(&contacts);
     cluster.has_journal |=
         (contacts.iter()).any(|contact| contact.metrics.as_ref().is_some_and(Metrics::has_journal));
@@ -380,7 +378,10 @@ impl Sweep {
         let complete = &RefCell::new(BTreeSet::new());
         let visit = |url: String, deadline: Instant| async move {
             let deadline = deadline.min(began + patience * 3 / 2);
-            let result = reach::contact(context, &url, deadline, |id| complete.borrow().contains(&id)).await;
+            let result = reach::contact(context, &url, deadline, |found| {
+                complete.borrow().contains(&(found.id, found.process))
+            })
+            .await;
             (url, result)
         };
         let mut tries: BTreeMap<String, usize> =
@@ -410,7 +411,7 @@ impl Sweep {
                         }
                     }
                     if contact.obstacle.is_none() && contact.metrics.is_some() {
-                        complete.borrow_mut().insert(contact.id);
+                        complete.borrow_mut().insert((contact.id, contact.process));
                     }
                     if is_first && (contact.status.is_some() || contact.obstacle.is_some()) {
                         sweep.contacts.push(contact);
@@ -443,8 +444,8 @@ impl Sweep {
         sweep
     }
 
-    /// The ID of the cluster behind the endpoints, or `None` if they serve only HTTP, which doesn't reveal it.
-    fn cluster_id(&mut self, context: &Context) -> Result<Option<u64>, Failure> {
+    /// Takes out the contacts that don't belong to the cluster behind the endpoints.
+    fn take_foreign(&mut self, context: &Context) -> Result<Vec<Contact>, Failure> {
         let is_given = |contact: &&Contact| {
             context.endpoints.iter().any(|url| {
                 self.responders
@@ -463,22 +464,38 @@ impl Sweep {
         let led = given
             .iter()
             .filter(|contact| contact.status.as_ref().is_some_and(|status| status.leader != 0));
-        let mut clusters: BTreeMap<u64, &str> = led
-            .filter_map(|contact| Some((contact.cluster_id?, contact.url.as_str())))
-            .collect();
-        match (clusters.pop_first(), clusters.pop_first()) {
-            (Some((_, one)), Some((_, other))) => {
-                let text = format!("{one} and {other} belong to different clusters, and each has a leader");
-                let tip = "after a recovery, stop the old members, and run 'mainstay recover --join' on each. After a restore, stop the \
-                           clients, and restore all members with the same --initial-cluster";
-                Err(Failure::new(EXIT_ERROR, text).with_tip(tip))
-            }
-            (Some((id, _)), None) => Ok(Some(id)),
-            _ => Ok(given
-                .into_iter()
-                .chain(&self.contacts)
-                .find_map(|contact| contact.cluster_id)),
+        let first = led
+            .clone()
+            .chain(&given)
+            .copied()
+            .chain(&self.contacts)
+            .find(|contact| contact.cluster_id.is_some());
+        let is_foreign = |contact: &Contact| first.is_some_and(|first| first.is_separate_from(contact));
+        if let Some((one, other)) = first.zip(led.copied().find(|contact| is_foreign(contact))) {
+            let revision = |contact: &Contact| {
+                contact
+                    .status
+                    .as_ref()
+                    .and_then(|status| status.header)
+                    .map_or(0, |header| header.revision)
+            };
+            let text = format!(
+                "{} and {} belong to different clusters, and each has a leader. They are at the revisions {} and {}",
+                one.url,
+                other.url,
+                revision(one),
+                revision(other)
+            );
+            return Err(Failure::new(EXIT_ERROR, text).with_tip(
+                "each may have writes that the other lacks. Run 'mainstay doctor' with one endpoint at a time, and see \
+                 docs/runbooks/split.md",
+            ));
         }
+        let mut is_foreign = Vec::from_iter(self.contacts.iter().map(is_foreign)).into_iter();
+        Ok(self
+            .contacts
+            .extract_if(.., |_| is_foreign.next() == Some(true))
+            .collect())
     }
 
     /// Builds the error for when no member has responded. If none of the individual failures has a tip for the user,

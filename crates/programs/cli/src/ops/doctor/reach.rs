@@ -8,6 +8,7 @@ use api::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Client, Identity, REQUIRE_LEADER};
 use doctor::{Access, ClockOffset, EXAMINE_METHOD, Listed, Metrics, PageFacts};
+use fence::Position;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 use types::MemberId;
@@ -30,6 +31,8 @@ pub(super) struct Contact {
     pub id: MemberId,
     /// The member's cluster ID. `None` if the URL serves only HTTP and not gRPC.
     pub cluster_id: Option<u64>,
+    /// See [`Position::process`].
+    pub process: Option<u64>,
     pub status: Option<pb::StatusResponse>,
     pub members: Vec<Listed>,
     pub facts: Option<PageFacts>,
@@ -44,13 +47,13 @@ pub(super) struct Contact {
     has_call: bool,
 }
 
-/// Gathers facts from whichever member answers at `url`. If `is_known` returns true for its member ID, stops after
+/// Gathers facts from whichever member answers at `url`. If `is_known` returns true for it, stops after
 /// identifying it.
 pub(super) async fn contact(
     context: &Context,
     url: &str,
     deadline: Instant,
-    is_known: impl Fn(MemberId) -> bool,
+    is_known: impl Fn(&Contact) -> bool,
 ) -> Result<Contact, Failure> {
     let mut contact = Contact {
         url: url.to_owned(),
@@ -84,11 +87,30 @@ pub(super) fn is_refusal(failure: &Failure) -> bool {
 }
 
 impl Contact {
+    /// Whether the two members are known to have different histories.
+    pub(super) fn is_separate_from(&self, other: &Contact) -> bool {
+        self.position()
+            .zip(other.position())
+            .is_some_and(|(own, other)| own.difference(&other).is_some())
+    }
+
+    fn position(&self) -> Option<Position<'_>> {
+        let host = self.facts.as_ref().and_then(|facts| facts.host.as_ref());
+        Some(Position {
+            cluster_id: self.cluster_id?,
+            id: self.id,
+            process: self.process,
+            // A status doesn't read its index and its revision at the same moment.
+            applied: None,
+            evicted: host.map_or(&[], |host| &host.fence.standing.evicted),
+        })
+    }
+
     async fn gather(
         &mut self,
         context: &Context,
         deadline: Instant,
-        is_known: impl Fn(MemberId) -> bool,
+        is_known: impl Fn(&Contact) -> bool,
     ) -> Result<(), Failure> {
         let mut config = context.config(vec![self.url.clone()]);
         // Connect without logging in, because a login would hang if the cluster has no quorum. We need no dial timeout
@@ -107,12 +129,13 @@ impl Contact {
         if let Ok(mut page) = self.examine(None).await {
             self.has_call = true;
             self.id = MemberId(page["member_id"].as_u64().unwrap_or_default());
+            self.process = page["process"].as_u64();
             self.cluster_id = page["cluster_id"].as_u64();
             let now =
                 UNIX_EPOCH.checked_add(Duration::from_millis(page["now_ms"].as_u64().unwrap_or_default()));
             self.clock =
                 now.map(|now| ClockOffset::measured(sent, now, SystemTime::now(), Duration::from_millis(1)));
-            if is_known(self.id) {
+            if is_known(self) {
                 return Ok(());
             }
             if page["access"] != "root" && context.identity.is_some() {
@@ -124,7 +147,7 @@ impl Contact {
             if let Some(fatal) = failure.take_if(|failure| is_fatal(failure)) {
                 return Err(fatal);
             }
-            if self.id != MemberId::NONE && is_known(self.id) {
+            if self.id != MemberId::NONE && is_known(self) {
                 return Ok(());
             }
         }

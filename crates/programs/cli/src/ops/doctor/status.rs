@@ -1,5 +1,6 @@
 //! `mainstay status`, an overview of the cluster that fits in 80 columns and takes less than a second.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::etcdserverpb::{AlarmType, StatusResponse};
@@ -155,6 +156,16 @@ impl<'a> Overview<'a> {
         if has_alarm(AlarmType::Corrupt) {
             problems.push("A member's data is corrupt (alarm CORRUPT).".to_owned());
         }
+        for member in cluster
+            .members
+            .iter()
+            .filter(|member| metric(member, "mainstay_fenced") == Some(1.0))
+        {
+            problems.push(format!(
+                "{} refuses writes, because another cluster may have taken over.",
+                member.label()
+            ));
+        }
         let is_unavailable = !problems.is_empty();
         let mut overview = Overview {
             cluster,
@@ -183,6 +194,20 @@ impl<'a> Overview<'a> {
             };
             self.problems.push(format!("{} {problem}.", member.label()));
         }
+        let hosts = self
+            .cluster
+            .members
+            .iter()
+            .filter_map(|member| member.host.as_ref());
+        let rivals: BTreeSet<_> = hosts
+            .flat_map(|host| host.fence.rivals.values())
+            .map(|rival| &rival.name)
+            .collect();
+        self.problems.extend(
+            rivals
+                .iter()
+                .map(|name| format!("{name} belongs to a separate cluster.")),
+        );
         if !has_quorum {
             self.problems
                 .push("There is a leader, but a read didn't finish in time.".to_owned());

@@ -208,6 +208,9 @@ impl Recovery<'_> {
         );
         self.show_row("  Data", data);
         self.show_row("  Lost", lost);
+        if plan.is_copy {
+            self.show_row("  Copy", "The new cluster counts as a copy, so old members won't refuse writes if they return. If this isn't a drill, add --as=replacement.");
+        }
         if plan.source == Source::Backup && self.sources.loses_authentication {
             let own = self.config.advertise_client_urls.iter().map(ToString::to_string);
             let command = self.client_command(own.collect(), "auth enable");
@@ -237,7 +240,7 @@ impl Recovery<'_> {
         self.show(format!(
             "A script confirms this by --gone={gone} --confirm={old}\n"
         ));
-        json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors})
+        json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors, "is_copy": plan.is_copy})
     }
 
     /// Describes which writes are lost because of the damaged WAL.

@@ -9,6 +9,7 @@
 //! requests to members.
 
 mod dialog;
+mod keep;
 mod probe;
 mod rebuild;
 mod sources;
@@ -20,12 +21,13 @@ use std::path::PathBuf;
 
 use backup::Successor;
 use config::Config;
+use fence::Fence;
 use futures_util::future::join_all;
 use installation::{Installation, Search};
-use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation};
+use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation, state_file};
 use serde_json::json;
 use tokio::runtime::Runtime;
-use types::MemberId;
+use types::{Lookup, MemberId};
 
 use super::backup::{CLUSTER_ID, IDENTITY, TARGET, failed};
 use crate::ctl::Context;
@@ -63,6 +65,8 @@ pub(crate) const RECOVER: Command = command(
         "Move this member's damaged or old files aside, so that it can join the running cluster at these \
          client URLs (default: the other members' URLs)",
     ),
+    switch("keep", "Make the cluster at the endpoint accept writes again, after it has stopped for another cluster's sake"),
+    text_flag("as", "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone (default: a replacement only at the peer URL of an old member)"),
     moment::AT,
     moment::REVISION,
     moment::BEFORE,
@@ -113,6 +117,9 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     if ![Format::Simple, Format::Json].contains(&context.printer.format) {
         return Err(context.printer.unsupported());
     }
+    if context.parsed.is("keep") {
+        return runtime.block_on(keep::run(context));
+    }
     let installation = installation::find(&Search::new(context.args(), doctor_host::default_host))
         .map_err(|error| failed(&error).with_tip(error.advice()))?;
     let config = installation.config.clone();
@@ -142,6 +149,12 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
                 .collect(),
             unrelated_urls: context.parsed.list("unrelated"),
             backup_is_selected: sources::is_selected(&context.parsed)?,
+            is_copy: match context.parsed.text("as") {
+                _ if !context.parsed.given("as") => None,
+                "copy" => Some(true),
+                "replacement" => Some(false),
+                _ => return Err(Failure::bad_args("--as must be 'copy' or 'replacement'")),
+            },
             is_preview: context.parsed.is("plan"),
             ..Situation::default()
         },
@@ -183,11 +196,12 @@ impl Recovery<'_> {
             let answers = self.ask(&plan)?;
             plan.accept(&answers).map_err(|refusal| self.refuse(refusal))?;
             let (successor, advice) = self.with_staging(|this| {
-                let (successor, advice) = this.stage(plan.source)?;
+                let (successor, advice) = this.stage(&plan)?;
                 this.commit_as(&successor, &plan)?;
                 Ok((successor, advice))
             })?;
             report["old_directories"] = json!(self.finish()?);
+            self.fence_old_clusters(successor.cluster_id, &plan);
             report["new_cluster_id"] = json!(format!("{:x}", successor.cluster_id));
             report["revision"] = json!(successor.revision);
             self.show_next_steps(successor.cluster_id, &advice);
@@ -207,7 +221,47 @@ impl Recovery<'_> {
         self.seen.plan().map_err(|refusal| self.refuse(refusal))
     }
 
-    /// Records in the backup target that the new cluster replaces the old cluster. Then checks that the plan still
+    /// Whether the cluster that took the backups stays in charge. Besides a drill, that is the case when one cluster is
+    /// given the data of an unrelated one, as when staging is refreshed from production.
+    fn copies_backups(&self, plan: &Plan) -> bool {
+        let is_foreign = |archive: &backup::Archive| {
+            archive.cluster_id != plan.cluster_id && !self.sources.heirs.contains(&plan.cluster_id)
+        };
+        plan.is_copy || self.sources.archive.as_ref().is_some_and(is_foreign)
+    }
+
+    /// The IDs of the clusters that the new one replaces.
+    fn replaced_ids(&self, plan: &Plan) -> Vec<u64> {
+        let heirs = self.sources.heirs.iter().filter(|_| !self.copies_backups(plan));
+        let all = heirs.copied().chain([plan.cluster_id]);
+        all.filter(|_| !plan.is_copy).collect()
+    }
+
+    /// Tells the old clusters, through the backup target, that they have been replaced.
+    fn fence_old_clusters(&self, new_id: u64, plan: &Plan) {
+        let Some(old) = &self.sources.archive else { return };
+        let new = old.location.archive(new_id);
+        if let Err(error) = self
+            .replaced_ids(plan)
+            .into_iter()
+            .try_for_each(|id| new.record_replacement_of(id, 1))
+        {
+            note!(
+                "Old members won't learn of this recovery until the new member can write to the target: {error}"
+            );
+        }
+    }
+
+    /// Whether this member had already given way to another cluster when it stopped.
+    fn was_fenced(&self) -> bool {
+        self.seen.local.member_id.is_some_and(|id| {
+            let stored =
+                state_file::read::<Fence>(&*self.dirs.disk, &state_file::of_fence(&self.dirs.data, id));
+            matches!(stored, Lookup::Found(fence) if fence.reason().is_some())
+        })
+    }
+
+    /// Records the new cluster in the backup target. Then checks that the plan still
     /// holds, and commits the switch from the old files to the new files.
     fn commit_as(&mut self, successor: &Successor, plan: &Plan) -> Result<(), Failure> {
         if let Some(archive) = &self.sources.archive
@@ -226,7 +280,7 @@ impl Recovery<'_> {
 
     /// Checks that the plan still holds, because members may have come back while we were prompting or copying.
     fn check_again(&mut self, new_id: u64, plan: &Plan) -> Result<(), Failure> {
-        self.check_target_again(new_id)?;
+        self.check_target_again(new_id, self.seen.is_copy == Some(true))?;
         self.seen.probes.clear();
         self.probe();
         let was_empty = self.seen.local.files == Files::Empty;
@@ -266,19 +320,23 @@ impl Recovery<'_> {
             ))
             .with_tip(NO_LEADER_TIP));
         }
-        self.probe();
-        if let Err(refusal) = self.seen.check_leader() {
-            self.show_observations();
-            return Err(self.refuse(refusal));
-        }
-        for joined in responses.iter().filter(|found| found.has_leader()) {
-            self.check_old_cluster(joined)?;
+        // A fenced member is known to have another history. What matters then is that the other cluster is serving.
+        if !self.was_fenced() {
+            self.probe();
+            if let Err(refusal) = self.seen.check_leader() {
+                self.show_observations();
+                return Err(self.refuse(refusal));
+            }
+            for joined in responses.iter().filter(|found| found.has_leader()) {
+                self.check_old_cluster(joined)?;
+            }
         }
         if !url
             .split(',')
             .any(|url| self.runtime.block_on(self.has_quorum(url)))
         {
-            let text = format!("{url} has no quorum without this member; nothing was changed");
+            let text =
+                format!("{url} has no quorum without this member, or refuses writes; nothing was changed");
             return Err(failed(text).with_tip(NO_LEADER_TIP));
         }
         if self.context.parsed.is("plan") {

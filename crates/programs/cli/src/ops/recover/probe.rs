@@ -122,6 +122,9 @@ impl Recovery<'_> {
         for (name, url) in initial.iter().filter(|(name, _)| *name != config.name) {
             add(name, &[url.to_string()], Port::Peer);
         }
+        for (name, url) in config.auto_cluster.iter().flat_map(|settings| &settings.list) {
+            add(name, std::slice::from_ref(url), Port::Peer);
+        }
         add(JOIN, &config.join.endpoints, Port::Client);
         if self.context.parsed.given("endpoints") {
             add(ENDPOINTS, &self.context.endpoints, Port::Client);

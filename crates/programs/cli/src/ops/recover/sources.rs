@@ -26,6 +26,10 @@ pub(super) struct Sources {
     /// The latest restorable point in the target.
     pub newest: Option<Point>,
     pub successors: Vec<Successor>,
+    /// The IDs of the successors that aren't copies.
+    pub heirs: Vec<u64>,
+    /// See [`Archive::last_active`].
+    pub last_active: backup::LastActive,
     /// The restored backup. `None` with `--snapshot`.
     pub snapshot: Option<Snapshot>,
     /// The entries in a damaged member's WAL that come after the end of the restored backup.
@@ -157,6 +161,8 @@ impl Recovery<'_> {
                 format!("The cluster has lost data after {}.", gap.from),
             );
         }
+        self.sources.last_active = archive.last_active()?;
+        self.sources.heirs = archive.heirs()?.iter().map(|heir| heir.cluster_id).collect();
         self.sources.successors = archive.successors()?;
         self.sources
             .successors
@@ -376,8 +382,8 @@ impl Recovery<'_> {
 
     /// Reads the backup target again, to see whether another recovery has been recorded or new data has been archived
     /// since we first looked. New data is an error, because it means that the old cluster is still running somewhere
-    /// that this machine can't reach.
-    pub(super) fn check_target_again(&mut self, new_id: u64) -> Result<(), Failure> {
+    /// that this machine can't reach. That is fine if the operator has asked for a copy.
+    pub(super) fn check_target_again(&mut self, new_id: u64, is_copy: bool) -> Result<(), Failure> {
         let Some(archive) = &self.sources.archive else {
             return Ok(());
         };
@@ -385,8 +391,7 @@ impl Recovery<'_> {
         self.seen.successors = successors
             .filter(|id| *id != new_id && Some(*id) != self.seen.local.abandoned_id)
             .collect();
-        let index = |newest: &Option<Point>| newest.as_ref().map(|point| point.index);
-        if index(&archive.inventory()?.newest()) > index(&self.sources.newest) {
+        if archive.last_active()? != self.sources.last_active && !is_copy {
             return Err(
                 failed("the old cluster still writes to the target; nothing was changed")
                     .with_tip("check the network between this machine and the other members"),

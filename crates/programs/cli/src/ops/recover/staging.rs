@@ -7,9 +7,10 @@ use std::thread;
 use std::time::Duration;
 
 use api::etcdserverpb::AlarmType;
-use backup::{Replayer, Rules, Successor};
+use backup::{CopyOf, Replayer, Rules, Successor};
 use bbolt::Db;
-use recovery::{Error, Source, new_cluster};
+use fence::{Fence, Standing};
+use recovery::{Error, Plan, Source, new_cluster, state_file};
 use types::{MemberId, Revision};
 
 use super::{Recovery, dialog};
@@ -56,7 +57,8 @@ impl Recovery<'_> {
 
     /// Writes the new cluster's files to the staging directories. Returns a record of the new cluster, along with
     /// advice about any well-known client applications whose keys are in its store.
-    pub(super) fn stage(&mut self, source: Source) -> Result<(Successor, Vec<&'static str>), Failure> {
+    pub(super) fn stage(&mut self, plan: &Plan) -> Result<(Successor, Vec<&'static str>), Failure> {
+        let source = plan.source;
         let path = self.dirs.staged_snap_dir().join("db");
         let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
         match (self.seen.local.survivor(), source, snapshot) {
@@ -101,7 +103,24 @@ impl Recovery<'_> {
         };
         let revision = self.first_revision(&db)?;
         new_cluster::stage(&self.dirs, &db, &member, revision)?;
+        let fence = Fence {
+            standing: Standing::replacing(self.replaced_ids(plan)),
+            ..Fence::default()
+        };
+        let fence_file = state_file::of_fence(&self.dirs.data, member.id);
+        state_file::write(&*self.dirs.disk, &fence_file, &fence)?;
+        self.set_owner(&fence_file)?;
+        let listed = self
+            .config
+            .auto_cluster
+            .iter()
+            .flat_map(|settings| settings.list.values());
+        let copy = self.copies_backups(plan).then(|| CopyOf {
+            listed_urls: listed.chain(&member.peer_urls).cloned().collect(),
+            last_active: self.sources.last_active,
+        });
         let successor = Successor {
+            copy,
             cluster_id: state_machine::cluster_id([member.id]),
             peer_urls: member.peer_urls,
             revision,

@@ -1,0 +1,44 @@
+//! `recover --keep`: tells a fenced cluster that it is the one to continue.
+
+use serde_json::json;
+
+use crate::Failure;
+use crate::ctl::Context;
+use crate::ctl::print::Format;
+use crate::ops::backup::failed;
+
+pub(super) async fn run(context: &Context) -> Result<(), Failure> {
+    let mut others = super::RECOVER.flags.iter().filter(|flag| flag.name != "keep");
+    if others.any(|flag| context.parsed.given(flag.name)) || !context.args().is_empty() {
+        return Err(Failure::bad_args(
+            "--keep can't be combined with other options of this command",
+        ));
+    }
+    // The usual endpoints may lead to both clusters.
+    let [endpoint] = &context.endpoints[..] else {
+        return Err(Failure::bad_args("--keep needs exactly one endpoint")
+            .with_tip("give the client URL of one member of the cluster that you want to keep"));
+    };
+    let Some(page) = context.call_extension(endpoint, doctor::KEEP_METHOD, &[]).await else {
+        return Err(failed(format!(
+            "{endpoint} doesn't respond, or runs etcd or an older Mainstay"
+        ))
+        .with_tip("check the connection with 'mainstay status'"));
+    };
+    if let Some(refusal) = page["refusal"].as_str() {
+        return Err(failed(format!("nothing was changed: {refusal}")));
+    }
+    let was_fenced = page["was_fenced"] == true;
+    match was_fenced {
+        _ if context.printer.format == Format::Json => say!("{}", json!({"was_fenced": was_fenced})),
+        true => say!(
+            "{endpoint} accepts writes again, and the other members of its cluster will follow.\n\
+             If another cluster had taken its place, stop that cluster's members, and run this on each:\n  \
+             mainstay recover --join {endpoint}"
+        ),
+        false => {
+            say!("{endpoint} wasn't refusing writes for another cluster's sake, so nothing was changed.")
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,224 @@
+//! Runs a member's [`Fence`]: stores it, puts it into effect, and keeps it in step with the backup target.
+//!
+//! The evidence about the other listed members comes from `auto_cluster`, through [`Fencing::update`].
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use backup::Archive;
+use config::Config;
+use disk::Disk;
+use fence::{Fence, Reason};
+use logging::Log;
+use member::Shared;
+use mutex::lock;
+use recovery::state_file;
+use types::{Lookup, MemberId};
+
+use crate::bootstrap::StartError;
+
+/// How long a starting member keeps its clients waiting for its first look at the backup target and at its peers.
+pub const FIRST_LOOK_MAX: Duration = Duration::from_millis(2500);
+
+/// We read the target once per log interval, but within these bounds. A fenced member uses the shorter pause.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+pub struct Fencing {
+    /// See [`fence::Position::process`].
+    pub process: u64,
+    shared: Arc<Shared>,
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    /// The command that lifts the fence.
+    command: String,
+    log: Log,
+    fence: Mutex<Fence>,
+    /// What the file holds. It has its own lock, so that a hung disk doesn't block those who read `fence`.
+    stored: Mutex<Fence>,
+    logged: Mutex<Option<Reason>>,
+}
+
+impl Fencing {
+    /// Reads the stored fence, and puts it into effect.
+    ///
+    /// # Errors
+    /// If the file exists but can't be read.
+    pub fn open(
+        config: &Config,
+        disk: &Arc<dyn Disk>,
+        shared: &Arc<Shared>,
+        log: &Log,
+    ) -> Result<Arc<Fencing>, StartError> {
+        let path = state_file::of_fence(&config.data_dir, shared.member_id);
+        let stored: Fence = match state_file::read(&**disk, &path) {
+            Lookup::Found(fence) => fence,
+            Lookup::Absent => Fence::default(),
+            Lookup::Unknown(reason) => {
+                return Err(StartError::Settings(format!(
+                    "{reason}. This file says whether another cluster has replaced this member's. If none has, delete it"
+                )));
+            }
+        };
+        let mut fence = stored.clone();
+        fence.standing.note_evicted(&shared.evicted);
+        match &config.auto_cluster {
+            Some(settings) if settings.restore => {
+                fence.unconfirmed = Some("it hasn't responded yet".to_owned())
+            }
+            Some(_) => {}
+            None => fence.rivals.clear(),
+        }
+        shared.set_fenced(fence.reason().is_some());
+        let endpoint = config
+            .advertise_client_urls
+            .first()
+            .map(|url| format!(" --endpoints={url}"));
+        Ok(Arc::new(Fencing {
+            process: RandomState::new().hash_one(()),
+            shared: shared.clone(),
+            disk: disk.clone(),
+            path,
+            command: format!("mainstay recover --keep{}", endpoint.unwrap_or_default()),
+            log: log.clone(),
+            logged: Mutex::new(fence.unconfirmed.clone().map(Reason::Unconfirmed)),
+            fence: Mutex::new(fence),
+            stored: Mutex::new(stored),
+        }))
+    }
+
+    pub fn current(&self) -> Fence {
+        lock(&self.fence).clone()
+    }
+
+    /// Changes the fence. This may wait for the disk, but the change is in effect by then.
+    pub fn update<T>(&self, change: impl FnOnce(&mut Fence) -> T) -> T {
+        let mut fence = lock(&self.fence);
+        let result = change(&mut fence);
+        self.shared.set_fenced(fence.reason().is_some());
+        self.announce(fence.reason());
+        drop(fence);
+        let mut stored = lock(&self.stored);
+        let wanted = Fence {
+            unconfirmed: None,
+            ..self.current()
+        };
+        // On a full disk, the fence stays in effect, and the next update tries again.
+        if wanted != *stored && state_file::write(&*self.disk, &self.path, &wanted).is_ok() {
+            *stored = wanted;
+        }
+        result
+    }
+
+    /// Call this when the wait for the first look is over. Until then, an unconfirmed start is normal and isn't logged.
+    pub fn end_first_look(&self) {
+        lock(&self.logged).take_if(|reason| matches!(reason, Reason::Unconfirmed(_)));
+        self.update(|_| ());
+    }
+
+    fn announce(&self, reason: Option<Reason>) {
+        match (
+            std::mem::replace(&mut *lock(&self.logged), reason.clone()),
+            reason,
+        ) {
+            (before, now) if before == now => {}
+            (Some(Reason::Unconfirmed(_)), Some(Reason::Unconfirmed(_))) => {}
+            (_, None) => self.log.info("this member accepts writes").emit(),
+            (_, Some(reason)) => {
+                let advice = format!(
+                    "its data is unchanged, and 'mainstay doctor' shows your choices. Only if you are sure that this is \
+                     the cluster to keep, run '{}'",
+                    self.command
+                );
+                self.log
+                    .error("this member refuses writes")
+                    .show("reason", reason)
+                    .text("advice", advice)
+                    .emit();
+            }
+        }
+    }
+
+    /// Carries out `mainstay recover --keep`, and returns why the member was fenced, if it was.
+    ///
+    /// # Errors
+    /// If the member's cluster couldn't serve anyway. Choosing it would only stop the other one.
+    pub fn keep(&self) -> Result<Option<Reason>, &'static str> {
+        if !self.shared.is_ready() || self.shared.raft_status.leader() == MemberId::NONE {
+            return Err(
+                "this member has no quorum; start the other members of its cluster, or stop all members and run \
+                        'mainstay recover' on its machine",
+            );
+        }
+        Ok(self.update(|fence| {
+            let reason = fence.reason()?;
+            self.log
+                .warn("an operator has chosen to keep this cluster")
+                .emit();
+            fence.keep();
+            Some(reason)
+        }))
+    }
+
+    /// Starts the thread that exchanges decisions with the backup target. It drops `first_look` after its first attempt.
+    pub fn watch(
+        self: &Arc<Self>,
+        settings: &backup::Settings,
+        first_look: Sender<()>,
+    ) -> std::io::Result<()> {
+        let archive = settings.location.archive(self.shared.cluster_id);
+        let pause = (settings.log_schedule).map_or(PAUSE_MAX, |schedule| schedule.interval().min(PAUSE_MAX));
+        let (this, mut first_look) = (self.clone(), Some(first_look));
+        let run = move || {
+            let mut watcher = Watcher {
+                archive,
+                published: BTreeSet::new(),
+                warnings: Vec::new(),
+            };
+            let mut due = Instant::now();
+            while !this.shared.raft_status.is_stopped() {
+                let is_fenced = this.shared.is_fenced();
+                if is_fenced || Instant::now() >= due {
+                    let error = watcher.look(&this).err().map(|error| error.to_string());
+                    this.update(|fence| fence.unconfirmed = fence.unconfirmed.take().and(error));
+                    drop(first_look.take());
+                    due = Instant::now() + if is_fenced { Duration::ZERO } else { pause };
+                }
+                thread::sleep(PAUSE_MIN);
+            }
+        };
+        thread::Builder::new().name("fence".into()).spawn(run).map(drop)
+    }
+}
+
+struct Watcher {
+    archive: Archive,
+    /// The decisions in our favour that the target is known to have.
+    published: BTreeSet<(u64, u64)>,
+    warnings: Vec<String>,
+}
+
+impl Watcher {
+    fn look(&mut self, fencing: &Fencing) -> Result<(), backup::Error> {
+        let (standing, warnings) = self.archive.standing(&fencing.current().standing)?;
+        fencing.update(|fence| fence.standing.merge(&standing));
+        for path in warnings.iter().filter(|path| !self.warnings.contains(path)) {
+            let text = "the backup target records a cluster that was made from this one, but not whether it is a copy or a \
+                        replacement; make sure that clients use only one of them";
+            fencing.log.warn(text).text("record", path).emit();
+        }
+        self.warnings = warnings;
+        for (id, decision) in fencing.current().standing.replaces {
+            if !self.published.contains(&(id, decision)) {
+                self.archive.record_replacement_of(id, decision)?;
+                self.published.insert((id, decision));
+            }
+        }
+        Ok(())
+    }
+}

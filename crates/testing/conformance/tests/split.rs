@@ -1,0 +1,203 @@
+//! Splits clusters in the ways that an operator might, and checks that only one side goes on accepting writes.
+
+use std::fs;
+
+use conformance::cluster::Cluster;
+use conformance::{Harness, Stop, eventually};
+
+use crate::auto_cluster::{configure, get, lose_disk, wait_for_reason, wait_for_voters};
+
+#[track_caller]
+fn assert_fenced(cluster: &Cluster<'_>, at: usize) {
+    wait_for_reason(cluster, at, "FENCED");
+    for args in [&["put", "refused", "x"][..], &["lease", "grant", "60"]] {
+        let (is_done, text) = cluster.try_ctl(at, args, "");
+        assert!(!is_done && text.contains("refuses writes"), "{args:?}: {text}");
+    }
+}
+
+#[track_caller]
+fn assert_exits_with(cluster: &mut Cluster<'_>, at: usize, flags: &[&str], words: &str) {
+    cluster.spawn(at, flags);
+    assert!(!cluster.server(at).wait().success());
+    let log = cluster.server(at).log();
+    assert!(log.contains(words), "{log}");
+}
+
+/// Runs `mainstay recover` with the settings of a member.
+#[track_caller]
+fn recover(harness: &Harness, cluster: &Cluster<'_>, at: usize, args: &[&str]) -> String {
+    let own = [
+        format!("--name=m{at}"),
+        format!("--data-dir={}", cluster.members[at].data().display()),
+        format!("--initial-advertise-peer-urls={}", cluster.peer(at)),
+    ];
+    let settings = Vec::from_iter(own.iter().chain(&cluster.flags).map(String::as_str));
+    let (is_done, text) = conformance::run(
+        &harness.mainstay,
+        &[&["recover"], args, &["--"], &settings].concat(),
+    );
+    assert!(is_done, "{text}");
+    text
+}
+
+#[test]
+fn a_forced_or_copied_member_gives_way_to_the_majority() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-forced", 3);
+    configure(&mut cluster, &[0, 1, 2]);
+    cluster.start_all();
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    cluster.stop(0, Stop::Kill);
+    cluster.put(1, "acknowledged");
+    assert_exits_with(
+        &mut cluster,
+        0,
+        &["--force-new-cluster"],
+        "m1 is running with its data",
+    );
+
+    // With the others down, nothing speaks against the flag. The forced member then gets ahead of them.
+    cluster.stop(1, Stop::Kill);
+    cluster.stop(2, Stop::Kill);
+    cluster.spawn(0, &["--force-new-cluster"]);
+    (0..8).for_each(|_| cluster.put(0, "forced"));
+    cluster.spawn(1, &[]);
+    assert_fenced(&cluster, 0);
+    // Neither the silence of the other side nor a restart lifts the fence.
+    cluster.stop(1, Stop::Kill);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &[]);
+    assert_fenced(&cluster, 0);
+    assert!(
+        cluster
+            .ctl(0, &["get", "forced", "--consistency=s"])
+            .contains("forced")
+    );
+
+    cluster.spawn(1, &[]);
+    cluster.spawn(2, &[]);
+    assert_eq!(get(&cluster, 1, "acknowledged")["count"], 1);
+    eventually("doctor names the split", || {
+        cluster
+            .try_ctl(1, &["doctor"], "")
+            .1
+            .contains("continues without m0")
+            .then_some(())
+    });
+    cluster.stop(0, Stop::Kill);
+    recover(&harness, &cluster, 0, &["--join", &cluster.endpoint(1)]);
+    cluster.spawn(0, &[]);
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    assert_eq!(get(&cluster, 0, "acknowledged")["count"], 1);
+
+    lose_disk(&mut cluster, 0);
+    cluster.stop(1, Stop::Term);
+    conformance::copy(&cluster.members[1].data(), &cluster.members[0].data());
+    assert_exits_with(&mut cluster, 0, &[], "its data directory belongs to m1");
+}
+
+#[test]
+fn separate_restores_wait_for_the_operator_who_may_change_their_mind() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-restored", 2);
+    cluster.spawn(0, &[&cluster.initial(&[0])]);
+    cluster.put(0, "kept");
+    let file = cluster.members[0].dir.join("snapshot").display().to_string();
+    cluster.ctl(0, &["snapshot", "save", &file]);
+    lose_disk(&mut cluster, 0);
+    configure(&mut cluster, &[0, 1]);
+    for at in [0, 1] {
+        let data = format!("--data-dir={}", cluster.members[at].data().display());
+        assert!(conformance::run(&harness.mainstay, &["snapshot", "restore", &file, &data]).0);
+        cluster.spawn(at, &[]);
+    }
+    assert_fenced(&cluster, 1);
+    for (kept, other) in [(0, 1), (1, 0)] {
+        assert_fenced(&cluster, kept);
+        cluster.ctl(kept, &["recover", "--keep"]);
+        cluster.ctl(kept, &["put", "key", "value"]);
+        eventually("the other side hears of the decision", || {
+            cluster
+                .try_ctl(other, &["doctor", "-w", "json", "--window=1s"], "")
+                .1
+                .contains("has replaced")
+                .then_some(())
+        });
+        assert_fenced(&cluster, other);
+    }
+}
+
+#[test]
+fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-recovered", 4);
+    let target = cluster.members[0].dir.join("backups");
+    let target_flag = format!("--backup-target={}", target.display());
+    cluster
+        .flags
+        .extend([target_flag.clone(), "--backup-log-interval=1s".to_owned()]);
+    cluster.spawn(0, &[&cluster.initial(&[0])]);
+    cluster.put(0, "kept");
+    cluster.ctl_until_success(0, &["backup", "now", &target_flag]);
+    let old = get(&cluster, 0, "kept")["header"]["cluster_id"]
+        .as_u64()
+        .expect("a cluster ID");
+    let (confirm, from) = (format!("--confirm={old:x}"), format!("--cluster-id={old:x}"));
+    cluster.stop(0, Stop::Term);
+
+    let copy = recover(
+        &harness,
+        &cluster,
+        1,
+        &[&confirm, &from, "--gone=m0", "-w", "json"],
+    );
+    let copy = copy
+        .lines()
+        .find_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
+        .expect("JSON");
+    assert_eq!(copy["is_copy"], true);
+    let records = target.join(format!("{old:016x}/successors"));
+    fs::write(records.join("0000000000000007.1.replaces"), "{}").expect("the test's own files");
+    cluster.spawn(0, &[]);
+    eventually("the unreadable record is noticed", || {
+        cluster.server(0).log().contains("7.1.replaces").then_some(())
+    });
+    cluster.put(0, "after the drill");
+    let flags = std::mem::take(&mut cluster.flags);
+    cluster.spawn(3, &["--replica", &format!("--join={}", cluster.endpoint(0))]);
+    cluster.put(3, "through the replica");
+    cluster.stop(3, Stop::Kill);
+    cluster.stop(0, Stop::Term);
+
+    cluster.flags = flags;
+    let gone = format!("--gone=m0,m3,{}", copy["new_cluster_id"].as_str().expect("an ID"));
+    recover(
+        &harness,
+        &cluster,
+        2,
+        &[&confirm, &from, &gone, "--as=replacement"],
+    );
+    cluster.spawn(0, &[]);
+    assert_fenced(&cluster, 0);
+    cluster.spawn(2, &[]);
+    cluster.put(2, "new");
+    cluster.flags.clear();
+    cluster.spawn(3, &["--replica", &format!("--join={}", cluster.endpoint(0))]);
+    cluster.ctl_until_success(3, &["get", "kept", "--consistency=s"]);
+    assert!(
+        !cluster
+            .try_ctl(3, &["put", "refused", "x", "--command-timeout=1s"], "")
+            .0
+    );
+
+    cluster.ctl(0, &["recover", "--keep"]);
+    assert_eq!(get(&cluster, 0, "refused")["count"], serde_json::Value::Null);
+    assert_fenced(&cluster, 2);
+
+    // Once the only voter is gone, the replica has the last copy.
+    lose_disk(&mut cluster, 0);
+    configure(&mut cluster, &[0]);
+    cluster.spawn(0, &[]);
+    wait_for_reason(&cluster, 0, &format!("{} has data", cluster.peer(3)));
+}

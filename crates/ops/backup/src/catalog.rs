@@ -1,6 +1,8 @@
 //! The list of a cluster's full backups, as read from the target. Selects the backup that a command refers to and plans
 //! which backups to keep, without doing any I/O.
 
+use std::collections::BTreeSet;
+
 use crate::error::Error;
 use crate::manifest::Manifest;
 use crate::name::BackupId;
@@ -21,6 +23,8 @@ pub struct Catalog {
     pub entries: Vec<Entry>,
     /// The entries that only look like backups to Mainstay 1.0.0 (see `notice`), oldest first.
     pub(crate) notices: Vec<Entry>,
+    /// The backups from histories whose loss has been accepted. Only an inventory fills this in.
+    pub(crate) given_up: BTreeSet<BackupId>,
 }
 
 /// The files that share a backup ID. They may or may not make up a complete backup.
@@ -128,12 +132,13 @@ impl Catalog {
     ///
     /// # Errors
     /// Fails unless exactly one backup matches. `latest` is also refused if the revision went backwards between two
-    /// backups.
+    /// backups, until an operator has accepted that.
     pub fn select(&self, wanted: &str) -> Result<&Entry, Error> {
-        if let ("latest", Some(before)) = (wanted, self.before_resets().last()) {
+        let resets = self.before_resets().filter(|id| !self.given_up.contains(id));
+        if let ("latest", Some(before)) = (wanted, resets.last()) {
             return Err(Error::Settings(format!(
                 "the revision went back after the backup {0}, so later backups may lack its data; name a backup of \
-                 'mainstay backup list', or run 'mainstay backup delete {0}' if the old data is no longer needed",
+                 'mainstay backup list', or run 'mainstay backup accept-loss' if the old data is no longer needed",
                 before.short()
             )));
         }

@@ -13,16 +13,34 @@ use crate::target::{Listing, Target};
 
 pub(crate) struct Directory(pub(crate) PathBuf);
 
+impl Directory {
+    /// Keeps a missing target from looking like a missing file.
+    fn explain(&self, error: io::Error) -> io::Error {
+        match error.kind() == ErrorKind::NotFound && !self.0.is_dir() {
+            true => io::Error::other(format!(
+                "{} is not a directory; check the path, and that its volume is mounted",
+                self.0.display()
+            )),
+            false => error,
+        }
+    }
+}
+
 impl Target for Directory {
     fn write(&self, path: &str, content: &mut dyn Read) -> io::Result<()> {
-        let (part, path) = (self.0.join(format!("{path}{PART}")), self.0.join(path));
+        let (mut part, path) = (self.0.join(format!("{path}{PART}")), self.0.join(path));
         let dir = disk::parent(&path);
-        create_dir(&dir)?;
+        create_dir(&dir, &self.0).map_err(|error| self.explain(error))?;
+        if part.exists() {
+            // An earlier upload of the same file hangs or was interrupted, and must not block this one.
+            part.set_extension(format!("{:08x}{PART}", fastrand::u32(..)));
+        }
         let file = File::options()
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(&part)?;
+            .open(&part)
+            .map_err(|error| self.explain(error))?;
         let _ = fchown(&file, owner(&dir), None);
         let written = copy(content, &mut PacedFile::new(&file)).and_then(|_| file.sync_all());
         if let Err(error) = written.and_then(|()| fs::rename(&part, &path)) {
@@ -35,12 +53,14 @@ impl Target for Directory {
     }
 
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
-        Ok(Box::new(File::open(self.0.join(path))?))
+        Ok(Box::new(
+            File::open(self.0.join(path)).map_err(|error| self.explain(error))?,
+        ))
     }
 
     fn list(&self, folder: &str) -> io::Result<Listing> {
         let mut listing = Listing::default();
-        let entries = match fs::read_dir(self.0.join(folder)) {
+        let entries = match fs::read_dir(self.0.join(folder)).map_err(|error| self.explain(error)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(listing),
             entries => entries?,
         };
@@ -64,17 +84,17 @@ impl Target for Directory {
 
     fn delete(&self, path: &str) -> io::Result<()> {
         let path = self.0.join(path);
-        fs::remove_file(&path)?;
+        fs::remove_file(&path).map_err(|error| self.explain(error))?;
         File::open(disk::parent(&path))?.sync_all()
     }
 }
 
-/// Creates a directory and its parents durably.
-fn create_dir(dir: &Path) -> io::Result<()> {
-    let Some(parent) = dir.parent().filter(|_| !dir.is_dir()) else {
+/// Creates a directory and its parents durably, but never `root` itself.
+pub(crate) fn create_dir(dir: &Path, root: &Path) -> io::Result<()> {
+    let Some(parent) = dir.parent().filter(|_| dir != root && !dir.is_dir()) else {
         return Ok(());
     };
-    create_dir(parent)?;
+    create_dir(parent, root)?;
     match DirBuilder::new().mode(0o700).create(dir) {
         Ok(()) => drop(lchown(dir, owner(parent), None)),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}

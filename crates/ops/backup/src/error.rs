@@ -62,6 +62,14 @@ pub enum Error {
     Unreachable(String),
 }
 
+/// The source of an [`Error::Target`] if the target lacks the mark that a member remembers.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the backup target has been used before, but its mark is missing. Check that its volume is mounted. Only if you \
+     emptied or replaced the target on purpose, run 'mainstay backup mark' on this machine"
+)]
+pub(crate) struct Unmarked;
+
 impl From<mvcc::Error> for Error {
     fn from(error: mvcc::Error) -> Error {
         Error::Store(error.to_string())
@@ -90,6 +98,9 @@ impl Error {
     pub fn cause(&self) -> &'static str {
         match self {
             Error::Target { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => "denied",
+            Error::Target { source, .. } if source.get_ref().is_some_and(|inner| inner.is::<Unmarked>()) => {
+                "unmarked"
+            }
             Error::Target { .. } => "target",
             Error::Damaged { .. } => "read-back",
             Error::WorkDir { .. } | Error::Store(_) => "work-dir",

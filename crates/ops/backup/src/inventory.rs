@@ -13,7 +13,9 @@ use types::LogIndex;
 use crate::archive::Archive;
 use crate::catalog::{Catalog, Entry, OVERLAP_SECONDS_MAX};
 use crate::error::Error;
+use crate::heartbeat::Heartbeat;
 use crate::log::name::{Chain, LogFile};
+use crate::loss::Loss;
 use crate::name::BackupId;
 use crate::point::Point;
 use crate::retention::{Policy, Reason};
@@ -27,6 +29,11 @@ pub struct Inventory {
     pub(crate) files: Vec<LogFile>,
     /// The log files that are missing or truncated, although a receipt in the target shows that they were stored.
     lost: Vec<LogFile>,
+    /// The cluster's last heartbeat.
+    pub heartbeat: Option<Heartbeat>,
+    /// The result of [`Archive::losses`].
+    pub losses: Vec<Loss>,
+    cluster_id: u64,
 }
 
 /// A restorable stretch of history: a run of log files without a gap, and the backups from which they can be replayed.
@@ -57,6 +64,8 @@ pub struct Gap {
 impl Archive {
     /// Lists the backups and the log files.
     pub fn inventory(&self) -> Result<Inventory, Error> {
+        // A heartbeat is written after the log file that it names, so we have to look for it first.
+        let heartbeat = self.last_heartbeat()?;
         let mut lost = self.receipts().list(LogFile::of_receipt)?;
         let mut files = Vec::new();
         for folder in self.log_folders()? {
@@ -83,11 +92,21 @@ impl Archive {
         files.sort_by_key(|file| (file.folder.chain, file.from.index, file.to.index));
         // List the backups after the log files. A chain of log files is always created after the backup at which it
         // starts, so in this order we never see a chain without that backup.
-        Ok(Inventory {
+        let mut inventory = Inventory {
             catalog: self.catalog()?,
             files,
             lost: lost.into_iter().collect(),
-        })
+            heartbeat,
+            losses: self.losses()?,
+            cluster_id: self.cluster_id,
+        };
+        let given_up = inventory
+            .catalog
+            .entries
+            .iter()
+            .filter(|entry| inventory.is_given_up(entry.point()));
+        inventory.catalog.given_up = given_up.map(|entry| entry.id).collect();
+        Ok(inventory)
     }
 
     /// Deletes log files in the given order, along with any folders that become empty. When files are deleted from a
@@ -208,7 +227,11 @@ impl Inventory {
     pub fn gaps(&self) -> Vec<Gap> {
         let (spans, mut gaps) = (self.spans(), Vec::new());
         let Some(mut before) = spans.first() else {
-            let from = self.files.first().map(|file| file.from);
+            let from = self
+                .files
+                .first()
+                .map(|file| file.from)
+                .or_else(|| Some(self.catalog.entries.last()?.point()));
             let cause = "lost-file";
             return from
                 .zip(self.stranded())
@@ -270,28 +293,130 @@ impl Inventory {
     pub fn stranded(&self) -> Option<Point> {
         let last = self.runs().pop();
         // Ignore a failed upload if other files already cover its entries.
-        let is_later = |file: &LogFile| match &last {
-            Some((end, run)) => {
-                let (own, chain) = (file.folder.chain, run[0].folder.chain);
-                own >= chain && file.to.index > end.index || own.is_fork && own.number > chain.number
-            }
-            None => file.to.index > file.from.index,
+        let is_later = |own: Chain, to: Point| {
+            last.as_ref().is_none_or(|(end, run)| {
+                let chain = run[0].folder.chain;
+                own >= chain && to.index > end.index || own.is_fork && own.number > chain.number
+            })
         };
         let cut = self
             .files
             .iter()
-            .filter(|file| !file.is_unfinished && !file.is_complete() && is_later(file));
-        cut.map(|file| file.to).max().or_else(|| {
+            .filter(|file| !file.is_unfinished && !file.is_complete())
+            .filter(|file| last.is_some() || file.to.index > file.from.index);
+        let ends = cut
+            .map(|file| (file.folder.chain, file.to))
+            .chain(self.announced_end());
+        let end = ends
+            .filter(|(chain, to)| is_later(*chain, *to))
+            .map(|(_, to)| to)
+            .max();
+        end.or_else(|| {
             let (end, files) = last?;
             self.span(end, files).is_none().then_some(end)
         })
+    }
+
+    /// Where the log archive ends according to the last heartbeat, unless the newest backup has got as far. Without any
+    /// backup, the cluster's folder was moved away, and the heartbeat is only a leftover.
+    fn announced_end(&self) -> Option<(Chain, Point)> {
+        let (newest, _) = self.catalog.complete().next_back()?;
+        self.heartbeat
+            .as_ref()?
+            .end
+            .filter(|(_, end)| end.index > newest.id.index)
+    }
+
+    /// The last time at which the cluster is known to have still been at `point`, according to its heartbeats.
+    pub fn idle_until(&self, point: Point) -> Option<i64> {
+        let idle = self.heartbeat.as_ref()?.idle?;
+        ((idle.index, idle.revision) == (point.index, point.revision) && idle.time > point.time)
+            .then_some(idle.time)
+    }
+
+    /// Whether `point` belongs to a history whose loss has been accepted.
+    pub fn is_given_up(&self, point: Point) -> bool {
+        self.losses
+            .iter()
+            .any(|loss| loss.excuses(self.cluster_id, point))
+    }
+
+    /// The losses that nobody has accepted yet, including those that earlier releases left without a record.
+    pub fn open_losses(&self) -> Vec<Loss> {
+        let mut open: Vec<Loss> = self
+            .losses
+            .iter()
+            .copied()
+            .filter(|loss| !loss.is_accepted)
+            .collect();
+        let gaps = self
+            .gaps()
+            .into_iter()
+            .filter(|gap| gap.cause == "fork" || gap.to.revision < gap.from.revision);
+        let resets: Vec<BackupId> = self.catalog.before_resets().collect();
+        let backups = self
+            .catalog
+            .entries
+            .iter()
+            .filter(|entry| resets.contains(&entry.id));
+        for end in gaps.map(|gap| gap.from).chain(backups.map(Entry::point)) {
+            if !self.is_given_up(end)
+                && !open
+                    .iter()
+                    .any(|loss| loss.accepted().excuses(self.cluster_id, end))
+            {
+                open.push(Loss {
+                    end,
+                    cluster_id: self.cluster_id,
+                    was_emptied: false,
+                    is_accepted: false,
+                });
+            }
+        }
+        open
+    }
+
+    /// The end of a history that competes with the newest one: its loss is recorded but not accepted, and the newest
+    /// state isn't known to include it.
+    pub(crate) fn rival(&self) -> Option<Point> {
+        let newest = self.newest()?;
+        let span = self.spans().pop().filter(|span| span.to == newest);
+        let is_included = |end: &Point| {
+            *end == newest
+                || span
+                    .iter()
+                    .flat_map(|span| &span.files)
+                    .any(|file| file.to == *end)
+        };
+        self.own_losses()
+            .filter(|loss| !loss.is_accepted)
+            .map(|loss| loss.end)
+            .find(|end| !is_included(end))
+    }
+
+    fn own_losses(&self) -> impl Iterator<Item = &Loss> {
+        self.losses
+            .iter()
+            .filter(|loss| loss.cluster_id == self.cluster_id)
+    }
+
+    /// Whether `backup` belongs to an earlier history, or is the evidence that makes retention keep such a history.
+    pub fn preserves_history(&self, backup: &Entry) -> bool {
+        backup.manifest().is_some() && self.first_after_reset().is_some_and(|first| backup.id <= first)
     }
 
     /// The newest state that can be restored from the backup target, whether from the log archive or from a full
     /// backup.
     pub fn newest(&self) -> Option<Point> {
         let end = self.spans().last().map(|span| span.to);
-        self.backup_after(end, i64::MAX).map(Entry::point).or(end)
+        let point = |entry: &Entry| Point {
+            fingerprint: entry
+                .manifest()
+                .and_then(|manifest| manifest.point)
+                .map_or(0, |point| point.fingerprint),
+            ..entry.point()
+        };
+        self.backup_after(end, i64::MAX).map(point).or(end)
     }
 
     /// Returns the newest complete backup taken at or before `time`, or `None` if that backup does not hold a later
@@ -337,9 +462,19 @@ impl Inventory {
                 (before.time..id.time).contains(&end.time) && end.revision > id.revision && !may_overlap
             })
         };
+        let follows_loss = |before: BackupId, id: BackupId| {
+            self.own_losses().any(|loss| {
+                // A fork's first backup may be dated in the old history's last second.
+                let is_new_root = before.time == loss.end.time && is_root_of_fork(before);
+                (before.time..id.time).contains(&loss.end.time) && !is_new_root
+            })
+        };
         let pairs = ids().zip(ids().skip(1));
         let resets = pairs.filter(|&(before, id)| {
-            Some(before) == last_before || is_root_of_fork(id) || falls_behind_log(before, id)
+            Some(before) == last_before
+                || is_root_of_fork(id)
+                || falls_behind_log(before, id)
+                || follows_loss(before, id)
         });
         resets.last().map(|(_, id)| id)
     }

@@ -20,6 +20,8 @@
 //!   [`Worker`] that does it. `schedule` defines when a backup is due.
 //! - `target` is the storage interface, which `directory` and `bucket` implement, and `age` encrypts the files.
 //!   `rate_limit` slows down the transfers of a target.
+//! - `guard` keeps a member from mistaking a missing volume for an empty target ([`Guard`]). `heartbeat` has the signs
+//!   of life that a cluster leaves in the target, and `loss` the records of data that it has left behind.
 //! - `compression` chooses the [`Format`] of new files, and `notice` protects Mainstay 1.0.0 from the newer format.
 //!
 //! All calls that use a target are blocking. Unless stated otherwise, times are Unix timestamps in seconds.
@@ -37,10 +39,13 @@ mod compression;
 mod directory;
 mod draft;
 mod error;
+mod guard;
+mod heartbeat;
 mod history;
 mod inventory;
 mod location;
 mod log;
+mod loss;
 mod manifest;
 mod moment;
 mod name;
@@ -69,11 +74,14 @@ pub use checksum::{OnProgress, write_snapshot};
 pub use compression::Format;
 pub use draft::{Cluster, Draft, MemberHash, Voter};
 pub use error::Error;
+pub use guard::Guard;
+pub use heartbeat::Heartbeat;
 pub use history::{Change, ChangeKind, History};
 pub use inventory::{Gap, Inventory, Span};
 pub use location::Location;
 pub use log::format::{Decoder, FILE_MARKS_MAX, Header, Mark, fingerprint};
 pub use log::name::{Chain, Folder, LogFile};
+pub use loss::Loss;
 pub use manifest::{Comparison, Content, Manifest};
 pub use moment::{Moment, parse_time};
 pub use name::{BackupId, check_name, format_time, now};

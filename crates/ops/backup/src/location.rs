@@ -1,9 +1,10 @@
 //! Parses a target's URL and opens the matching backend. Parse errors never quote the URL, because a malformed URL may
 //! contain a password.
 
+use std::path::Path;
 use std::sync::Arc;
 
-use crate::directory::Directory;
+use crate::directory::{Directory, create_dir};
 use crate::error::Error;
 use crate::target::{Listing, Target};
 
@@ -52,15 +53,35 @@ impl Location {
         !self.url.starts_with("file:")
     }
 
+    /// Whether the target is a directory that doesn't exist.
+    pub fn is_missing(&self) -> bool {
+        self.directory()
+            .is_some_and(|dir| matches!(dir.try_exists(), Ok(false)))
+    }
+
+    /// Creates the target if it is a missing directory. Only do this on first use, because later on a missing directory
+    /// means a missing volume.
+    pub fn create(&self) -> Result<(), Error> {
+        self.directory()
+            .map_or(Ok(()), |dir| create_dir(dir, Path::new("/")))
+            .map_err(self.failed("write", ""))
+    }
+
+    fn directory(&self) -> Option<&Path> {
+        self.url
+            .strip_prefix("file://")
+            .filter(|path| !path.is_empty())
+            .map(Path::new)
+    }
+
     /// The IDs of the clusters that have a folder in the target, ascending.
     pub fn clusters(&self) -> Result<Vec<u64>, Error> {
         let listing = self.list("")?;
-        let id = |name: &String| {
-            u64::from_str_radix(name, 16)
-                .ok()
-                .filter(|id| format!("{id:016x}") == *name)
-        };
-        let mut ids: Vec<u64> = listing.folders.iter().filter_map(id).collect();
+        let mut ids: Vec<u64> = listing
+            .folders
+            .iter()
+            .filter_map(|name| cluster_id(name))
+            .collect();
         ids.sort_unstable();
         Ok(ids)
     }
@@ -73,6 +94,13 @@ impl Location {
         let path = format!("{}/{path}", self.url);
         move |source| Error::Target { action, path, source }
     }
+}
+
+/// Parses the name of a cluster's folder.
+pub(crate) fn cluster_id(name: &str) -> Option<u64> {
+    u64::from_str_radix(name, 16)
+        .ok()
+        .filter(|id| format!("{id:016x}") == name)
 }
 
 #[cfg(test)]

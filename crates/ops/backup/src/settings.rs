@@ -1,6 +1,7 @@
 //! The `--backup-*` settings of a member.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use config::Config;
 
@@ -8,6 +9,7 @@ use crate::age::Recipient;
 use crate::archive::StoreOptions;
 use crate::compression::Format;
 use crate::error::Error;
+use crate::guard::Guard;
 use crate::location::Location;
 use crate::rate_limit::RateLimit;
 use crate::retention::Policy;
@@ -15,8 +17,10 @@ use crate::schedule::Schedule;
 
 /// A member's validated backup settings.
 pub struct Settings {
-    /// The target.
+    /// The target, protected by `guard`.
     pub location: Location,
+    /// What the member remembers about the target.
+    pub guard: Arc<Guard>,
     /// The target's full URL, including options, as accepted by [`Location::open`].
     pub target: String,
     /// The schedule for full backups.
@@ -49,8 +53,11 @@ impl Settings {
         let invalid = |flag: &str, text: &str, form: &str| {
             Error::Settings(format!("invalid --backup-{flag} {text:?}: use {form}"))
         };
+        let location = Location::open(&given.target)?;
+        let guard = Guard::load(&config.data_dir, &location);
         Ok(Some(Settings {
-            location: Location::open(&given.target)?,
+            location: guard.protect(location),
+            guard,
             target: given.target.clone(),
             schedule: Schedule::parse(&given.interval)
                 .ok_or_else(|| invalid("interval", &given.interval, "a duration such as 6h or 1d"))?,

@@ -11,7 +11,8 @@ pub trait Target: Send + Sync {
     /// Opens a file.
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>>;
 
-    /// The content of a folder, in any order. The top folder is `""`. A missing folder is empty.
+    /// The content of a folder, in any order. The top folder is `""`. A missing folder is empty, but if the whole
+    /// target is missing, every request must fail with another error than [`io::ErrorKind::NotFound`].
     fn list(&self, folder: &str) -> io::Result<Listing>;
 
     /// Deletes a file.

@@ -14,7 +14,7 @@ use prost::Message;
 use state_machine::Machine;
 use types::{LogIndex, MemberId};
 
-use crate::archiving::{Archiving, EPOCH_SECONDS, Progress, TICK};
+use crate::archiving::Archiving;
 use crate::coverage::Counter;
 use crate::simulation::Simulation;
 use crate::state_checker::StateChecker;
@@ -39,7 +39,12 @@ pub(crate) fn check(sim: &mut Simulation) {
         let end = inventory.spans().last().map(|span| span.to.index);
         if !has_archiver || end >= Some(goal) {
             return match check_seconds(archiving, archive, &sim.state_checker) {
-                Ok(seconds) => sim.trace.count_many(Counter::SecondsRestored, seconds),
+                Ok(seconds) => {
+                    sim.trace.count_many(Counter::SecondsRestored, seconds);
+                    if has_archiver {
+                        check_heartbeats(sim);
+                    }
+                }
                 Err(violation) => sim.fail(format!("the log archive: {violation}")),
             };
         }
@@ -56,6 +61,29 @@ pub(crate) fn check(sim: &mut Simulation) {
     }
 }
 
+/// Checks that an idle cluster keeps leaving heartbeats, whatever its clocks did before.
+fn check_heartbeats(sim: &mut Simulation) {
+    let last = |sim: &Simulation| {
+        let archive = sim.archiving.as_ref()?.archive.as_ref()?;
+        archive.last_heartbeat().expect("the target no longer fails")
+    };
+    let Some(archiving) = &sim.archiving else { return };
+    let interval = archiving
+        .settings
+        .log_schedule
+        .expect("every run archives its log")
+        .interval();
+    // Two seconds allow for the latency of the target.
+    let deadline = sim.now.max(archiving.hangs_until) + 2 * interval + Duration::from_secs(2);
+    let before = last(sim);
+    while last(sim) == before && sim.violation.is_none() {
+        if sim.now >= deadline {
+            return sim.fail(format!("no heartbeat has followed {before:?}"));
+        }
+        sim.run_until(sim.now + Duration::from_secs(1));
+    }
+}
+
 /// Restores to each second that the log archive covers and checks the result. Returns the number of seconds checked.
 fn check_seconds(
     archiving: &Archiving,
@@ -68,6 +96,9 @@ fn check_seconds(
     let is_wrong = |cause| cause == "fork" || cause == "lost-file" && archiving.skew_seconds_max < 10;
     if let Some(gap) = inventory.gaps().iter().find(|gap| is_wrong(gap.cause)) {
         return Err(format!("there is a gap {gap}").into());
+    }
+    if let Some(loss) = inventory.losses.first() {
+        return Err(format!("a member has recorded {loss:?}").into());
     }
     let restorer = Restorer {
         archive,
@@ -103,18 +134,19 @@ fn check_seconds(
 /// Checks a point-in-time restore to `second`. It must not contain changes made after that time, and if it lacks a
 /// change made before that time, it must say so in a note. Both checks allow for the run's clock skew.
 fn check_time(archiving: &Archiving, second: i64, restored: &Restored) -> Result<(), String> {
-    let progress_at = |second: i64| -> Option<&Progress> {
-        let tick = usize::try_from((second - EPOCH_SECONDS) * 1000 / TICK.as_millis() as i64).ok()?;
-        archiving.progress.get(tick)
-    };
     let (index, skew) = (restored.snapshot.content.index, archiving.skew_seconds_max);
-    if let Some(later) = progress_at(second + skew).filter(|later| index > later.committed) {
+    if let Some(later) = archiving
+        .progress_at(second + skew)
+        .filter(|later| index > later.committed)
+    {
         return Err(format!(
             "entry {index} is restored, but only {} was committed by then",
             later.committed
         ));
     }
-    let required = progress_at(second - skew - 2).map_or(LogIndex::ZERO, |earlier| earlier.seen_by_all);
+    let required = archiving
+        .progress_at(second - skew - 2)
+        .map_or(LogIndex::ZERO, |earlier| earlier.seen_by_all);
     match index < required && restored.notes.is_empty() {
         true => Err(format!(
             "entry {index} is restored, but all members had applied {required} by then"

@@ -45,7 +45,7 @@ pub(crate) struct Archiving {
     has_target_faults: bool,
     has_old_members: bool,
     /// Simulates a hanging backup target: the archivers' actions make no progress until this time.
-    hangs_until: Instant,
+    pub(crate) hangs_until: Instant,
     /// The progress of the cluster at each tick.
     pub(crate) progress: Vec<Progress>,
     /// Every Unix second that a member's clock has shown during the run. The checker tries a restore to each of them.
@@ -94,6 +94,7 @@ pub(crate) fn set_up(sim: &mut Simulation) {
             url: "memory:".to_owned(),
             target: target.clone(),
         },
+        guard: Arc::default(),
         target: String::new(),
         schedule: Schedule::parse(interval).expect("a valid interval"),
         log_schedule: Schedule::parse(log_interval),
@@ -222,6 +223,12 @@ pub(crate) fn tick(sim: &mut Simulation) {
 }
 
 impl Archiving {
+    /// The progress of the cluster at a true time of day.
+    pub(crate) fn progress_at(&self, second: i64) -> Option<&Progress> {
+        let tick = usize::try_from((second - EPOCH_SECONDS) * 1000 / TICK.as_millis() as i64).ok()?;
+        self.progress.get(tick)
+    }
+
     fn cause_faults(&mut self, sim: &mut Simulation) {
         if self.rng.u8(..20) == 0 && self.target.land_late_write() {
             sim.trace.count(Counter::LateArchiveWrites);
@@ -328,7 +335,19 @@ impl Archiving {
             }
             _ => None,
         };
+        let idle = match &result {
+            Ok(Outcome::HeartbeatStored(beat)) => beat.idle,
+            _ => None,
+        };
         process.results.push((done_at, lane, result));
+        if let Some(idle) = idle
+            && let Some(then) = self.progress_at(idle.time - self.skew_seconds_max - 1)
+            && then.seen_by_all > idle.index
+        {
+            sim.fail(format!(
+                "m{node_index} calls the cluster idle at {idle}, but it had moved on"
+            ));
+        }
         if let Some((counter, text)) = event {
             crate::faults::report(sim, counter, format!("m{node_index} {text}"));
         }
@@ -347,7 +366,12 @@ impl Archiving {
             return;
         };
         let shared = running.member.shared.clone();
-        let seen = observe(&shared, &running.member.views.load(), &formats);
+        let seen = observe(
+            &shared,
+            &running.member.views.load(),
+            &formats,
+            &sim.nodes[node_index].config,
+        );
         let outputs = process.archiver.handle(input, &seen, time);
         self.seconds.insert(time.unix_seconds + 1);
         let takes_backup = outputs
@@ -400,7 +424,12 @@ impl Archiving {
     }
 }
 
-fn observe(shared: &member::Shared, view: &mvcc::View, formats: &BTreeMap<MemberId, Format>) -> Observation {
+fn observe(
+    shared: &member::Shared,
+    view: &mvcc::View,
+    formats: &BTreeMap<MemberId, Format>,
+    config: &member::Config,
+) -> Observation {
     let is_known = |id| id == shared.member_id || shared.active_since(id).is_some();
     let format = |id| formats.get(&id).copied().filter(|_| is_known(id));
     let info = shared.cluster_info();
@@ -424,6 +453,7 @@ fn observe(shared: &member::Shared, view: &mvcc::View, formats: &BTreeMap<Member
         leader: shared.raft_status.leader(),
         running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
         has_peers: info.members.len() > 1,
+        election_timeout: config.tick * config.election_ticks,
         formats: info
             .members
             .iter()

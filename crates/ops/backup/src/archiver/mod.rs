@@ -2,23 +2,25 @@
 //! the simulator run the same code.
 //!
 //! Members don't exchange messages about backups. Instead, each member checks the target when its turn comes, and does
-//! whatever is still missing. `uploader` extends the log archive, `scheduler` takes and prunes full backups, and
-//! `worker` performs the I/O for both. `marks` records when entries were applied, and `protocol` defines the shared
-//! types.
+//! whatever is still missing. `uploader` extends the log archive, `scheduler` takes and prunes full backups, `pulse`
+//! writes heartbeats, and `worker` performs the I/O for all three. `marks` records when entries were applied, and
+//! `protocol` defines the shared types.
 
 mod marks;
 mod protocol;
+mod pulse;
 mod scheduler;
 #[cfg(test)]
 mod tests;
 mod uploader;
 mod worker;
 
-use types::LogIndex;
+use types::{LogIndex, Revision};
 
 use marks::Marks;
 use protocol::Context;
 pub use protocol::{Action, ArchiverOptions, Input, Lane, Observation, Outcome, Output, Time};
+use pulse::Pulse;
 use scheduler::Scheduler;
 use uploader::Uploader;
 pub use worker::Worker;
@@ -35,6 +37,10 @@ pub struct Archiver {
     /// `None` if the log archive is turned off.
     uploader: Option<Uploader>,
     scheduler: Scheduler,
+    pulse: Pulse,
+    ready_revision: Option<Revision>,
+    /// The [`Output::Stopped`] that is held back until a heartbeat has followed the last upload.
+    stopped: Option<Output>,
 }
 
 impl Archiver {
@@ -44,6 +50,9 @@ impl Archiver {
             marks: Marks::default(),
             uploader: options.log_schedule.map(|schedule| Uploader::new(schedule, now)),
             scheduler: Scheduler::new(now),
+            pulse: Pulse::default(),
+            ready_revision: None,
+            stopped: None,
             options,
         }
     }
@@ -54,13 +63,16 @@ impl Archiver {
         if self.uploader.is_some() {
             self.marks.observe(seen, now);
         }
+        self.ready_revision = self.ready_revision.or(seen.is_ready.then_some(seen.revision));
         let cx = &mut Context {
             options: &self.options,
             seen,
             now,
             log_format: self.scheduler.observe(seen, now),
+            ready_revision: self.ready_revision,
             outputs: Vec::new(),
         };
+        self.pulse.observe(cx);
         let may_prune = self.uploader.as_ref().is_none_or(Uploader::is_following);
         match (input, &mut self.uploader) {
             (Input::Done(Lane::Backup, result), uploader) => {
@@ -71,7 +83,16 @@ impl Archiver {
                 self.scheduler
                     .done(result, request.unwrap_or(&mut None), may_prune, cx);
             }
-            (Input::Done(Lane::Log, result), Some(uploader)) => uploader.done(result, &mut self.marks, cx),
+            (Input::Done(Lane::Log, result), Some(uploader)) => {
+                if let Ok(Outcome::Uploaded(file)) = &result {
+                    self.pulse.note_upload(file);
+                }
+                uploader.done(result, &mut self.marks, cx);
+            }
+            (Input::Done(Lane::Heartbeat, result), uploader) => {
+                self.pulse
+                    .done(result, uploader.as_ref().and_then(Uploader::followed_end), cx);
+            }
             (Input::Stop, Some(uploader)) => uploader.stop(),
             (Input::Stop, None) => cx.outputs.push(Output::Stopped(Ok(()))),
             (Input::Tick | Input::Done(Lane::Log, _), _) => {}
@@ -83,7 +104,24 @@ impl Archiver {
             .uploader
             .as_ref()
             .and_then(|uploader| uploader.request.as_ref());
+        let has_forked = cx
+            .outputs
+            .iter()
+            .any(|output| matches!(output, Output::Gap(gap) if gap.cause == "fork"));
+        if std::mem::take(&mut self.pulse.has_target_changed) || has_forked {
+            self.scheduler.list_soon();
+        }
         self.scheduler.tick(request, may_prune, cx);
+        self.pulse.tick(cx);
+        if let Some(at) = cx
+            .outputs
+            .iter()
+            .position(|output| matches!(output, Output::Stopped(_)))
+        {
+            self.stopped = Some(cx.outputs.remove(at));
+        }
+        cx.outputs
+            .extend(self.stopped.take_if(|_| !self.pulse.is_owing()));
         std::mem::take(&mut cx.outputs)
     }
 

@@ -9,9 +9,11 @@ use types::{LogIndex, MemberId, Revision, Term};
 use crate::catalog::Catalog;
 use crate::compression::Format;
 use crate::error::Error;
+use crate::heartbeat::Heartbeat;
 use crate::inventory::{Gap, Inventory};
 use crate::log::format::Mark;
 use crate::log::name::{Folder, LogFile};
+use crate::loss::Loss;
 use crate::manifest::Comparison;
 use crate::name::BackupId;
 use crate::point::Point;
@@ -114,6 +116,8 @@ pub struct Observation {
     pub running: Vec<MemberId>,
     /// Whether the cluster has other members, running or not.
     pub has_peers: bool,
+    /// The member's election timeout.
+    pub election_timeout: Duration,
     /// The newest format that each member can read, including this member and any learners. It is `None` unless the
     /// member is connected and has told us since it connected.
     pub formats: BTreeMap<MemberId, Option<Format>>,
@@ -131,14 +135,16 @@ impl Observation {
     }
 }
 
-/// The two kinds of work that the archiver does. They run independently, so that a long backup does not delay log
-/// uploads.
+/// The kinds of work that the archiver does. They run independently, so that a long backup does not delay log
+/// uploads, and neither delays a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Log files.
     Log,
     /// Backups and retention.
     Backup,
+    /// Heartbeats.
+    Heartbeat,
 }
 
 /// An event for the archiver to handle.
@@ -204,6 +210,12 @@ pub enum Action {
     BackUp(Format),
     /// Deletes the files that have expired by the given Unix time, in seconds. Yields [`Outcome::Pruned`].
     Prune(i64),
+    /// Records that the cluster lacks data that the target has. Yields [`Outcome::LossRecorded`].
+    RecordLoss(Loss),
+    /// Yields [`Outcome::LastHeartbeat`].
+    FindHeartbeat,
+    /// Writes a heartbeat. Yields [`Outcome::HeartbeatStored`].
+    Beat(Heartbeat),
 }
 
 /// The result of an [`Action`].
@@ -232,6 +244,12 @@ pub enum Outcome {
     },
     /// The backups that were deleted.
     Pruned(Vec<BackupId>),
+    /// The target has a record of this loss.
+    LossRecorded(Loss),
+    /// The newest heartbeat in the target.
+    LastHeartbeat(Option<Heartbeat>),
+    /// The heartbeat is stored.
+    HeartbeatStored(Heartbeat),
 }
 
 /// The log uploader's request that the scheduler take a backup early, so that a new chain of log files can start.
@@ -249,10 +267,22 @@ pub(super) struct Context<'a> {
     pub(super) now: Time,
     /// The format for new log files.
     pub(super) log_format: Format,
+    /// The member's revision when it became ready.
+    pub(super) ready_revision: Option<Revision>,
     pub(super) outputs: Vec<Output>,
 }
 
 impl Context<'_> {
+    /// The record for a history that this member lacks, or `None` if no key was ever written in that history.
+    pub(super) fn loss(&self, end: Point) -> Option<Loss> {
+        (end.revision > Revision(1)).then_some(Loss {
+            end,
+            cluster_id: self.options.cluster_id,
+            was_emptied: self.ready_revision <= Some(Revision(1)),
+            is_accepted: false,
+        })
+    }
+
     pub(super) fn has_waited(&self, since: Instant, wait: Duration) -> bool {
         self.now.monotonic.saturating_since(since) >= wait
     }

@@ -18,6 +18,8 @@ use super::protocol::{Action, Context, Lane, Observation, Outcome, Output, RETRY
 use crate::compression::Format;
 use crate::error::Error;
 use crate::inventory::Inventory;
+use crate::loss::Loss;
+use crate::point::Point;
 
 /// How often the target is listed between backups, to find lost files.
 const LIST_INTERVAL: Duration = Duration::from_secs(3600);
@@ -59,6 +61,21 @@ pub(super) struct Scheduler {
     /// The newest format that all members could read at the last step.
     agreed: Format,
     log_format: Format,
+    start_check: StartCheck,
+    /// Whether the target should be listed as soon as possible, even during the pause after a failure.
+    must_list: bool,
+}
+
+/// The comparison of the member's data with what the target held when the member started. The uploader notices lost
+/// data too, but only if there is a log archive, and only after it has waited for the other members.
+#[derive(Clone, Copy)]
+enum StartCheck {
+    Unlisted,
+    /// The target ended at this point, and the member isn't ready yet.
+    Listed(Point),
+    /// This loss has to be recorded before the member backs up or prunes anything.
+    Failed(Loss),
+    Done,
 }
 
 #[derive(Clone, Copy)]
@@ -71,6 +88,7 @@ enum State {
     /// Listing the target again after a backup, to bring the metrics up to date.
     ListingAgain,
     Pruning,
+    RecordingLoss,
 }
 
 impl Scheduler {
@@ -91,6 +109,8 @@ impl Scheduler {
             ready_since: None,
             agreed: Format::V2,
             log_format: Format::V1,
+            start_check: StartCheck::Unlisted,
+            must_list: false,
         }
     }
 
@@ -104,7 +124,43 @@ impl Scheduler {
         self.log_format
     }
 
+    pub(super) fn list_soon(&mut self) {
+        self.must_list = true;
+    }
+
+    /// Returns the loss that still has to be recorded, if the member has started with less data than the target.
+    fn check_start(&mut self, cx: &Context<'_>) -> Option<Loss> {
+        let seen = cx.seen;
+        if let StartCheck::Listed(end) = self.start_check
+            && seen.is_connected()
+        {
+            // The target's data may be newer than its time suggests, if it came from a member with another clock. So we
+            // only trust the leader, which doesn't lag, and allow for the entries that it has yet to apply.
+            let last_index = seen.committed.max(seen.durable).max(seen.applied);
+            let revision = match cx.ready_revision {
+                Some(revision) if !seen.has_peers && end.time < self.started_at => revision.0,
+                _ => seen
+                    .revision
+                    .0
+                    .saturating_add_unsigned(last_index.since(seen.applied)),
+            };
+            // After a restore with a revision bump, only the index gives the loss away.
+            let is_behind =
+                end.revision.0 > revision || end.index > last_index && end.revision < seen.revision;
+            let is_lost = is_behind && seen.leader == seen.own && end.time <= self.started_at + 1;
+            self.start_check = cx
+                .loss(end)
+                .filter(|_| is_lost)
+                .map_or(StartCheck::Done, StartCheck::Failed);
+        }
+        match self.start_check {
+            StartCheck::Failed(loss) => Some(loss),
+            _ => None,
+        }
+    }
+
     pub(super) fn tick(&mut self, request: Option<&Request>, may_prune: bool, cx: &mut Context<'_>) {
+        let loss = self.check_start(cx);
         let State::Idle { not_before } = self.state else {
             return;
         };
@@ -119,11 +175,16 @@ impl Scheduler {
         if !cx.seen.is_ready {
             self.urgent_since = self.urgent_since.and(Some(now));
         }
-        if now < not_before || cx.seen.is_stopped {
+        if now < not_before && !self.must_list || cx.seen.is_stopped {
             return;
         }
         self.attempt_began_at = now;
-        if self.has_turn(request, cx) || now >= self.list_at {
+        if std::mem::take(&mut self.must_list) {
+            self.list_at = now;
+        }
+        if let Some(loss) = loss {
+            self.state = run(Action::RecordLoss(loss), State::RecordingLoss, cx);
+        } else if self.has_turn(request, cx) || now >= self.list_at {
             self.state = run(Action::ListAll, State::Listing, cx);
         } else if self.must_prune && may_prune {
             self.state = self.finish(may_prune, cx);
@@ -188,6 +249,10 @@ impl Scheduler {
                 self.must_prune = false;
                 Ok(self.finish(may_prune, cx))
             }
+            (State::RecordingLoss, Ok(Outcome::LossRecorded(_))) => {
+                (self.start_check, self.list_at) = (StartCheck::Done, cx.now.monotonic);
+                Ok(run(Action::ListAll, State::Listing, cx))
+            }
             (_, Err(error)) => Err(error),
             (_, Ok(_)) => unreachable!("the outcome belongs to the action of the state"),
         };
@@ -203,6 +268,12 @@ impl Scheduler {
     ) -> Result<State, Error> {
         let (catalog, options, now) = (&inventory.catalog, cx.options, cx.now.monotonic);
         self.list_at = now + LIST_INTERVAL;
+        if matches!(self.start_check, StartCheck::Unlisted) {
+            self.start_check = inventory.newest().map_or(StartCheck::Done, StartCheck::Listed);
+        }
+        if self.check_start(cx).is_some() {
+            return Ok(State::Idle { not_before: now });
+        }
         let scheduled = || {
             catalog
                 .complete()
@@ -210,7 +281,7 @@ impl Scheduler {
         };
         request.take_if(|request| scheduled().any(|(entry, _)| !request.known.contains(&entry.id)));
         // After the encryption keys change, the log archive needs a backup under the new keys, so we ignore backups
-        // that were encrypted to other keys.
+        // that were encrypted to other keys. We also ignore the backups of a history that has been given up.
         //
         // We make an exception for backups taken since this member started. That way, a member whose keys differ from
         // those of the other members takes only one extra backup each time it starts.
@@ -219,6 +290,7 @@ impl Scheduler {
             scheduled().filter(|(entry, manifest)| {
                 entry.id.time > started_at
                     || options.recipients == manifest.recipients.iter().cloned().collect()
+                        && !catalog.given_up.contains(&entry.id)
             })
         };
         // A backup that no quorum has verified may come from a member with corrupt data. Only the member that took it

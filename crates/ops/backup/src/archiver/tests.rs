@@ -148,6 +148,9 @@ fn target(end: &LogFile) -> impl Fn(&Action) -> Option<Outcome> {
             stored_bytes: 0,
             comparison: Default::default(),
         }),
+        Action::RecordLoss(loss) => Some(Outcome::LossRecorded(*loss)),
+        Action::FindHeartbeat => Some(Outcome::LastHeartbeat(None)),
+        Action::Beat(beat) => Some(Outcome::HeartbeatStored(beat.clone())),
         Action::Upload { .. } | Action::Prune(_) => None,
     }
 }
@@ -316,4 +319,46 @@ fn a_member_with_another_history_neither_extends_the_chain_nor_prunes() {
         let found = leader.until(600, target(&end));
         assert_eq!(found.is_some(), is_own, "{found:?}");
     }
+}
+
+#[test]
+fn one_member_writes_the_heartbeats_and_another_takes_over() {
+    let (mut members, end) = ([Leader::new(), Leader::new()], file(OWN, 5));
+    members[1].now.unix_seconds -= 50;
+    let beats = std::cell::RefCell::new(Vec::<(u64, usize, crate::Heartbeat)>::new());
+    for second in 0..700 {
+        for (at, member) in members.iter_mut().enumerate().rev() {
+            if second == [250, 500][at] {
+                member.seen.leader = MemberId::NONE;
+            }
+            member.until(1, |action| match action {
+                Action::FindHeartbeat => Some(Outcome::LastHeartbeat(
+                    beats.borrow().last().map(|(.., beat)| beat.clone()),
+                )),
+                Action::Beat(beat) => {
+                    beats.borrow_mut().push((second, at, beat.clone()));
+                    target(&end)(action)
+                }
+                Action::Prune(_) => Some(Outcome::Pruned(Vec::new())),
+                _ => target(&end)(action),
+            });
+        }
+    }
+    let beats = beats.into_inner();
+    assert!(beats.is_sorted_by(|a, b| a.2.number < b.2.number));
+    let times: Vec<_> = beats.iter().map(|(second, at, _)| (*second, *at)).collect();
+    assert_eq!(
+        times,
+        [
+            (0, 1),
+            (0, 0),
+            (60, 0),
+            (120, 0),
+            (180, 0),
+            (240, 0),
+            (360, 1),
+            (420, 1),
+            (480, 1)
+        ]
+    );
 }

@@ -10,6 +10,7 @@
 //!              └─────────────┴─────────────┴─▶ ListingBackups ─▶ CheckingRoot ─▶ StartingChain
 //! ```
 //!
+//! After a fork, `RecordingLoss` comes before `ListingBackups`.
 //! Every state can also end the attempt, which leads back to `Idle`.
 
 use std::time::Duration;
@@ -77,6 +78,7 @@ enum State {
         folder: Folder,
         marks: usize,
     },
+    RecordingLoss(Obstacle),
     ListingBackups(Obstacle),
     /// We are comparing the last candidate backup in `search` with the WAL, to see whether a chain can start from it.
     CheckingRoot {
@@ -155,7 +157,12 @@ impl Uploader {
     /// The member must not prune anything until then. It might have started without its data, and nothing in the target
     /// would show that yet.
     pub(super) fn is_following(&self) -> bool {
-        self.end.is_some() && self.blocked.is_none()
+        self.followed_end().is_some()
+    }
+
+    /// The last log file, if its chain is known to match this member's history.
+    pub(super) fn followed_end(&self) -> Option<&LogFile> {
+        self.end.as_ref().filter(|_| self.blocked.is_none())
     }
 
     /// Cuts the current pause short, because the backup that we are waiting for may have appeared.
@@ -276,6 +283,9 @@ impl Uploader {
             ) => {
                 self.marks_max = Some(count.div_ceil(4));
                 self.continue_chain(end, folder, marks, cx)
+            }
+            (State::RecordingLoss(obstacle), Ok(Outcome::LossRecorded(_))) => {
+                Ok(run(Action::ListBackups, State::ListingBackups(obstacle), cx))
             }
             (State::ListingBackups(obstacle), Ok(Outcome::Catalog(catalog))) => {
                 let search = self.root_search(obstacle, catalog, cx);
@@ -427,6 +437,11 @@ impl Uploader {
         // tell two histories apart if they shared a second.
         if matches!(obstacle, Obstacle::Fork(_, end) if (0..=1).contains(&(end.time - cx.now.unix_seconds))) {
             return Ok(self.rest(RETRY_PAUSE_MIN, cx));
+        }
+        if let Obstacle::Fork(_, end) = obstacle
+            && let Some(loss) = cx.loss(end)
+        {
+            return Ok(run(Action::RecordLoss(loss), State::RecordingLoss(obstacle), cx));
         }
         Ok(run(Action::ListBackups, State::ListingBackups(obstacle), cx))
     }

@@ -63,6 +63,15 @@ impl Worker<'_> {
             Action::ListAll => self.archive.inventory().map(Outcome::Inventory),
             Action::BackUp(format) => self.back_up(format),
             Action::Prune(now) => self.prune(now),
+            Action::RecordLoss(loss) => self
+                .archive
+                .record_loss(loss)
+                .map(|()| Outcome::LossRecorded(loss)),
+            Action::FindHeartbeat => self.archive.last_heartbeat().map(Outcome::LastHeartbeat),
+            Action::Beat(beat) => self
+                .archive
+                .store_heartbeat(beat, self.settings.prunes)
+                .map(Outcome::HeartbeatStored),
         }
     }
 

@@ -112,16 +112,32 @@ impl Restorer<'_> {
 
     fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
         let (inventory, mut spans) = (self.inventory, spans);
+        if let Some((rival, newest)) = inventory.rival().zip(inventory.newest()) {
+            return Err(Error::Settings(format!(
+                "the target has two histories of this cluster, because a member went on without the data of {rival}. \
+                 --at={} selects that data, and --at={} the later history, at revision {}. To always use the later \
+                 one, run 'mainstay backup accept-loss'",
+                format_time(rival.time),
+                format_time(newest.time),
+                newest.revision
+            )));
+        }
         let newest = inventory.catalog.select("latest")?;
         // Also look for a drop in the revision across gaps in the log archive. Comparing backups alone would miss lost
         // data that exists only in log files.
         for gap in inventory
             .gaps()
             .iter()
-            .filter(|gap| gap.to.revision < gap.from.revision)
+            .filter(|gap| gap.cause == "fork" || gap.to.revision < gap.from.revision)
+            .filter(|gap| !inventory.is_given_up(gap.from))
         {
+            let event = if gap.to.revision < gap.from.revision {
+                "revision went back"
+            } else {
+                "history forked"
+            };
             let text = format!(
-                "revision went back after {}; --at={} selects that state",
+                "{event} after {}; --at={} selects that state",
                 gap.from,
                 format_time(gap.from.time)
             );
@@ -198,8 +214,8 @@ impl Restorer<'_> {
         }
     }
 
-    /// Checks that the cluster was idle between `closest`, the last known state, and `time`. We require a later backup
-    /// with the same state as proof. The absence of log files proves nothing, because uploads may have failed.
+    /// Checks that the cluster was idle between `closest`, the last known state, and `time`. We require a later heartbeat
+    /// or backup with the same state as proof. The absence of log files proves nothing, because uploads may have failed.
     fn check_unchanged(&self, closest: Point, time: i64) -> Result<(), Error> {
         let inventory = self.inventory;
         // If the newest log files are lost, the resulting gap has no end, so it covers any time from its start onwards.
@@ -214,6 +230,7 @@ impl Restorer<'_> {
         let closest_time = format_time(closest.time);
         let reason = match (gap, next_backup) {
             (Some(gap), _) => format!("has a gap {gap}"),
+            (None, _) if inventory.idle_until(closest) >= Some(time) => return Ok(()),
             (None, Some((entry, manifest)))
                 if manifest.comparison.verified
                     && (entry.id.index, entry.id.revision) == (closest.index, closest.revision) =>
@@ -225,10 +242,11 @@ impl Restorer<'_> {
                     .newest()
                     .is_some_and(|newest| newest.index == closest.index) =>
             {
+                let until = format_time(inventory.idle_until(closest).unwrap_or(closest.time));
                 return Err(Error::Unreachable(format!(
-                    "the target ends at {closest}, before that time. The cluster was either idle since then, or its later \
-                     changes have not been uploaded. --at={closest_time} selects the end of the target. If the cluster \
-                     is running, you can also run 'mainstay backup now' and try again"
+                    "the target ends at {closest}, and doesn't show what happened after {until}. --at={closest_time} \
+                     selects the end of the target. If the cluster is running, you can also try again after its next \
+                     upload, or after 'mainstay backup now'"
                 )));
             }
             (None, _) => "does not cover that time".to_owned(),

@@ -748,3 +748,63 @@ fn retention_keeps_the_whole_history_from_before_a_start_without_data() {
         }
     }
 }
+
+impl Run {
+    /// Writes a heartbeat which says that the log archive ends at `step`, and that nothing changed for ten seconds.
+    fn beat(&self, step: usize) {
+        let end = self.steps[step].0;
+        let beat = Heartbeat {
+            number: step as u64,
+            end: Some((self.folder.chain, end)),
+            idle: Some(Point {
+                time: end.time + 10,
+                ..end
+            }),
+            interval: std::time::Duration::from_secs(1),
+            nonce: 0,
+        };
+        self.archive.store_heartbeat(beat, true).unwrap();
+    }
+}
+
+#[test]
+fn a_heartbeat_tells_an_idle_cluster_from_a_lost_end() {
+    for (kept, step) in [(2, 20), (0, 15)] {
+        let (run, _, files) = Run::standard(0);
+        run.beat(30);
+        run.expect(&Moment::Time(run.time + 10), 30);
+        run.refuses(&Moment::Time(run.time + 11), "the target ends at");
+        fs::remove_dir_all(run.dir.path().join("0000000000000007/ends")).unwrap();
+        files[kept..]
+            .iter()
+            .for_each(|file| fs::remove_file(file).unwrap());
+        assert_eq!(run.gaps(), ["lost-file"]);
+        assert!(run.expect(&Moment::Latest, step).0);
+        run.refuses(&Moment::Time(run.time + 10), "has a gap");
+    }
+}
+
+#[test]
+fn a_recorded_loss_protects_a_history_that_has_been_overtaken() {
+    let (mut old, mut new) = (Run::new(0), Run::new(2));
+    old.back_up(10, true);
+    let end = old.archive.inventory().unwrap().newest().unwrap();
+    let loss = Loss {
+        end,
+        cluster_id: 7,
+        was_emptied: true,
+        is_accepted: false,
+    };
+    old.archive.record_loss(loss).unwrap();
+    old.expect(&Moment::Latest, 10);
+    new.archive.location = old.archive.location.clone();
+    new.back_up(30, true);
+    new.refuses(&Moment::Latest, "two histories");
+    old.expect(&Moment::Time(end.time), 10);
+    new.archive.record_loss(loss.accepted()).unwrap();
+    new.expect(&Moment::Latest, 30);
+    let inventory = new.archive.inventory().unwrap();
+    let plan = inventory.plan(&Policy::parse("0", "none").unwrap(), DAY);
+    assert_eq!(plan[0].1, ["before-reset"]);
+    assert!(inventory.preserves_history(plan[0].0) && inventory.open_losses().is_empty());
+}

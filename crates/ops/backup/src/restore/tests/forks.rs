@@ -200,6 +200,11 @@ impl World {
                     comparison: draft.comparison,
                 }
             }
+            Action::RecordLoss(loss) => archive.record_loss(loss).map(|()| Outcome::LossRecorded(loss))?,
+            Action::FindHeartbeat => archive.last_heartbeat().map(Outcome::LastHeartbeat)?,
+            Action::Beat(beat) => archive
+                .store_heartbeat(beat, true)
+                .map(Outcome::HeartbeatStored)?,
             Action::Prune(now) => {
                 let inventory = archive.inventory()?;
                 for (entry, _) in inventory

@@ -97,18 +97,7 @@ pub fn backup_file_system(target: &str) -> Option<doctor::FileSystem> {
     files::file_system(dir.is_absolute().then_some(dir)?, 0)
 }
 
-/// Writes a marker file if backups are configured, so that `doctor` can notice if the member is later started without
-/// its backup settings.
-///
-/// # Errors
-/// If the file cannot be written.
-pub fn note_backups(config: &Config) -> std::io::Result<()> {
-    match config.backup {
-        Some(_) => fs::write(backup_marker(config), ""),
-        None => Ok(()),
-    }
-}
-
+/// The file in which a member remembers its backup targets (see `backup::Guard`).
 fn backup_marker(config: &Config) -> PathBuf {
     config.data_dir.join("member/makes-backups")
 }

@@ -153,6 +153,8 @@ pub struct EarlierData {
     /// Whether this process founded a new single-member cluster, in which case the store can't contain the earlier
     /// data.
     pub is_refounded: bool,
+    /// Whether the target has a record of this loss, which nobody has accepted yet.
+    pub is_recorded: bool,
     /// The cluster that the data belongs to, if its ID differs from ours.
     pub other_cluster: Option<OtherCluster>,
 }

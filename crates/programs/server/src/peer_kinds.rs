@@ -23,6 +23,8 @@ pub const LOCK_RULES_HEADER: &str = "x-mainstay-lock-rules";
 /// The header with the number of the newest backup format that a member agrees to. Neither etcd nor Mainstay 1.0.0
 /// sends it.
 pub const BACKUP_FORMAT_HEADER: &str = "x-mainstay-backup-format";
+/// The header with the [`backup::Location::digest`] of a backup target that the member knows to have been used.
+pub const BACKUP_TARGET_HEADER: &str = "x-mainstay-backup-target";
 /// The header with which a member announces that it knows read replicas. Neither etcd nor Mainstay 1.0.0 sends it.
 pub const REPLICAS_HEADER: &str = "x-mainstay-replicas";
 

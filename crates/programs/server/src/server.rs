@@ -182,6 +182,7 @@ impl Server {
         config
             .check_leftovers(member_config.line, has_data)
             .map_err(StartError::Settings)?;
+        let is_new = has_peers && !has_log(&config, &*disk);
         let mut opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
         if config.force_new_cluster && config.force_new_cluster_bump_amount > 0 {
             drop(opened);
@@ -197,7 +198,9 @@ impl Server {
             bootstrap::before_serving(&opened, &member_config, &dialer, &log)
                 .map_err(StartError::Settings)?;
         }
-        if let Err(error) = doctor_host::note_backups(&config) {
+        if let Some(backups) = &backups
+            && let Err(error) = backups.guard.note_start(is_new && !member_config.new_cluster)
+        {
             log.warn("cannot record that this member makes backups")
                 .error(error)
                 .emit();
@@ -235,6 +238,7 @@ impl Server {
             backups::start(
                 settings,
                 backups::Source::new(&shared, &views, &dialer, &disk, &member_config, &peer_kinds),
+                is_new && member_config.new_cluster,
                 &log,
             )
         });

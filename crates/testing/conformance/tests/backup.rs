@@ -400,3 +400,69 @@ fn a_target_that_will_not_survive_is_reported_at_the_start() {
         server.log().contains("not on persistent storage").then_some(())
     });
 }
+
+#[test]
+fn a_missing_volume_is_not_filled_in_until_it_is_marked() {
+    let member = Member::new("backup-unmounted");
+    let target = member.dir.join("target");
+    let harness = with_target(&target.display().to_string());
+    let check = |line: &str, code| tool(&harness, &member, line, code);
+    let start = || member.start(&harness, OURS, &[ONCE, "--backup-log-interval=1s"]);
+    let expect_refusal = || {
+        assert!(check("backup now", 1).contains("mainstay backup mark"));
+        eventually("the member notices", || {
+            member.metrics().contains("cause=\"unmarked\"").then_some(())
+        });
+    };
+    let server = start();
+    eventually(SAVED, || server.log().contains(SAVED).then_some(()));
+    fs::rename(&target, member.dir.join("volume")).expect("the test's own files");
+    expect_refusal();
+    assert!(check("backup list", 1).contains("is not a directory"));
+    server.stop(Stop::Kill);
+
+    // Now the target is an empty mount point.
+    fs::create_dir(&target).expect("the member hasn't created it");
+    let _server = start();
+    check("ctl put a b", 0);
+    expect_refusal();
+    assert_eq!(fs::read_dir(&target).expect("a directory").count(), 0);
+    check("backup mark", 0);
+    eventually("the put is archived", || {
+        (member.metric("mainstay_backup_log_revision") == 2).then_some(())
+    });
+    assert_eq!(check("backup get a", 0), "a\nb\n");
+}
+
+#[test]
+fn lost_data_is_reported_until_the_loss_is_accepted() {
+    let member = Member::new("backup-loss");
+    let harness = with_target(&member.dir.join("target").display().to_string());
+    let check = |line: &str, code| tool(&harness, &member, line, code);
+    let start = |log: &str| member.start(&harness, OURS, &[ONCE, &format!("--backup-log-interval={log}")]);
+    let endpoints = format!("--endpoints={}", member.endpoint());
+    let is_reported = || {
+        run(&harness.mainstay, &["doctor", &endpoints])
+            .1
+            .contains("without its data")
+    };
+    let server = start("0");
+    check("ctl put a old", 0);
+    check("backup now", 0);
+    server.stop(Stop::Kill);
+    fs::remove_dir_all(member.data()).expect("the test's own files");
+    let server = start("0");
+    eventually("the loss is recorded", || {
+        server.log().contains("data that this member lacks").then_some(())
+    });
+    for line in ["ctl put b 1", "ctl put b 2", "backup now"] {
+        check(line, 0);
+    }
+    server.stop(Stop::Kill);
+    let _server = start("1s");
+    eventually("doctor remembers", || is_reported().then_some(()));
+    assert!(check("backup verify --at=latest", 1).contains("two histories"));
+    check("backup accept-loss", 0);
+    eventually("the finding ends", || (!is_reported()).then_some(()));
+    check("backup verify --at=latest", 0);
+}

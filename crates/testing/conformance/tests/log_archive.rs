@@ -452,6 +452,10 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
         bucket.fail(None);
         wait_for_archive(&cluster);
         cluster.stop(0, Stop::Kill);
+        if value != "one" {
+            assert!(check(&cluster, "backup verify --at=latest", 1).contains("two histories"));
+            check(&cluster, "backup accept-loss", 0);
+        }
         (
             value,
             json(&check(&cluster, "backup verify --at=latest -w json", 0))["time"].take(),

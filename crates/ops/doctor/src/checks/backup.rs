@@ -2,7 +2,7 @@
 //! themselves.
 
 use super::{Check, each, now};
-use crate::facts::Cluster;
+use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Severity};
 use crate::metrics::value_of;
 
@@ -11,9 +11,9 @@ const LAST: &str = "mainstay_backup_last_timestamp_seconds";
 
 pub(super) const STARTED_EMPTY: Check = Check {
     name: "backup-ahead",
-    about: "Checks whether the backup target holds newer data than the cluster. This is an error if the cluster \
+    about: "Checks whether the backup target holds data that the cluster has lost. This is an error if the cluster \
             started empty, which happens when a volume isn't mounted. Otherwise it is a warning, because you may have \
-            restored an older backup on purpose.",
+            restored an older backup on purpose. The finding stays until you run 'mainstay backup accept-loss'.",
     run: |cluster| {
         cluster.hosts().next()?;
         let candidates = cluster
@@ -21,7 +21,7 @@ pub(super) const STARTED_EMPTY: Check = Check {
             .flat_map(|(member, host)| host.earlier_data.iter().map(move |earlier| (member, earlier)));
         let findings = candidates.filter(|(_, earlier)| earlier.revision > 1).filter_map(|(member, earlier)| {
             let revision = member.status.as_ref()?.header.as_ref()?.revision;
-            if revision >= earlier.revision && !earlier.is_refounded {
+            if revision >= earlier.revision && !earlier.is_refounded && !earlier.is_recorded {
                 return None;
             }
             let (mut severity, event) = match earlier.is_refounded || earlier.was_emptied || revision <= 1 {
@@ -30,9 +30,8 @@ pub(super) const STARTED_EMPTY: Check = Check {
             };
             let mut text = format!(
                 "The cluster {event}. It is at revision {revision}, but its backups had already reached revision {} \
-                 before {} started.",
-                earlier.revision,
-                member.label()
+                 before that.",
+                earlier.revision
             );
             match earlier.other_cluster {
                 Some(other) if other.has_namesake && cluster.has_journal => {
@@ -54,6 +53,10 @@ pub(super) const STARTED_EMPTY: Check = Check {
                 Some(_) => return None,
                 None => {}
             }
+            let dismissal = match cluster.hosts().any(|(_, host)| host.earlier_data.iter().any(|data| data.is_recorded)) {
+                true => command(cluster, "accept-loss"),
+                false => "mainstay ctl doctor --ignore=backup-ahead".to_owned(),
+            };
             Some(Finding::new(severity, &member.name, text)
                 .advise(match cluster.has_journal {
                     true => "Stop the clients, and check that --journal and --journal-schema name the right journal.",
@@ -62,7 +65,7 @@ pub(super) const STARTED_EMPTY: Check = Check {
                 })
                 .advise("If the data is gone, restore the last backup from before the loss. See \
                     docs/guides/restore.md.")
-                .run("mainstay ctl doctor --ignore=backup-ahead", "if you discarded the data on purpose"))
+                .run(dismissal, "if you discarded the data on purpose"))
         });
         let worst = findings.min_by_key(|finding| std::cmp::Reverse(finding.severity));
         Some(worst.into_iter().collect())
@@ -138,6 +141,7 @@ pub(super) const FAILING: Check = Check {
         each(cluster.measured(), |(member, metrics)| {
             let (labels, _) = metrics.after.samples("mainstay_backup_failing").first()?;
             let cause = match value_of(labels, "cause")? {
+                "unmarked" => return Some(unmarked(member)),
                 "denied" => "the target refuses its credentials, or they lack a permission",
                 "read-back" => "the target returns different bytes than were uploaded",
                 "work-dir" => "it cannot write its local copy. Free up some space, or set --backup-work-dir",
@@ -154,6 +158,26 @@ pub(super) const FAILING: Check = Check {
         })
     },
 };
+
+fn unmarked(member: &Member) -> Finding {
+    let text = format!(
+        "Backups on {} are failing because its target is missing, or isn't the one that was used before.",
+        member.label()
+    );
+    let command = match member.host.as_ref().and_then(|host| host.backup_target.as_ref()) {
+        Some((target, _)) => format!(
+            "mainstay ctl backup mark --backup-target={}",
+            super::quoted(target)
+        ),
+        None => "mainstay ctl backup mark".to_owned(),
+    };
+    Finding::new(Severity::Warning, &member.name, text)
+        .advise("Mount the volume that holds the backups. The member will then continue by itself.")
+        .run(
+            command,
+            "on its machine, but only if the target is meant to be empty or was replaced on purpose",
+        )
+}
 
 pub(super) const OLD: Check = Check {
     name: "backup-old",

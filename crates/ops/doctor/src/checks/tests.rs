@@ -207,6 +207,7 @@ fn with_earlier_data(cluster: &mut Cluster, revision: i64, is_refounded: bool) {
         revision: 6,
         was_emptied: false,
         is_refounded,
+        is_recorded: false,
         other_cluster: None,
     });
 }
@@ -589,6 +590,10 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     }),
     ("data-lost", Severity::Error, "m3 has stopped", |c| {
         (c.members[2].status, c.members[2].has_met_other_history) = (None, true)
+    }),
+    ("backup-ahead", Severity::Warning, "at revision 99", |c| {
+        with_earlier_data(c, 99, false);
+        host(c).earlier_data[0].is_recorded = true;
     }),
     ("backup-ahead", Severity::Warning, "older data", |c| {
         with_earlier_data(c, 5, false)

@@ -197,6 +197,8 @@ pub(crate) static TOOL: Tool = Tool {
         backup::FIND,
         backup::GET,
         backup::KEYGEN,
+        backup::MARK,
+        backup::ACCEPT_LOSS,
         journal::CREATE,
         journal::IMPORT,
         journal::EXPORT,

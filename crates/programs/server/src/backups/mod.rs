@@ -1,9 +1,9 @@
 //! Runs scheduled backups and the log archive inside the server.
 //!
 //! The decisions are made by [`backup::Archiver`], a state machine without I/O. The `archiver` thread feeds it the time
-//! and the member's state (`source`), and passes the resulting actions to two worker threads (`workers`). Each worker
-//! serves one *lane*: one takes backups and the other uploads log files, so a long backup doesn't delay the log
-//! archive. A third worker lists the target while somebody has the console's Backups page open (`listing`).
+//! and the member's state (`source`), and passes the resulting actions to three worker threads (`workers`). Each worker
+//! serves one *lane*: backups, log files or heartbeats, so a long backup delays neither of the others. A fourth worker
+//! lists the target while somebody has the console's Backups page open (`listing`).
 //!
 //! The rest of the server never waits for these threads, except for the final upload at shutdown. A slow or unreachable
 //! backup target therefore doesn't block clients.
@@ -66,8 +66,8 @@ impl Drop for Backups {
 }
 
 /// Starts the backup threads. If the log archive is enabled, this also stops the member from purging WAL segments that
-/// haven't been archived yet.
-pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<Backups> {
+/// haven't been archived yet. `is_founder` says that this process is starting a new, empty cluster.
+pub fn start(settings: Settings, source: Source, is_founder: bool, log: &Log) -> std::io::Result<Backups> {
     let is_encrypted = !settings.options.recipients.is_empty();
     log.info("scheduled backups are enabled")
         .text("target", &settings.location.url)
@@ -77,6 +77,8 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
     warn_if_volatile(settings.target.clone(), log.clone())?;
     let status = Arc::new(Mutex::new(Status {
         target: settings.location.url.clone(),
+        guard: settings.guard.clone(),
+        cluster_id: source.shared.cluster_id,
         interval: settings.schedule.interval(),
         is_bucket: settings.location.is_bucket(),
         is_encrypted,
@@ -96,9 +98,12 @@ pub fn start(settings: Settings, source: Source, log: &Log) -> std::io::Result<B
         source,
         messages: messages.clone(),
         must_hurry: Arc::default(),
+        status: status.clone(),
+        is_founder,
     });
     let driver = Driver {
-        supervisors: [Lane::Log, Lane::Backup].map(|lane| Supervisor::new(lane, common.clone())),
+        supervisors: [Lane::Log, Lane::Backup, Lane::Heartbeat]
+            .map(|lane| Supervisor::new(lane, common.clone())),
         lister: Lister::new(common.clone(), status.clone()),
         common,
         log: log.clone(),
@@ -137,7 +142,7 @@ fn warn_if_volatile(target: String, log: Log) -> std::io::Result<()> {
 struct Driver {
     common: Arc<Common>,
     /// Indexed by [`Lane`].
-    supervisors: [Supervisor; 2],
+    supervisors: [Supervisor; 3],
     lister: Lister,
     log: Log,
     status: Arc<Mutex<Status>>,
@@ -157,10 +162,6 @@ impl Driver {
                 Ok(Message::Stop(reply)) => {
                     self.stop_reply = Some(reply);
                     Some(Input::Stop)
-                }
-                Ok(Message::OtherCluster(earlier)) => {
-                    lock(&self.status).of_other_cluster = earlier;
-                    None
                 }
                 Ok(Message::Report(report)) if self.lister.owns(&report) => {
                     self.lister.accept(report, Instant::now());
@@ -218,6 +219,10 @@ impl Driver {
                 let mut line = self.log.error("backup failed");
                 match lane {
                     Lane::Backup => lock(&self.status).failed(&error),
+                    Lane::Heartbeat => {
+                        lock(&self.status).heartbeat_failed(&error);
+                        line = line.text("part", "heartbeat");
+                    }
                     Lane::Log => {
                         lock(&self.status).log_failed(&error);
                         line = line.text("part", "log archive");
@@ -227,6 +232,7 @@ impl Driver {
             }
             Output::Succeeded(Lane::Backup) => lock(&self.status).failing = None,
             Output::Succeeded(Lane::Log) => lock(&self.status).log.failing = None,
+            Output::Succeeded(Lane::Heartbeat) => lock(&self.status).heartbeat_failing = None,
             Output::Stopped(result) => drop(self.stop_reply.take().map(|reply| reply.send(result))),
         }
     }
@@ -270,7 +276,17 @@ impl Driver {
                         .emit();
                 }
             }
-            Outcome::End(_) | Outcome::Entry(_) | Outcome::Catalog(_) | Outcome::EntriesMissing => {}
+            Outcome::LossRecorded(loss) => self
+                .log
+                .warn("the backup target has data that this member lacks; run 'mainstay doctor'")
+                .show("until", loss.end)
+                .emit(),
+            Outcome::LastHeartbeat(_)
+            | Outcome::HeartbeatStored(_)
+            | Outcome::End(_)
+            | Outcome::Entry(_)
+            | Outcome::Catalog(_)
+            | Outcome::EntriesMissing => {}
         }
     }
 

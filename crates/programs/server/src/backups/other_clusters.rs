@@ -4,7 +4,7 @@
 //! with a new ID. Backups are filed by cluster ID, so its own folder is empty and nothing looks wrong. This search lets
 //! `doctor` warn that data may have been lost.
 
-use backup::{Archive, Error, Inventory};
+use backup::{Archive, Error, Inventory, Loss};
 use doctor::{EarlierData, OtherCluster};
 
 /// The maximum number of other clusters to examine. Each one costs a few requests. Besides, if many clusters share the
@@ -15,7 +15,14 @@ const CLUSTERS_MAX: usize = 16;
 /// that it saved. We prefer a cluster that had a member called `name`, and after that the most recently active cluster.
 ///
 /// A cluster that has saved anything since our first backup must be running alongside us, so it is skipped.
-pub(super) fn find(archive: &Archive, own: &Inventory, name: &str) -> Result<Option<EarlierData>, Error> {
+///
+/// If our cluster `began_empty` and the other one had a member with our name, this also records the loss in the target.
+pub(super) fn find(
+    archive: &Archive,
+    own: &Inventory,
+    name: &str,
+    began_empty: bool,
+) -> Result<Option<EarlierData>, Error> {
     let first = own.catalog.complete().next();
     let began_at = first.map_or(i64::MAX, |(entry, _)| entry.id.time);
     let others = archive
@@ -42,12 +49,22 @@ pub(super) fn find(archive: &Archive, own: &Inventory, name: &str) -> Result<Opt
             // This is provisional: `http::doctor_page` resets it to false unless this process has founded a new
             // cluster.
             is_refounded: has_namesake,
+            is_recorded: false,
             other_cluster: Some(OtherCluster { id, has_namesake }),
         };
-        found.push(((has_namesake, newest.time), earlier));
+        let loss = Loss {
+            end: newest,
+            cluster_id: id,
+            was_emptied: true,
+            is_accepted: false,
+        };
+        found.push(((has_namesake, newest.time), earlier, loss));
     }
-    Ok(found
-        .into_iter()
-        .max_by_key(|(rank, _)| *rank)
-        .map(|(_, earlier)| earlier))
+    let Some(((has_namesake, _), earlier, loss)) = found.into_iter().max_by_key(|(rank, ..)| *rank) else {
+        return Ok(None);
+    };
+    if began_empty && has_namesake && earlier.revision > 1 {
+        archive.record_loss(loss)?;
+    }
+    Ok(Some(earlier))
 }

@@ -7,18 +7,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup::{Cluster, Format, MemberHash, Observation, Rules, Voter};
+use backup::{Cluster, Format, MemberHash, Observation, Point, Rules, Voter};
 use disk::Disk;
 use journal_protocol::{CompactionHash, MemberRow};
 use member::Shared;
-use rafthttp::Dialer;
-use types::{LogIndex, MemberId, Revision, Term};
+use rafthttp::{Call, Dialer};
+use types::{LogIndex, Lookup, MemberId, Revision, Term};
 
-use crate::peer_kinds::PeerKinds;
+use crate::peer_kinds::{BACKUP_TARGET_HEADER, PeerKinds};
 use crate::{bootstrap, peer_codec};
 
 /// The timeout for a peer's hash. It is generous because the peer has to read all its revisions.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a backup waits for the data file to catch up with the committed entries.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
@@ -31,6 +32,7 @@ pub struct Source {
     peer_kinds: PeerKinds,
     disk: Arc<dyn Disk>,
     wal_dir: PathBuf,
+    election_timeout: Duration,
 }
 
 impl Source {
@@ -54,6 +56,7 @@ impl Source {
             peer_kinds: peer_kinds.clone(),
             disk: disk.clone(),
             wal_dir: config.wal_dir(),
+            election_timeout: config.tick * config.election_ticks,
         }
     }
 
@@ -95,8 +98,49 @@ impl Source {
             },
             running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
             has_peers: info.members.len() > 1,
+            election_timeout: self.election_timeout,
             formats: self.peer_kinds.backup_formats(shared, own_format),
         }
+    }
+
+    /// Asks the other voters whether they have used the backup target with this digest.
+    pub(super) fn find_user_of_target(&self, digest: &str) -> Lookup<()> {
+        if wait_until(|| self.shared.is_ready()).is_err() {
+            return Lookup::Unknown("this member hasn't caught up with its cluster yet".to_owned());
+        }
+        let mut answer = Lookup::Absent;
+        for voter in self
+            .voters()
+            .iter()
+            .filter(|voter| voter.id != self.shared.member_id)
+        {
+            let ask = |url: &String| {
+                bootstrap::send(&self.dialer, url, Call::get("/version", VERSION_TIMEOUT)).ok()
+            };
+            match voter.urls.iter().find_map(ask) {
+                Some(response) if response.header(BACKUP_TARGET_HEADER) == Some(digest) => {
+                    return Lookup::Found(());
+                }
+                Some(_) => {}
+                None => answer = Lookup::Unknown(format!("the member {} doesn't respond", voter.name)),
+            }
+        }
+        answer
+    }
+
+    /// Whether the WAL proves that `point` is part of this member's history. An empty entry proves nothing, because it
+    /// has the same fingerprint in every history.
+    pub(super) fn has_passed(&self, point: Point) -> bool {
+        let applied = {
+            let view = self.views.load();
+            (view.applied_index, view.applied_term)
+        };
+        let entry = || self.wal().read(point.index, applied).ok()??.next()?.ok();
+        point.index > LogIndex::ZERO
+            && point.index <= applied.0
+            && entry().is_some_and(|entry| {
+                !entry.data.is_empty() && backup::fingerprint(&entry) == point.fingerprint
+            })
     }
 
     fn own_hash(&self, revision: Revision) -> Result<MemberHash, mvcc::Error> {

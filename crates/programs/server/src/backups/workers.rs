@@ -13,21 +13,28 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
-use backup::{Action, Archive, Error, Input, Lane, Listing, Location, Outcome, Settings, Target, Worker};
+use backup::{
+    Action, Archive, Error, Input, Inventory, Lane, Listing, Location, Outcome, Settings, Target, Worker,
+};
 use mutex::lock;
 
 use super::source::Source;
+use crate::metrics::backups::Status;
 
 /// An action is abandoned after this long without progress. The limit is generous because uploading a single part of a
 /// file to a slow bucket can take almost this long.
 const STALL_MAX: Duration = Duration::from_secs(20 * 60);
-/// How long to wait before replacing a worker that hung or panicked. The pause grows with the number of such losses in
-/// the last day. Each lost thread leaks its stack and a few file descriptors, so backing off limits how fast the leak
-/// grows.
+/// The same limit for heartbeats, which are tiny. It grows by this much with each worker that still hangs.
+const HEARTBEAT_STALL: Duration = Duration::from_secs(60);
+/// A worker that hangs is replaced at once, unless this many still hang, because each of them holds a stack and a few
+/// file descriptors. They exit as soon as their calls return.
+const HUNG_WORKERS_MAX: usize = 32;
+/// How long to wait before replacing a worker that panicked. The pause grows with the number of panics in the last day.
+/// Such a thread never exits, so backing off limits how fast the leak grows.
 const PAUSES_SECONDS: [u64; 5] = [1, 60, 600, 3600, 6 * 3600];
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The nice value of backup workers, which gives them about a tenth of a normal thread's CPU time. With an even lower
@@ -42,13 +49,46 @@ pub(super) struct Common {
     pub(super) messages: Sender<Message>,
     /// The last result of [`backup::Archiver::must_hurry`].
     pub(super) must_hurry: Arc<AtomicBool>,
+    pub(super) status: Arc<Mutex<Status>>,
+    /// Whether this process has started a new, empty cluster.
+    pub(super) is_founder: bool,
+}
+
+impl Common {
+    /// Closes the losses whose data has come back, and searches for data under a former cluster ID while `has_suspect`.
+    fn review_losses(&self, archive: &Archive, own: &Inventory, has_suspect: &mut bool) -> Result<(), Error> {
+        let source = &self.source;
+        lock(&self.status).losses.clone_from(&own.losses);
+        for loss in own.losses.iter().filter(|loss| !loss.is_accepted) {
+            // The target's newest state must be ours too, or a restore would pick the history that lacks the data.
+            let newest = own.newest().filter(|newest| newest.index > loss.end.index);
+            if newest.is_some_and(|newest| source.has_passed(loss.end) && source.has_passed(newest)) {
+                archive.record_loss(loss.accepted())?;
+            }
+        }
+        if *has_suspect {
+            let is_empty = source.shared.is_ready() && source.views.load().revision.0 <= 1;
+            let name = &self.settings.options.member;
+            let found = super::other_clusters::find(archive, own, name, self.is_founder || is_empty)?;
+            *has_suspect = found.is_some();
+            lock(&self.status).of_other_cluster = found;
+        }
+        match *has_suspect || !own.losses.is_empty() {
+            true => self.list_losses(archive),
+            false => Ok(()),
+        }
+    }
+
+    fn list_losses(&self, archive: &Archive) -> Result<(), Error> {
+        let losses = archive.losses()?;
+        lock(&self.status).losses = losses;
+        Ok(())
+    }
 }
 
 /// A message to the driver.
 pub(super) enum Message {
     Report(Report),
-    /// The result of searching the target for this cluster's data under another cluster ID.
-    OtherCluster(Option<doctor::EarlierData>),
     /// Requests the final upload before shutdown. The result is sent back on the channel.
     Stop(Sender<Result<(), String>>),
     Quit,
@@ -86,7 +126,7 @@ struct Vitals {
 /// The body of a worker thread.
 type Work = Arc<dyn Fn(Task, Receiver<Option<Action>>) + Send + Sync>;
 
-/// Runs the actions of one lane (backups or log uploads) on a worker thread. Every action gets a result, even if the
+/// Runs the actions of one lane on a worker thread. Every action gets a result, even if the
 /// worker hangs or panics.
 pub(super) struct Supervisor {
     lane: Lane,
@@ -101,8 +141,10 @@ pub(super) struct Supervisor {
     progressed_at: Option<Instant>,
     /// The error to report if no worker could be started for the current action.
     refusal: Option<Error>,
-    /// When and how workers were lost during the last day, oldest first.
-    losses: Vec<(Instant, Loss)>,
+    /// When workers panicked during the last day, oldest first.
+    panics: Vec<Instant>,
+    /// The workers that were abandoned because they hung. Each one drops its vitals when it exits.
+    hung: Vec<Weak<Vitals>>,
 }
 
 impl Supervisor {
@@ -130,13 +172,15 @@ impl Supervisor {
             began_at: Instant::now(),
             progressed_at: None,
             refusal: None,
-            losses: Vec::new(),
+            panics: Vec::new(),
+            hung: Vec::new(),
         }
     }
 
     /// Begins an action. Its result comes from [`Supervisor::accept`] or [`Supervisor::time_out`].
     pub(super) fn run(&mut self, action: Action, now: Instant) {
         self.began_at = now;
+        self.hung.retain(|vitals| vitals.strong_count() > 0);
         if self.worker.is_none() {
             self.refusal = self.spawn(now).err();
         }
@@ -172,7 +216,11 @@ impl Supervisor {
         }
         let result = match report.event {
             Event::Done(result) => *result,
-            Event::Panicked => Err(self.lose(Loss::Panicked, now)),
+            Event::Panicked => {
+                self.panics.retain(|at| now - *at < DAY);
+                self.panics.push(now);
+                Err(self.lose(Loss::Panicked))
+            }
             Event::Measured => return None,
         };
         self.progressed_at = None;
@@ -189,11 +237,16 @@ impl Supervisor {
         if vitals.has_progressed.swap(false, Ordering::Relaxed) {
             *progressed_at = now;
         }
-        self.progressed_at.take_if(|at| now - *at > STALL_MAX)?;
-        Some(Input::Done(self.lane, Err(self.lose(Loss::Hung, now))))
+        let stall_max = match self.lane {
+            Lane::Heartbeat => STALL_MAX.min(HEARTBEAT_STALL * (self.hung.len() as u32 + 1)),
+            Lane::Log | Lane::Backup => STALL_MAX,
+        };
+        self.progressed_at.take_if(|at| now - *at > stall_max)?;
+        self.hung.push(Arc::downgrade(vitals));
+        Some(Input::Done(self.lane, Err(self.lose(Loss::Hung))))
     }
 
-    fn lose(&mut self, loss: Loss, now: Instant) -> Error {
+    fn lose(&mut self, loss: Loss) -> Error {
         if let Some(copy) = self
             .worker
             .take()
@@ -204,8 +257,6 @@ impl Supervisor {
             // If the worker does wake up again, the backup that it uploads will fail verification.
             let _ = thread::Builder::new().spawn(move || copy.set_len(0));
         }
-        self.losses.retain(|(at, _)| now - *at < DAY);
-        self.losses.push((now, loss));
         self.error_of(loss)
     }
 
@@ -219,16 +270,22 @@ impl Supervisor {
             Loss::Hung => Error::Target {
                 action: "use",
                 path: self.url.clone(),
-                source: io::Error::other("an attempt made no progress for 20 minutes; check the target and the local disk"),
+                source: io::Error::other(match self.hung.len() < HUNG_WORKERS_MAX {
+                    true => "an attempt made no progress for too long; check the target and the local disk",
+                    false => "too many attempts still hang; if the target works again, restart this member",
+                }),
             },
         }
     }
 
     fn spawn(&mut self, now: Instant) -> Result<(), Error> {
-        if let Some(&(at, loss)) = self.losses.last()
-            && (now - at).as_secs() < PAUSES_SECONDS[self.losses.len().min(PAUSES_SECONDS.len()) - 1]
+        if let Some(&at) = self.panics.last()
+            && (now - at).as_secs() < PAUSES_SECONDS[self.panics.len().min(PAUSES_SECONDS.len()) - 1]
         {
-            return Err(self.error_of(loss));
+            return Err(self.error_of(Loss::Panicked));
+        }
+        if self.hung.len() >= HUNG_WORKERS_MAX {
+            return Err(self.error_of(Loss::Hung));
         }
         let (jobs, inbox) = mpsc::channel();
         let task = Task {
@@ -240,6 +297,7 @@ impl Supervisor {
         let name = match self.lane {
             Lane::Log => "backup-log",
             Lane::Backup => "backup",
+            Lane::Heartbeat => "backup-beat",
         };
         // Computing an entry's fingerprint may decode a deeply nested transaction, which needs a large stack.
         let thread = thread::Builder::new().stack_size(state_machine::APPLY_STACK_BYTES);
@@ -263,16 +321,22 @@ thread_local! {
 
 impl Task {
     fn run(self, common: &Common, jobs: Receiver<Option<Action>>) {
-        let _ = rustix::process::nice(NICENESS);
+        // A busy cluster must not look dead.
+        if self.lane != Lane::Heartbeat {
+            let _ = rustix::process::nice(NICENESS);
+        }
         TASK.set(Some(self.clone()));
         let Common { settings, source, .. } = common;
         let (mut archive, mut wal) = (None, source.wal());
         let mut has_suspect = true;
         let mut carry_out = |action| {
-            let archive = match &mut archive {
+            let (unprotected, archive) = &*match &mut archive {
                 Some(archive) => archive,
                 none => none.insert(self.open(common)?),
             };
+            settings
+                .guard
+                .adopt(unprotected, &|| source.find_user_of_target(&unprotected.digest()))?;
             let mut worker = Worker {
                 archive,
                 settings,
@@ -286,14 +350,14 @@ impl Task {
                 },
             };
             let outcome = worker.run(action)?;
-            // A failed search for other clusters must not fail the backup, so we ignore the error and search again
-            // after the next listing.
-            if let (Outcome::Inventory(own), true) = (&outcome, has_suspect)
-                && let Ok(found) = super::other_clusters::find(archive, own, &settings.options.member)
-            {
-                has_suspect = found.is_some();
-                let _ = self.messages.send(Message::OtherCluster(found));
-            }
+            // Keeping `doctor` informed must not fail a backup, so we ignore errors and try again next time.
+            let has_open_loss = lock(&common.status).losses.iter().any(|loss| !loss.is_accepted);
+            let _ = match &outcome {
+                Outcome::Inventory(own) => common.review_losses(archive, own, &mut has_suspect),
+                Outcome::LossRecorded(_) => common.list_losses(archive),
+                Outcome::LastHeartbeat(_) if has_open_loss => common.list_losses(archive),
+                _ => Ok(()),
+            };
             Ok(outcome)
         };
         for job in jobs {
@@ -304,7 +368,8 @@ impl Task {
         }
     }
 
-    fn open(&self, common: &Common) -> Result<Archive, Error> {
+    /// Opens the target, both without its guard and as an archive with it.
+    fn open(&self, common: &Common) -> Result<(Location, Archive), Error> {
         let Location { url, target } = Location::open(&common.settings.target)?;
         let target = Arc::new(Watched(target, self.vitals.clone()));
         let mut location = Location { url, target };
@@ -312,10 +377,11 @@ impl Task {
         if let (Lane::Backup, Some(limit)) = (self.lane, common.settings.rate_limit) {
             location = limit.apply(location, common.must_hurry.clone());
         }
-        Ok(Archive {
-            location,
+        let archive = Archive {
+            location: common.settings.guard.protect(location.clone()),
             cluster_id: common.source.shared.cluster_id,
-        })
+        };
+        Ok((location, archive))
     }
 
     fn report(&self, event: Event, held_bytes: Option<u64>) {
@@ -415,7 +481,8 @@ mod tests {
             }
         };
         let mut now = Instant::now();
-        for pause in [1, 60, 600] {
+        let mut hung = Vec::new();
+        for _ in 0..HUNG_WORKERS_MAX {
             supervisor.run(Action::ListAll, now);
             let (task, _jobs) = workers.recv_timeout(PATIENCE).unwrap();
             let mut copy = tempfile::tempfile().unwrap();
@@ -434,7 +501,7 @@ mod tests {
             now += STALL_MAX + SECOND;
             let error = failure(supervisor.time_out(now)).unwrap();
             assert!(
-                error.contains("file:///nfs") && error.contains("no progress"),
+                error.contains("file:///nfs") && error.contains("attempt"),
                 "{error}"
             );
             let deadline = Instant::now() + PATIENCE;
@@ -446,12 +513,12 @@ mod tests {
             // The action has already been reported as failed, so a late report from the lost worker is ignored.
             assert!(supervisor.accept(finish(&task), now).is_none());
             assert_eq!(failure(supervisor.time_out(now)), None);
-
-            now += SECOND * (pause - 1);
-            supervisor.run(Action::ListAll, now);
-            assert_eq!(failure(supervisor.time_out(now)), Some(error));
-            now += SECOND;
+            hung.push(task);
         }
+        // Only the limit on hung workers holds up the next one, and only until one of them has exited.
+        supervisor.run(Action::ListAll, now);
+        assert!(failure(supervisor.time_out(now)).unwrap().contains("still hang"));
+        hung.pop();
         supervisor.run(Action::ListAll, now);
         let (task, jobs) = workers.recv_timeout(PATIENCE).unwrap();
         assert!(matches!(jobs.try_recv(), Ok(Some(Action::ListAll))));

@@ -97,6 +97,8 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
         .peer_kinds
         .backup_formats(&common.shared, own_format);
     page["backup_format"] = json!(backup::Format::agreed(formats.into_values()) as u64);
+    let backups = common.backups.as_ref();
+    page["used_backup_target"] = json!(backups.and_then(|status| mutex::lock(status).guard.digest_if_used()));
     page["now_ms"] = json!(crate::clock::unix_ms());
     grpc_response(&page)
 }

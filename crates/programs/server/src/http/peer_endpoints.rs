@@ -40,9 +40,18 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
     let response = match path {
         "/version" => only("GET", &request, || {
             let backup_format = backup::Settings::format(&front.common.config) as u64;
+            let target = front
+                .common
+                .backups
+                .as_ref()
+                .and_then(|status| mutex::lock(status).guard.digest_if_used());
             typed(JSON, version_text(&front.common.shared))
                 .with(crate::peer_kinds::LOCK_RULES_HEADER, "1")
                 .with(crate::peer_kinds::REPLICAS_HEADER, "1")
+                .with(
+                    crate::peer_kinds::BACKUP_TARGET_HEADER,
+                    target.as_deref().unwrap_or("none"),
+                )
                 .with(
                     crate::peer_kinds::BACKUP_FORMAT_HEADER,
                     &backup_format.to_string(),

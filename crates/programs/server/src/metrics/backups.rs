@@ -1,8 +1,9 @@
 //! Backup metrics. They contain no file or host names, because anyone can read the metrics page without logging in.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use backup::{Catalog, Error, State};
+use backup::{Catalog, Error, Guard, Loss, State};
 use listener::metrics::process::one;
 use listener::metrics::text::Text;
 use types::{LogIndex, Revision};
@@ -11,6 +12,8 @@ use types::{LogIndex, Revision};
 pub struct Status {
     /// The target's URL, for the console. It must not appear in a metric.
     pub target: String,
+    pub guard: Arc<Guard>,
+    pub cluster_id: u64,
     /// A summary of the last listing of the target, for the console.
     pub listing: Option<console::BackupListing>,
     /// Set by the console when somebody is looking at the listing, and cleared when a new listing begins.
@@ -29,6 +32,10 @@ pub struct Status {
     /// The cause of the last failure. Cleared when an attempt succeeds.
     pub failing: Option<&'static str>,
     pub log: LogStatus,
+    /// The cause of the failure if the last heartbeat couldn't be written.
+    pub heartbeat_failing: Option<&'static str>,
+    /// The losses that the target records.
+    pub losses: Vec<Loss>,
     /// The newest data that the backup target held for this cluster before this process started.
     pub earlier: Option<doctor::EarlierData>,
     /// The newest data that the backup target holds under another cluster ID, if that is probably a former ID of this
@@ -79,6 +86,11 @@ impl Status {
         self.log.failing = Some(error.cause());
     }
 
+    pub fn heartbeat_failed(&mut self, error: &Error) {
+        self.failures += 1;
+        self.heartbeat_failing = Some(error.cause());
+    }
+
     /// Records the newest state that was saved to the backup target before this process started. `started_at` is a Unix
     /// time in seconds.
     pub fn note_earlier_data(&mut self, inventory: &backup::Inventory, started_at: i64) {
@@ -103,13 +115,42 @@ impl Status {
             // count as earlier data. The flag is provisional: `http::doctor_page` resets it unless this process has
             // founded a new cluster.
             is_refounded: time < started_at,
+            is_recorded: false,
             other_cluster: None,
         });
     }
 
-    /// The earlier data found under this cluster's ID, followed by any found under a former ID.
+    /// The data that the cluster may have lost: first the recorded losses, and then whatever else we found under this
+    /// cluster's ID or a former one.
     pub fn earlier_data(&self) -> Vec<doctor::EarlierData> {
-        self.earlier.into_iter().chain(self.of_other_cluster).collect()
+        let recorded = self
+            .losses
+            .iter()
+            .filter(|loss| !loss.is_accepted)
+            .map(|loss| doctor::EarlierData {
+                revision: loss.end.revision.0,
+                was_emptied: loss.was_emptied,
+                is_refounded: false,
+                is_recorded: true,
+                other_cluster: (loss.cluster_id != self.cluster_id).then_some(doctor::OtherCluster {
+                    id: loss.cluster_id,
+                    has_namesake: true,
+                }),
+            });
+        let is_open = |earlier: &doctor::EarlierData| {
+            let id = earlier.other_cluster.map_or(self.cluster_id, |other| other.id);
+            !self.losses.iter().any(|loss| {
+                loss.is_accepted && (loss.cluster_id, loss.end.revision.0) == (id, earlier.revision)
+            })
+        };
+        recorded
+            .chain(
+                self.earlier
+                    .into_iter()
+                    .chain(self.of_other_cluster)
+                    .filter(is_open),
+            )
+            .collect()
     }
 
     /// Updates the metrics from a listing of the target. Returns whether the number of damaged backups has changed.
@@ -142,7 +183,7 @@ impl Status {
         text.gauge("mainstay_backup_damaged", "Backups with an invalid manifest, or with a snapshot that is missing or has another size.", self.damaged);
         text.counter("mainstay_backup_failures_total", "Failed attempts of this member.", self.failures);
         self.log.write(text);
-        if let Some(cause) = self.failing.or(self.log.failing) {
+        if let Some(cause) = self.failing.or(self.log.failing).or(self.heartbeat_failing) {
             one(text, "mainstay_backup_failing", "Present while the attempts of this member fail.", &format!("cause=\"{cause}\""));
         }
     }

@@ -1,16 +1,18 @@
-//! The backup commands that work on whole files: `list`, `verify`, `prune`, `delete`, `export` and `keygen`.
+//! The backup commands that work on whole files: `list`, `verify`, `prune`, `delete`, `export`, `keygen`, `mark`
+//! and `accept-loss`.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
 use backup::age::Identity;
-use backup::{Archive, Entry, Error, Policy, Reason, State, format_time};
+use backup::{Archive, Entry, Error, Location, Policy, Reason, State, format_time};
 use serde_json::{Value, json};
 
 use super::log_archive::{self, describe_restored};
 use super::{
     Backups, CLUSTER_ID, EXIT_UNVERIFIED, FROM, IDENTITY, TARGET, WORK_DIR, failed, print, print_rows,
+    target_url,
 };
 use crate::Failure;
 use crate::ctl::Context;
@@ -70,7 +72,7 @@ pub(crate) const DELETE: Command = command(
     CLUSTER_ID,
     switch(
         "yes",
-        "Delete the backup even if no other verified backup exists, or if the log archive depends on it",
+        "Delete the backup even if no other verified backup exists, or if the log archive or an earlier history depends on it",
     ),
 ]);
 pub(crate) const EXPORT: Command = command(
@@ -94,6 +96,18 @@ pub(crate) const KEYGEN: Command = command(
     "<filename>",
     "Generates a key pair for encrypted backups. Writes the private key to a new file and prints the public key",
 );
+pub(crate) const MARK: Command = command(
+    &["backup", "mark"],
+    "[options]",
+    "Marks a backup target that you have emptied or replaced on purpose, so that the members use it again",
+)
+.flags(&[TARGET]);
+pub(crate) const ACCEPT_LOSS: Command = command(
+    &["backup", "accept-loss"],
+    "[options]",
+    "Confirms that the cluster is meant to go on without data that only its older backups have. Deletes nothing",
+)
+.flags(&[TARGET, CLUSTER_ID]);
 
 /// The state of a backup in one word, and the problem if it has one.
 fn state(entry: &Entry) -> (&'static str, String) {
@@ -274,6 +288,12 @@ pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
         }
         backups.archive.delete_log(&backups.inventory, &files)?;
         backups.archive.delete_spent_notices(&backups.inventory.catalog)?;
+        if let Some(last) = &backups.inventory.heartbeat {
+            // A locked bucket refuses to delete recent heartbeats, which is no reason to fail.
+            if let Err(error) = backups.archive.prune_heartbeats(last, usize::MAX) {
+                note!("Some old heartbeats remain: {error}");
+            }
+        }
     }
     let log = files.last().map(|last| {
         (
@@ -303,6 +323,12 @@ pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure>
         )
         .with_tip(tip));
     }
+    if backups.inventory.preserves_history(entry) && !backups.context.parsed.is("yes") {
+        return Err(failed(
+            "this backup preserves an earlier history of the cluster, whose data may exist nowhere else",
+        )
+        .with_tip("add --yes if you no longer need that data"));
+    }
     backups.archive.delete(entry)?;
     let text = format!(
         "Deleted the backup {} of {}",
@@ -310,6 +336,37 @@ pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure>
         format_time(entry.id.time)
     );
     print(backups.context, &describe(&backups.archive, entry), &text);
+    Ok(())
+}
+
+pub(super) fn mark(context: &Context) -> Result<(), Failure> {
+    let location = Location::open(&target_url(context)?.0)?;
+    location.mark()?;
+    let text = format!(
+        "Marked {} as a backup target. The members will use it without a restart.",
+        location.url
+    );
+    print(context, &json!({"target": location.url}), &text);
+    Ok(())
+}
+
+pub(super) fn accept_loss(backups: &Backups<'_>) -> Result<(), Failure> {
+    let (mut values, mut lines) = (Vec::new(), Vec::new());
+    for loss in backups.inventory.open_losses() {
+        backups.archive.record_loss(loss.accepted())?;
+        values.push(json!({"time": format_time(loss.end.time), "revision": loss.end.revision}));
+        lines.push(format!(
+            "Accepted the loss of the history that ends at {}. Its backups are kept.",
+            loss.end
+        ));
+    }
+    lines.dedup();
+    if lines.is_empty() {
+        lines.push("The target shows no loss to accept.".to_owned());
+    }
+    let newest = backups.inventory.newest();
+    lines.extend(newest.map(|newest| format!("The latest state in the target is that of {newest}.")));
+    print(backups.context, &json!(values), &lines.join("\n"));
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use crate::flags::{Flag, Kind, flag, text_flag};
 use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure, json, table};
 
-pub(crate) use files::{DELETE, EXPORT, KEYGEN, LIST, PRUNE, VERIFY};
+pub(crate) use files::{ACCEPT_LOSS, DELETE, EXPORT, KEYGEN, LIST, MARK, PRUNE, VERIFY};
 pub(crate) use keys::{FIND, GET};
 pub(crate) use now::NOW;
 
@@ -71,6 +71,8 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
     match (command, context.args()) {
         ("now", []) => now::now(context, runtime),
         ("keygen", [file]) => files::keygen(context, file),
+        ("mark", []) => files::mark(context),
+        ("accept-loss", []) => files::accept_loss(&open()?),
         ("list", []) => files::list(&open()?),
         ("verify", [] | [_]) => files::verify(&open()?),
         ("prune", []) => files::prune(&open()?),
@@ -126,7 +128,7 @@ impl Backups<'_> {
                 "{} has no backups of this cluster, {cluster_id:016x}",
                 location.url
             ))
-            .with_tip("if the cluster was recovered, give its former ID with --cluster-id"));
+            .with_tip("check that its volume is mounted. If the cluster was recovered, give its former ID with --cluster-id"));
         }
         Backups::at(context, location, cluster_id)
     }
@@ -190,7 +192,7 @@ pub(crate) fn choose_cluster(context: &Context, location: &Location) -> Result<u
     let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {
         (_, []) => {
             let text = format!("{} has no backups", location.url);
-            return Err(failed(text).with_tip("check the URL, or make one with 'mainstay backup now'"));
+            return Err(failed(text).with_tip("check the URL, and that its volume is mounted. If the target is new, run 'mainstay backup now'"));
         }
         ("", [only]) => Some(*only),
         (given, _) => u64::from_str_radix(given, 16).ok().filter(|id| all.contains(id)),
@@ -226,23 +228,32 @@ pub(crate) fn setting(context: &Context, flag: &str) -> String {
     }
 }
 
-/// Opens the backup target. If we had to ask the cluster for it, the cluster's ID is returned too.
-fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
+/// Finds the backup target's URL. If we had to ask the cluster for it, the cluster's ID is returned too.
+fn target_url(context: &Context) -> Result<(String, Option<u64>), Failure> {
     let mut url = setting(context, TARGET.name);
     if let Some((settings, origin)) = installed_settings(context) {
         note!("The target comes from {origin}.");
         url = settings.target;
     }
     if !url.is_empty() {
-        return Ok((Location::open(&url)?, None));
+        return Ok((url, None));
     }
     let Some((url, cluster_id)) = target_of_cluster(context)? else {
         return Err(Failure::bad_args("no target is given")
             .with_tip("set --backup-target or ETCD_BACKUP_TARGET, for example to file:///var/backups/etcd"));
     };
+    Ok((url, Some(cluster_id)))
+}
+
+/// Opens the target that [`target_url`] finds.
+fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
+    let (url, cluster_id) = target_url(context)?;
+    let location = Location::open(&url)?;
+    let Some(cluster_id) = cluster_id else {
+        return Ok((location, None));
+    };
     // Insist on finding this cluster's backups in the target. The same path may be another directory on this machine, and
     // `backup now` can only tell from existing backups whether they have to be encrypted.
-    let location = Location::open(&url)?;
     let has_backups = match location.clusters() {
         Err(_) if url.starts_with("file:") => false,
         clusters => clusters?.contains(&cluster_id),
@@ -251,7 +262,9 @@ fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
         return Err(failed(format!(
             "the members' target is {url}, but from here it has none of their backups"
         ))
-        .with_tip("run the command on a member's machine, or give --backup-target"));
+        .with_tip(
+            "run the command on a member's machine, with the backup volume mounted, or give --backup-target",
+        ));
     }
     note!("The target comes from the cluster: {url}");
     Ok((location, Some(cluster_id)))

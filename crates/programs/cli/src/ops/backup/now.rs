@@ -63,6 +63,13 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let name = context.parsed.given("name").then(|| context.parsed.text("name"));
     name.map(backup::check_name).transpose()?;
     let remote = runtime.block_on(Remote::find(context, runtime))?;
+    let page = remote.page().unwrap_or_default();
+    if page["used_backup_target"] == location.digest() {
+        location = location.known_as_used();
+    } else if location.is_missing() {
+        location.create()?;
+        note!("Created the new backup target {}.", location.url);
+    }
     let archive = Archive {
         location,
         cluster_id: remote.cluster_id,
@@ -77,7 +84,7 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         name: name.map(str::to_owned),
         recipients,
         policy: None,
-        format: remote.format().unwrap_or(Format::V1),
+        format: page["backup_format"].as_u64().map_or(Format::V1, Format::up_to),
     };
     let draft = Draft::take(&remote, &work_dir(context), &progress())?;
     let entry = archive.store(&draft, &options, &progress())?;
@@ -207,17 +214,16 @@ impl<'a> Remote<'a> {
         Err(first_failure.unwrap_or_else(|| failed("it has no URL")))
     }
 
-    /// Asks the source member for the newest backup format that all members can read. etcd and Mainstay 1.0.0 don't
-    /// know this call.
-    fn format(&self) -> Option<Format> {
+    /// Asks the source member which backup target it has used, and which format all members can read. etcd and Mainstay
+    /// 1.0.0 don't know this call.
+    fn page(&self) -> Option<serde_json::Value> {
         let ask = async {
             let client = self.connect(&self.source).await?;
             let mut stream = client.stream(doctor::EXAMINE_METHOD, &[]).await?;
             let _ = stream.send(&()).and_then(|()| stream.finish());
             Ok(stream.next().await?)
         };
-        let page: serde_json::Value = serde_json::from_slice(&self.wait(ask).ok()??).ok()?;
-        page["backup_format"].as_u64().map(Format::up_to)
+        serde_json::from_slice(&self.wait(ask).ok()??).ok()
     }
 
     /// Blocks on one step of a request, with a timeout.

@@ -357,12 +357,14 @@ fn try_backups(config: &Config) -> Result<Vec<String>, backup::Error> {
     let Some(settings) = backup::Settings::of(config)? else {
         return Ok(Vec::new());
     };
-    let mut reasons = Vec::from_iter(settings.location.clusters().err().map(|error| error.to_string()));
+    let will_be_created = settings.location.is_missing() && settings.guard.digest_if_used().is_none();
+    let failure = settings.location.clusters().err().filter(|_| !will_be_created);
+    let mut reasons = Vec::from_iter(failure.map(|error| error.to_string()));
     if reasons.is_empty() && settings.location.is_bucket() {
         reasons.extend(try_bucket(&settings).err());
     }
     let target = settings.location.url.strip_prefix("file://").map(Path::new);
-    // The member creates a missing backup target itself, so we check the target's nearest existing ancestor. A work
+    // The member creates a new backup target itself, so we check the target's nearest existing ancestor. A work
     // directory has to exist already, unless it is the default inside the data directory.
     let work_dir = Some(settings.work_dir).filter(|dir| *dir != config.data_dir.join("member"));
     for dir in target

@@ -118,6 +118,7 @@ impl Recovery<'_> {
             return Ok(None);
         }
         let location = Location::open(&url)?;
+        let location = backup::Guard::load(&self.config.data_dir, &location).protect(location);
         let cluster_id = match self.seen.local.cluster_id {
             Some(own) if !parsed.given(CLUSTER_ID.name) => own,
             _ if location.clusters()?.is_empty() => {

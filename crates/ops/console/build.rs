@@ -15,7 +15,7 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 /// The pages in the repository's `docs` folder that the console serves under `docs/`. A test in `src/assets.rs` checks
 /// that the list is complete.
-const DOCS: [&str; 16] = [
+const DOCS: [&str; 17] = [
     "guides/backups",
     "guides/journal",
     "guides/membership",

@@ -421,7 +421,10 @@ fn a_restore_follows_replacements_and_never_adopts_a_drill() {
     ];
     for (kind, goes_on, here, wanted) in table {
         let mut fixture = Fixture::new(&["a=1"]);
-        let (old, new) = (fixture.archive.clone(), fixture.archive.location.archive(8));
+        let (old, new) = (
+            fixture.archive.location.archive(7),
+            fixture.archive.location.archive(8),
+        );
         fixture.back_up(DAY, &[]);
         let copy = (kind == "copy").then(|| CopyOf {
             listed_urls: ["b".to_owned()].into(),
@@ -438,7 +441,7 @@ fn a_restore_follows_replacements_and_never_adopts_a_drill() {
             fixture.apply("a=2");
             fixture.back_up(3 * DAY, &[]);
         }
-        fixture.archive = new.clone();
+        fixture.archive.cluster_id = 8;
         fixture.back_up(2 * DAY, &[]);
         if ["replacement", "reversed"].contains(&kind) {
             new.record_replacement_of(7, 1).unwrap();

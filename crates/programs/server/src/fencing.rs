@@ -1,16 +1,12 @@
-//! Runs a member's [`Fence`]: stores it, puts it into effect, and keeps it in step with the backup target.
+//! Runs a member's [`Fence`]: stores it, and puts it into effect.
 //!
-//! The evidence about the other listed members comes from `auto_cluster`, through [`Fencing::update`].
+//! The evidence comes from `auto_cluster` and from `backups`, through [`Fencing::update`].
 
-use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
-use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use backup::Archive;
 use config::Config;
 use disk::Disk;
 use fence::{Fence, Reason};
@@ -24,10 +20,6 @@ use crate::bootstrap::StartError;
 
 /// How long a starting member keeps its clients waiting for its first look at the backup target and at its peers.
 pub const FIRST_LOOK_MAX: Duration = Duration::from_millis(2500);
-
-/// We read the target once per log interval, but within these bounds. A fenced member uses the shorter pause.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 pub struct Fencing {
     /// See [`fence::Position::process`].
@@ -165,60 +157,10 @@ impl Fencing {
         }))
     }
 
-    /// Starts the thread that exchanges decisions with the backup target. It drops `first_look` after its first attempt.
-    pub fn watch(
-        self: &Arc<Self>,
-        settings: &backup::Settings,
-        first_look: Sender<()>,
-    ) -> std::io::Result<()> {
-        let archive = settings.location.archive(self.shared.cluster_id);
-        let pause = (settings.log_schedule).map_or(PAUSE_MAX, |schedule| schedule.interval().min(PAUSE_MAX));
-        let (this, mut first_look) = (self.clone(), Some(first_look));
-        let run = move || {
-            let mut watcher = Watcher {
-                archive,
-                published: BTreeSet::new(),
-                warnings: Vec::new(),
-            };
-            let mut due = Instant::now();
-            while !this.shared.raft_status.is_stopped() {
-                let is_fenced = this.shared.is_fenced();
-                if is_fenced || Instant::now() >= due {
-                    let error = watcher.look(&this).err().map(|error| error.to_string());
-                    this.update(|fence| fence.unconfirmed = fence.unconfirmed.take().and(error));
-                    drop(first_look.take());
-                    due = Instant::now() + if is_fenced { Duration::ZERO } else { pause };
-                }
-                thread::sleep(PAUSE_MIN);
-            }
-        };
-        thread::Builder::new().name("fence".into()).spawn(run).map(drop)
-    }
-}
-
-struct Watcher {
-    archive: Archive,
-    /// The decisions in our favour that the target is known to have.
-    published: BTreeSet<(u64, u64)>,
-    warnings: Vec<String>,
-}
-
-impl Watcher {
-    fn look(&mut self, fencing: &Fencing) -> Result<(), backup::Error> {
-        let (standing, warnings) = self.archive.standing(&fencing.current().standing)?;
-        fencing.update(|fence| fence.standing.merge(&standing));
-        for path in warnings.iter().filter(|path| !self.warnings.contains(path)) {
-            let text = "the backup target records a cluster that was made from this one, but not whether it is a copy or a \
-                        replacement; make sure that clients use only one of them";
-            fencing.log.warn(text).text("record", path).emit();
+    /// Updates the explanation of an unconfirmed start. This never waits for the disk.
+    pub fn note_unreadable_target(&self, error: String) {
+        if let Some(why) = &mut lock(&self.fence).unconfirmed {
+            *why = error;
         }
-        self.warnings = warnings;
-        for (id, decision) in fencing.current().standing.replaces {
-            if !self.published.contains(&(id, decision)) {
-                self.archive.record_replacement_of(id, decision)?;
-                self.published.insert((id, decision));
-            }
-        }
-        Ok(())
     }
 }

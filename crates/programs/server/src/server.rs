@@ -220,15 +220,17 @@ impl Server {
             .map(|settings| auto_cluster::Running::open(&config, settings, &disk, &shared, &views, &fencing));
         let auto_cluster = auto_cluster.transpose()?;
         let (first_look, first_looks) = mpsc::channel();
-        if let Some(backups) = backups.as_ref().filter(|_| has_peers) {
-            fencing.watch(backups, first_look.clone())?;
-            if let Some(settings) = config.auto_cluster.as_ref().filter(|settings| settings.restore) {
-                auto_cluster::warn_of_other_clusters(
-                    backups.location.archive(shared.cluster_id),
-                    settings,
-                    &log,
-                )?;
-            }
+        if let Some((settings, backups)) = config
+            .auto_cluster
+            .as_ref()
+            .filter(|settings| settings.restore)
+            .zip(backups.as_ref())
+        {
+            auto_cluster::warn_of_other_clusters(
+                backups.location.archive(shared.cluster_id),
+                settings,
+                &log,
+            )?;
         }
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
         let peer_kinds = crate::peer_kinds::PeerKinds::default();
@@ -239,6 +241,8 @@ impl Server {
                 settings,
                 backups::Source::new(&shared, &views, &dialer, &disk, &member_config, &peer_kinds),
                 is_new && member_config.new_cluster,
+                fencing.clone(),
+                first_look.clone(),
                 &log,
             )
         });

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::clock::Instant;
+use fence::Standing;
 use types::{LogIndex, MemberId, Revision, Term};
 
 use crate::catalog::Catalog;
@@ -210,6 +211,10 @@ pub enum Action {
     BackUp(Format),
     /// Deletes the files that have expired by the given Unix time, in seconds. Yields [`Outcome::Pruned`].
     Prune(i64),
+    /// Reads which clusters replace ours. If none does and `has_news` is set, records which clusters ours replaces. Yields
+    /// [`Outcome::Decisions`].
+    #[allow(missing_docs)]
+    ExchangeDecisions { known: Standing, has_news: bool },
     /// Records that the cluster lacks data that the target has. Yields [`Outcome::LossRecorded`].
     RecordLoss(Loss),
     /// Yields [`Outcome::LastHeartbeat`].
@@ -244,6 +249,12 @@ pub enum Outcome {
     },
     /// The backups that were deleted.
     Pruned(Vec<BackupId>),
+    /// The results of [`crate::Archive::standing`].
+    #[allow(missing_docs)]
+    Decisions {
+        standing: Standing,
+        unclear: Vec<String>,
+    },
     /// The target has a record of this loss.
     LossRecorded(Loss),
     /// The newest heartbeat in the target.

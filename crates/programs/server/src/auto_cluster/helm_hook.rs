@@ -96,18 +96,7 @@ impl HelmHook {
 
     fn ask(&self, at: usize) -> Answer {
         let url = self.url(at);
-        // A member asks back at the URL in a question, unless that URL is its own.
-        let question = wire::question(&Report {
-            name: "helm-hook".to_owned(),
-            url: url.clone(),
-            list: List::new(),
-            note: String::new(),
-            state: State::Empty(Empty {
-                ticket: MemberId::NONE,
-                must_join: false,
-                target: None,
-            }),
-        });
+        let question = wire::question(&Report::of_onlooker(&url));
         wire::answer(
             self.dialer()
                 .and_then(|dialer| bootstrap::send(&dialer, &url, question)),
@@ -231,8 +220,7 @@ mod tests {
             let state = match letter {
                 'e' | 'E' => State::Empty(Empty {
                     ticket: id,
-                    must_join: false,
-                    target: None,
+                    ..Empty::default()
                 }),
                 _ => State::Running(Running {
                     id,

@@ -191,7 +191,7 @@ pub fn stage(
         );
     }
     Ok(Staged {
-        archive: archive.clone(),
+        archive,
         fence,
         id: member.id,
         old_revision,

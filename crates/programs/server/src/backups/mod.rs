@@ -3,7 +3,8 @@
 //! The decisions are made by [`backup::Archiver`], a state machine without I/O. The `archiver` thread feeds it the time
 //! and the member's state (`source`), and passes the resulting actions to three worker threads (`workers`). Each worker
 //! serves one *lane*: backups, log files or heartbeats, so a long backup delays neither of the others. A fourth worker
-//! lists the target while somebody has the console's Backups page open (`listing`).
+//! lists the target while somebody has the console's Backups page open (`listing`), and a fifth looks for a cluster that
+//! has replaced ours (`succession`).
 //!
 //! The rest of the server never waits for these threads, except for the final upload at shutdown. A slow or unreachable
 //! backup target therefore doesn't block clients.
@@ -11,6 +12,7 @@
 mod listing;
 mod other_clusters;
 mod source;
+mod succession;
 mod workers;
 
 use std::sync::atomic::Ordering;
@@ -27,9 +29,11 @@ use logging::Log;
 use mutex::lock;
 use types::LogIndex;
 
+use crate::fencing::Fencing;
 use crate::metrics::backups::{LogStatus, Status};
 use listing::Lister;
 pub use source::Source;
+use succession::Succession;
 use workers::{Common, Message, Supervisor};
 
 /// How often we sample the applied index to timestamp writes. Because of this delay, a write in the last 100 ms of a
@@ -66,8 +70,16 @@ impl Drop for Backups {
 }
 
 /// Starts the backup threads. If the log archive is enabled, this also stops the member from purging WAL segments that
-/// haven't been archived yet. `is_founder` says that this process is starting a new, empty cluster.
-pub fn start(settings: Settings, source: Source, is_founder: bool, log: &Log) -> std::io::Result<Backups> {
+/// haven't been archived yet. `is_founder` says that this process is starting a new, empty cluster. `first_look` is
+/// dropped after the first attempt to update `fencing` from the target.
+pub fn start(
+    settings: Settings,
+    source: Source,
+    is_founder: bool,
+    fencing: Arc<Fencing>,
+    first_look: Sender<()>,
+    log: &Log,
+) -> std::io::Result<Backups> {
     let is_encrypted = !settings.options.recipients.is_empty();
     log.info("scheduled backups are enabled")
         .text("target", &settings.location.url)
@@ -100,10 +112,12 @@ pub fn start(settings: Settings, source: Source, is_founder: bool, log: &Log) ->
         must_hurry: Arc::default(),
         status: status.clone(),
         is_founder,
+        fencing,
     });
     let driver = Driver {
         supervisors: [Lane::Log, Lane::Backup, Lane::Heartbeat]
             .map(|lane| Supervisor::new(lane, common.clone())),
+        succession: Succession::start(&common, first_look, log),
         lister: Lister::new(common.clone(), status.clone()),
         common,
         log: log.clone(),
@@ -144,6 +158,7 @@ struct Driver {
     /// Indexed by [`Lane`].
     supervisors: [Supervisor; 3],
     lister: Lister,
+    succession: Succession,
     log: Log,
     status: Arc<Mutex<Status>>,
     started_at: Instant,
@@ -167,6 +182,10 @@ impl Driver {
                     self.lister.accept(report, Instant::now());
                     None
                 }
+                Ok(Message::Report(report)) if self.succession.owns(&report) => {
+                    self.succession.accept(report, Instant::now());
+                    None
+                }
                 Ok(Message::Report(report)) => {
                     if let Some(bytes) = report.held_bytes {
                         lock(&self.status).log.held_bytes = bytes;
@@ -175,6 +194,7 @@ impl Driver {
                 }
                 Err(_) => None,
             };
+            self.succession.tick(Instant::now());
             self.lister.tick(Instant::now());
             let time_out = |supervisor: &mut Supervisor| supervisor.time_out(Instant::now());
             let input = input.or_else(|| self.supervisors.iter_mut().find_map(time_out));
@@ -283,6 +303,7 @@ impl Driver {
                 .emit(),
             Outcome::LastHeartbeat(_)
             | Outcome::HeartbeatStored(_)
+            | Outcome::Decisions { .. }
             | Outcome::End(_)
             | Outcome::Entry(_)
             | Outcome::Catalog(_)

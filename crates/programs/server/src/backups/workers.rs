@@ -52,6 +52,7 @@ pub(super) struct Common {
     pub(super) status: Arc<Mutex<Status>>,
     /// Whether this process has started a new, empty cluster.
     pub(super) is_founder: bool,
+    pub(super) fencing: Arc<crate::fencing::Fencing>,
 }
 
 impl Common {
@@ -350,6 +351,12 @@ impl Task {
                 },
             };
             let outcome = worker.run(action)?;
+            if let Outcome::Decisions { standing, .. } = &outcome {
+                common.fencing.update(|fence| {
+                    fence.standing.merge(standing);
+                    fence.unconfirmed = None;
+                });
+            }
             // Keeping `doctor` informed must not fail a backup, so we ignore errors and try again next time.
             let has_open_loss = lock(&common.status).losses.iter().any(|loss| !loss.is_accepted);
             let _ = match &outcome {

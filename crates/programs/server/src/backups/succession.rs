@@ -1,0 +1,102 @@
+//! Keeps asking the backup target whether another cluster has replaced ours, and records there which ones ours replaces.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
+
+use backup::{Action, Input, Lane, Outcome};
+use logging::Log;
+
+use super::workers::{Common, Report, Supervisor};
+use crate::fencing::Fencing;
+
+/// We look once per log interval, but within these bounds. While there is news, or the member is fenced, we use the
+/// shorter pause.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+pub(super) struct Succession {
+    supervisor: Supervisor,
+    fencing: Arc<Fencing>,
+    log: Log,
+    pause: Duration,
+    /// When the last look ended, or `None` while one is running or if there is nothing to look for.
+    ended_at: Option<Instant>,
+    /// Dropped after the first look.
+    first_look: Option<Sender<()>>,
+    /// The decisions in our favour that the target is known to have.
+    published: BTreeMap<u64, u64>,
+    unclear: Vec<String>,
+}
+
+impl Succession {
+    pub(super) fn start(common: &Arc<Common>, first_look: Sender<()>, log: &Log) -> Succession {
+        let mut this = Succession {
+            supervisor: Supervisor::new(Lane::Heartbeat, common.clone()),
+            fencing: common.fencing.clone(),
+            log: log.clone(),
+            pause: (common.settings.log_schedule)
+                .map_or(PAUSE_MAX, |schedule| schedule.interval().min(PAUSE_MAX)),
+            ended_at: None,
+            first_look: None,
+            published: BTreeMap::new(),
+            unclear: Vec::new(),
+        };
+        // A journal's database decides which cluster is the current one.
+        if common.source.shared.journal.is_none() {
+            this.first_look = Some(first_look);
+            this.look(Instant::now());
+        }
+        this
+    }
+
+    pub(super) fn tick(&mut self, now: Instant) {
+        if let Some(failure) = self.supervisor.time_out(now) {
+            self.finish(failure, now);
+        }
+        let fence = self.fencing.current();
+        let is_urgent = fence.reason().is_some() || fence.standing.replaces != self.published;
+        let pause = if is_urgent { PAUSE_MIN } else { self.pause };
+        if self.ended_at.take_if(|at| now >= *at + pause).is_some() {
+            self.look(now);
+        }
+    }
+
+    fn look(&mut self, now: Instant) {
+        let known = self.fencing.current().standing;
+        let has_news = known.replaces != self.published;
+        self.supervisor
+            .run(Action::ExchangeDecisions { known, has_news }, now);
+    }
+
+    pub(super) fn owns(&self, report: &Report) -> bool {
+        self.supervisor.owns(report)
+    }
+
+    pub(super) fn accept(&mut self, report: Report, now: Instant) {
+        if let Some(result) = self.supervisor.accept(report, now) {
+            self.finish(result, now);
+        }
+    }
+
+    /// The worker has already passed a successful result to the fence, because that may have to wait for the disk.
+    fn finish(&mut self, result: Input, now: Instant) {
+        match result {
+            Input::Done(_, Ok(Outcome::Decisions { standing, unclear })) => {
+                for url in unclear.iter().filter(|url| !self.unclear.contains(url)) {
+                    let text = "the backup target records a cluster that was made from this one, but not whether it is a \
+                                copy or a replacement; make sure that clients use only one of them";
+                    self.log.warn(text).text("record", url).emit();
+                }
+                if !standing.is_replaced() {
+                    self.published = standing.replaces;
+                }
+                self.unclear = unclear;
+            }
+            Input::Done(_, Err(error)) => self.fencing.note_unreadable_target(error.to_string()),
+            _ => {}
+        }
+        (self.ended_at, self.first_look) = (Some(now), None);
+    }
+}

@@ -181,6 +181,7 @@ fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
         let dir = cluster.members[0].dir.display().to_string();
         cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
         cluster.start_all();
+        fs::create_dir(format!("{dir}/target")).expect("a target");
         install_unit(&cluster, 0, &format!("ETCD_BACKUP_TARGET={dir}/target"));
         cluster.put(0, "early");
         if is_restored {

@@ -79,7 +79,7 @@ pub use purge::{Segments, purge};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
 pub use salvage::{Salvaged, salvage};
 pub use scan::{Located, Records, Tail};
-pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, awaits_join, exists};
+pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, awaits_join, broken_path, exists};
 pub use spare::{Spare, SpareJob};
 pub use wal::{Saved, Wal};
 

@@ -15,7 +15,7 @@ use types::{LogIndex, Term};
 
 use crate::error::{At, poisoned};
 use crate::scan::{Located, Records, Tail};
-use crate::segment_name::segments_from;
+use crate::segment_name::{broken_path, segments_from};
 use crate::wal::Segment;
 use crate::wire::LENGTH_BYTES;
 use crate::{Entry, Error, HardState, Record, SnapshotRecord, Wal};
@@ -53,7 +53,7 @@ impl Wal {
     /// it reads.
     ///
     /// An incomplete record or stray bytes at the end of the last segment are removed. Unless the disk is full, the
-    /// segment is first copied to `<name>.broken` (etcd: server/storage/wal/repair.go, which makes a copy only for an
+    /// segment is first copied to [`broken_path`] (etcd: server/storage/wal/repair.go, which makes a copy only for an
     /// incomplete record). If the last segment is empty, its header records are written.
     ///
     /// All other records stay as they are. However, those in the last segment are rewritten in place and synced,
@@ -176,13 +176,11 @@ impl Wal {
         Ok(copy)
     }
 
-    /// Copies the last segment to `<name>.broken` and syncs the copy. If the disk is full, returns `None` instead of an
+    /// Copies the last segment to [`broken_path`] and syncs the copy. If the disk is full, returns `None` instead of an
     /// error so that the member can still start.
     fn copy_tail(&mut self) -> Result<Option<PathBuf>, Error> {
         let (path, file) = (self.tail().path.clone(), self.tail().file.clone());
-        let mut copy = path.as_os_str().to_owned();
-        copy.push(".broken");
-        let copy = PathBuf::from(copy);
+        let copy = broken_path(&*self.disk, &path)?;
         let copied = match copy_segment(&*self.disk, &file, &path, &copy) {
             Err(error) if error.is_no_space() => {
                 self.disk.remove_file(&copy).at("remove", &copy)?;

@@ -2,7 +2,7 @@
 //! starts, so we can pick the segments to read without opening any of them.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use disk::Disk;
 use types::LogIndex;
@@ -64,6 +64,21 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, Error> {
 pub fn awaits_join(disk: &dyn Disk, dir: &Path) -> bool {
     let names = disk.list(dir).into_iter().flatten().map(|entry| entry.name);
     names.filter(|name| name.ends_with(".wal")).eq([JOIN_MARKER])
+}
+
+/// An unused name under which to keep the damaged file at `path`: `<path>.broken` as in etcd, then `<path>.2.broken`,
+/// and so on. An earlier copy may have records that exist nowhere else, so it must not be overwritten.
+pub fn broken_path(disk: &dyn Disk, path: &Path) -> Result<PathBuf, Error> {
+    let (mut suffix, mut number) = (".broken".to_owned(), 1u64);
+    loop {
+        let mut broken = path.to_owned();
+        broken.as_mut_os_string().push(&suffix);
+        if disk.metadata(&broken).at("look at", &broken)?.is_none() {
+            return Ok(broken);
+        }
+        number += 1;
+        suffix = format!(".{number}.broken");
+    }
 }
 
 /// The segments in a directory, in order. Other files are ignored.

@@ -194,9 +194,7 @@ impl Wal {
             let error = wal.poison(&parent, &error);
             // The sync failed, so a crash could still undo the rename that put the WAL in place. Move the WAL aside to
             // keep the next start from relying on it.
-            let mut broken = dir.as_os_str().to_owned();
-            broken.push(".broken");
-            let _ = disk.rename(dir, Path::new(&broken));
+            let _ = crate::segment_name::broken_path(&**disk, dir).map(|broken| disk.rename(dir, &broken));
             return Err(error);
         }
         wal.dir = dir.to_path_buf();

@@ -421,6 +421,20 @@ fn bytes_after_the_last_record_are_never_read_as_records() {
 }
 
 #[test]
+fn a_second_repair_keeps_the_copy_of_the_first() {
+    let (memory, wal) = torn();
+    let (first, original) = (
+        segment(&format!("{FIRST}.broken")),
+        read(&memory, &segment(FIRST)),
+    );
+    let file = memory.open(&first, disk::Open::CreateNew).unwrap();
+    file.write_at(b"records", 0).unwrap();
+    wal.verify(&memory).unwrap();
+    assert!(read(&memory, &first) == b"records");
+    assert!(read(&memory, &segment(&format!("{FIRST}.2.broken"))) == original);
+}
+
+#[test]
 fn leaving_out_any_sync_of_a_repair_loses_data() {
     // The original may only be truncated once its `.broken` copy is complete and durable.
     let (before, _) = torn();

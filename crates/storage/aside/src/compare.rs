@@ -1,0 +1,155 @@
+//! Finds out whether one data file has all the writes of another. A higher index or revision doesn't show that, because
+//! a cluster that has lost writes uses their numbers again, so we compare the histories row by row.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bbolt::{Snapshot, Wait};
+use bytes::Bytes;
+use mvcc::schema::{self, Rows};
+use mvcc::{Error, Record, RevKey};
+use types::Revision;
+
+/// What has become of an old data file's writes in a new one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    /// The new file has the same history, up to the old file's last write.
+    Included,
+    /// Compaction hides the end of the old history. All that is left of it agrees, and each key that the hidden part
+    /// wrote has been written again since, or had a lease.
+    Superseded,
+    /// Compaction hides whether this key was deleted later, or was never written in the new history.
+    Unknown(Vec<u8>),
+    /// The new file lacks writes.
+    Lacks {
+        /// The number of puts and deletions that are certainly missing.
+        changes: u64,
+        /// One of their keys.
+        key: Vec<u8>,
+    },
+    /// The histories of the keys, users or roles differ in some other way.
+    Differs,
+}
+
+/// The current revision of a data file. It takes compactions into account, because they may have deleted the rows of
+/// the last revisions.
+pub fn revision_of(rows: &Snapshot) -> Result<Revision, Error> {
+    let last = rows.cursor(schema::KEY.as_bytes(), Wait::Block)?.last()?;
+    let last = last.map(|(row, _)| RevKey::decode(&row)).transpose()?;
+    Ok(compacted(rows)?.max(last.map_or(Revision::ZERO, |key| key.rev.main)))
+}
+
+/// The revision up to which compaction may have deleted rows.
+pub fn compacted(rows: &Snapshot) -> Result<Revision, Error> {
+    let compactions = schema::compactions(rows)?;
+    Ok((compactions.scheduled.max(compactions.finished)).unwrap_or(Revision::ZERO))
+}
+
+/// Reads both files once, and keeps at most their key names in memory. `new_compacted` is [`compacted`] of `new`, or a
+/// lower revision if the caller knows that no later row has been deleted yet.
+pub fn compare(old: &Snapshot, new: &Snapshot, new_compacted: Revision) -> Result<Comparison, Error> {
+    let mut walk = Walk {
+        old_revision: revision_of(old)?,
+        old_compacted: compacted(old)?,
+        new_compacted,
+        differs: lacks_auth_changes(old, new)?,
+        ..Walk::default()
+    };
+    let mut old = old.cursor(schema::KEY.as_bytes(), Wait::Block)?;
+    let mut new = new.cursor(schema::KEY.as_bytes(), Wait::Block)?;
+    let (mut old_row, mut new_row) = (old.first()?, new.first()?);
+    loop {
+        let (side, (at, value)) = match (&old_row, &new_row) {
+            (Some(old), Some(new)) => (old.cmp(new), old.min(new)),
+            (Some(old), None) => (Ordering::Less, old),
+            (None, Some(new)) => (Ordering::Greater, new),
+            (None, None) => return Ok(walk.finish()),
+        };
+        match (Record::decode(value), side) {
+            (None, _) => walk.differs |= side.is_ne(),
+            // Raising the revision leaves a row without a key.
+            (Some(record), _) if record.key.is_empty() => {}
+            (Some(record), Ordering::Less) => walk.only_old(RevKey::decode(at)?, &record),
+            (Some(record), Ordering::Equal) => walk.shared(RevKey::decode(at)?, &record),
+            (Some(record), Ordering::Greater) => walk.only_new(RevKey::decode(at)?, &record),
+        }
+        if side.is_le() {
+            old_row = old.next()?;
+        }
+        if side.is_ge() {
+            new_row = new.next()?;
+        }
+    }
+}
+
+/// What the rows have shown so far, in the order of their revisions.
+#[derive(Default)]
+struct Walk {
+    old_revision: Revision,
+    old_compacted: Revision,
+    new_compacted: Revision,
+    /// The last row that both files have. Unless something contradicts it, their history is the same up to here.
+    shared: Revision,
+    /// The keys of the later old rows that the new file may have compacted, and whether each may have a lasting value
+    /// that the new file has never overwritten.
+    hidden: BTreeMap<Vec<u8>, bool>,
+    /// The keys whose latest value is only in the new file, although the old file has passed its revision.
+    unmatched: BTreeSet<Vec<u8>>,
+    lacking: Option<(u64, Vec<u8>)>,
+    differs: bool,
+}
+
+impl Walk {
+    fn shared(&mut self, at: RevKey, record: &Record<'_>) {
+        self.shared = at.rev.main;
+        self.hidden.clear();
+        self.unmatched.remove(record.key);
+    }
+
+    fn only_old(&mut self, at: RevKey, record: &Record<'_>) {
+        if at.rev.main > self.new_compacted {
+            self.lacking.get_or_insert_with(|| (0, record.key.to_vec())).0 += 1;
+        } else {
+            self.hidden
+                .insert(record.key.to_vec(), !at.tombstone && record.lease.0 == 0);
+        }
+    }
+
+    fn only_new(&mut self, at: RevKey, record: &Record<'_>) {
+        if at.rev.main > self.old_revision {
+            match self.hidden.get_mut(record.key) {
+                Some(is_lasting) => *is_lasting = false,
+                // The old file would know a key that was created in its own time.
+                None => self.differs |= self.shared < record.create && record.create <= self.old_revision,
+            }
+        } else if at.rev.main > self.old_compacted {
+            self.differs = true;
+        } else if at.tombstone {
+            self.unmatched.remove(record.key);
+        } else {
+            self.unmatched.insert(record.key.to_vec());
+        }
+    }
+
+    fn finish(self) -> Comparison {
+        match self.lacking {
+            Some((changes, key)) => Comparison::Lacks { changes, key },
+            None if self.differs || !self.unmatched.is_empty() => Comparison::Differs,
+            None if self.hidden.is_empty() => Comparison::Included,
+            None => match self.hidden.into_iter().find(|(_, is_lasting)| *is_lasting) {
+                Some((key, _)) => Comparison::Unknown(key),
+                None => Comparison::Superseded,
+            },
+        }
+    }
+}
+
+/// Users and roles have no history, but they can only have changed if their revision has grown.
+fn lacks_auth_changes(old: &Snapshot, new: &Snapshot) -> Result<bool, Error> {
+    // The number is big-endian, so its bytes compare as it does.
+    let revision =
+        |rows: &Snapshot| -> Result<Option<Bytes>, Error> { rows.row(schema::AUTH, b"authRevision") };
+    Ok(revision(new)? <= revision(old)?
+        && (old.rows(schema::AUTH_USERS)? != new.rows(schema::AUTH_USERS)?
+            || old.rows(schema::AUTH_ROLES)? != new.rows(schema::AUTH_ROLES)?))
+}

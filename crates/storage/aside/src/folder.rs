@@ -1,0 +1,214 @@
+//! Names a folder for a copy, fills it, and writes its record.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use disk::{Disk, Open};
+use mvcc::schema;
+use serde::{Deserialize, Serialize};
+use types::{LogIndex, Revision};
+use wal::{Record, Salvaged};
+
+use crate::compare::revision_of;
+use crate::reason::Reason;
+
+pub(crate) const RECORD: &str = "set-aside.json";
+const RECORD_BYTES_MAX: usize = 4096;
+
+/// The length of a time in a name, `YYYYMMDDhhmmss` in UTC.
+const TIME_DIGITS: usize = 14;
+
+/// The place of one copy. The caller must keep other processes out of the data directory while it fills a folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Folder {
+    /// The folder in the data directory.
+    pub path: PathBuf,
+    /// The directory for the WAL. With `--wal-dir`, it is next to that directory, so that a rename can reach it.
+    pub wal: PathBuf,
+    /// Why the data is set aside.
+    pub reason: Reason,
+    /// When, in the format of RFC 3339. Some names from version 1.1.0 have no time.
+    pub time: Option<String>,
+}
+
+/// How far a copy goes. A field is `None` if the files don't tell, as when they are damaged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extent {
+    /// The last entry, in the data file or in the WAL.
+    pub index: Option<LogIndex>,
+    /// The revision of the data file. The WAL may have later writes.
+    pub revision: Option<Revision>,
+}
+
+/// Whether an operation has failed because the disk is full. The caller should say so, wait, and try again.
+pub fn lacks_room(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
+impl Folder {
+    /// Chooses a name that no other copy has, whatever the clock says. `wal_dir` is `--wal-dir`. Nothing is created yet.
+    pub fn unused(
+        disk: &dyn Disk,
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        reason: Reason,
+        unix_ms: u64,
+    ) -> io::Result<Folder> {
+        let time = gocompat::zap::timestamp(UNIX_EPOCH + Duration::from_millis(unix_ms));
+        let time: String = time.matches(char::is_numeric).take(TIME_DIGITS).collect();
+        let first = format!("{}-{time:0>TIME_DIGITS$}", reason.prefix());
+        let (mut name, mut number) = (first.clone(), 1u64);
+        loop {
+            let folder = Folder::at(&data_dir.join(&name), wal_dir).expect("we can read our own names");
+            if disk.metadata(&folder.path)?.is_none() && disk.metadata(&folder.wal)?.is_none() {
+                return Ok(folder);
+            }
+            number += 1;
+            name = format!("{first}.{number}");
+        }
+    }
+
+    /// The folder at `path`, or `None` if its name isn't one that we give to copies.
+    pub fn at(path: &Path, wal_dir: Option<&Path>) -> Option<Folder> {
+        let name = path.file_name()?.to_str()?;
+        let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+        let (stem, _) = (name.split_once('.').filter(|(_, number)| is_number(number))).unwrap_or((name, ""));
+        let timed = (stem.rsplit_once('-')).filter(|(_, time)| time.len() == TIME_DIGITS && is_number(time));
+        let prefix = timed.map_or(stem, |(prefix, _)| prefix);
+        let reason = Reason::ALL.into_iter().find(|reason| reason.prefix() == prefix)?;
+        let time = timed.map(|(_, digits)| {
+            let [month, day, hour, minute, second] = [4, 6, 8, 10, 12].map(|at| &digits[at..at + 2]);
+            format!("{}-{month}-{day}T{hour}:{minute}:{second}Z", &digits[..4])
+        });
+        let beside = wal_dir
+            .and_then(|wal| Some(wal.with_file_name(format!("{}.{name}", wal.file_name()?.display()))));
+        (time.is_some() || matches!(reason, Reason::Removed | Reason::Restore)).then(|| Folder {
+            path: path.to_owned(),
+            wal: beside.unwrap_or_else(|| path.join("member/wal")),
+            reason,
+            time,
+        })
+    }
+
+    /// Moves a data file into this unused folder, and returns its new path. After a crash or an error, the file is in
+    /// one of the two places.
+    pub fn take_data_file(&self, disk: &Arc<dyn Disk>, file: &Path) -> io::Result<PathBuf> {
+        let kept = self.path.join("db");
+        if let Err(error) = self.write_record(&**disk, Extent::of_file(disk, file)) {
+            drop(disk.remove_dir_all(&self.path));
+            return Err(error);
+        }
+        disk.rename(file, &kept)?;
+        disk.sync_dir(&self.path)?;
+        disk::sync_parent(&**disk, file)?;
+        Ok(kept)
+    }
+
+    /// Copies a data file that is still in use into this unused folder.
+    pub fn copy_data_file(&self, disk: &dyn Disk, rows: &bbolt::Snapshot) -> io::Result<()> {
+        let copy = || {
+            self.write_record(disk, Extent::of_rows(rows))?;
+            let (file, mut offset) = (disk.open(&self.path.join("db"), Open::CreateNew)?, 0);
+            for chunk in rows.stream().into_chunks() {
+                let chunk = chunk?;
+                file.write_at(&chunk, offset)?;
+                offset += chunk.len() as u64;
+            }
+            file.sync_all()?;
+            disk.sync_dir(&self.path)
+        };
+        copy().inspect_err(|_| drop(disk.remove_dir_all(&self.path)))
+    }
+
+    /// Writes the record for a member whose directories the caller has moved here. This can be repeated.
+    pub fn record_member(&self, disk: &Arc<dyn Disk>) -> io::Result<()> {
+        let mut extent = Extent::of_file(disk, &self.data_file(&**disk));
+        let mut last = None;
+        // A WAL that is missing or unreadable adds nothing to what we know.
+        drop(wal::salvage(&**disk, &self.wal, &mut |found| {
+            if let Salvaged::Record(Record::Entry(entry)) = found {
+                last = Some(entry.index);
+            }
+        }));
+        extent.index = extent.index.max(last);
+        self.write_record(&**disk, extent)
+    }
+
+    /// Deletes the folder if it has nothing but a data file to which no entry has ever been applied.
+    pub fn remove_if_blank(&self, disk: &Arc<dyn Disk>) -> io::Result<()> {
+        if is_blank(disk, &self.path)? && is_blank(disk, &self.wal)? {
+            disk.remove_dir_all(&self.wal)?;
+            disk.remove_dir_all(&self.path)?;
+        }
+        Ok(())
+    }
+
+    /// The path of the copy's data file.
+    pub fn data_file(&self, disk: &dyn Disk) -> PathBuf {
+        match disk.metadata(&self.path.join("db")) {
+            Ok(Some(_)) => self.path.join("db"),
+            _ => self.path.join("member/snap/db"),
+        }
+    }
+
+    /// How far the copy goes, according to its record or else to its data file.
+    pub(crate) fn extent(&self, disk: &Arc<dyn Disk>) -> Extent {
+        let mut bytes = [0; RECORD_BYTES_MAX];
+        let read =
+            (disk.open(&self.path.join(RECORD), Open::Read)).and_then(|file| file.read_at(&mut bytes, 0));
+        let recorded = read
+            .ok()
+            .and_then(|len| serde_json::from_slice(&bytes[..len]).ok());
+        recorded.unwrap_or_else(|| Extent::of_file(disk, &self.data_file(&**disk)))
+    }
+
+    fn write_record(&self, disk: &dyn Disk, extent: Extent) -> io::Result<()> {
+        let record = serde_json::json!({
+            "reason": self.reason.text(),
+            "time": self.time,
+            "index": extent.index,
+            "revision": extent.revision,
+        });
+        disk::create_dir_synced(disk, &self.path)?;
+        let file = disk.open(&self.path.join(RECORD), Open::Truncate)?;
+        file.write_at(format!("{record:#}\n").as_bytes(), 0)?;
+        file.sync_all()?;
+        disk.sync_dir(&self.path)
+    }
+}
+
+fn is_blank(disk: &Arc<dyn Disk>, path: &Path) -> io::Result<bool> {
+    let blank = Extent {
+        index: Some(LogIndex::ZERO),
+        revision: Some(Revision::ZERO),
+    };
+    match disk.metadata(path)? {
+        None => Ok(true),
+        Some(found) if !found.is_dir => Ok(found.len == 0 || Extent::of_file(disk, path) == blank),
+        Some(_) => (disk.list(path)?.iter()).try_fold(true, |all, entry| {
+            Ok(all && is_blank(disk, &path.join(&entry.name))?)
+        }),
+    }
+}
+
+impl Extent {
+    pub(crate) fn of_file(disk: &Arc<dyn Disk>, path: &Path) -> Extent {
+        let options = bbolt::Options {
+            read_only: true,
+            ..bbolt::Options::default()
+        };
+        bbolt::Db::open(disk, path, options).map_or(Extent::default(), |db| Extent::of_rows(&db.snapshot()))
+    }
+
+    fn of_rows(rows: &bbolt::Snapshot) -> Extent {
+        Extent {
+            index: schema::consistent_index(rows).ok().map(|(index, _)| index),
+            revision: revision_of(rows).ok(),
+        }
+    }
+}

@@ -81,6 +81,7 @@ pub(crate) struct Start {
     pub(crate) is_lost: bool,
     pub(crate) predecessor: Option<MemberId>,
     pub(crate) seed: u64,
+    pub(crate) unix_ms: u64,
 }
 
 /// The journal stage.
@@ -93,6 +94,8 @@ pub struct JournalStage {
     /// The previous process on this data directory.
     predecessor: Option<MemberId>,
     is_lost: bool,
+    /// When the stage started, on both clocks.
+    started: (Instant, u64),
     /// The last row that we have confirmed.
     position: Position,
     /// The end of the log, as of the last round.
@@ -178,6 +181,7 @@ impl JournalStage {
             },
             predecessor: start.predecessor,
             is_lost: start.is_lost,
+            started: (now, start.unix_ms),
             position: start.position,
             last: start.position,
             session: Session::new(now),
@@ -582,7 +586,7 @@ impl JournalStage {
                 self.interruptions.is_outage = true;
                 self.outbox.abandon();
                 self.session.wait_until(now + WAIT);
-                self.load_snapshot(router);
+                self.load_snapshot(now, router);
                 let problem = "this member has fallen behind the log, and is loading a snapshot";
                 self.state()
                     .update(|status| _ = status.problem.get_or_insert(problem.to_owned()));
@@ -605,6 +609,7 @@ impl JournalStage {
     fn halted(&mut self, halt: Halt, members: Vec<MemberRow>, now: Instant, router: &dyn Router) {
         self.session.wait_until(now + WAIT);
         self.halt = Some(halt);
+        tell_apply(Event::Halted, router);
         let own = members.iter().find(|row| row.id == self.shared.member_id);
         let has_lost_rows = own.is_some_and(|own| own.has_lost_rows);
         let problem = format!("the journal is halted: {}", halt.explain(&members));

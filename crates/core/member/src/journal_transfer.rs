@@ -3,17 +3,19 @@
 //! Both take many calls of the engine, on a connection of their own. They are written as steps of one call each, so
 //! that the server can pace them and the simulator can interrupt them anywhere.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use aside::{Comparison, Folder, Reason};
 use disk::{Disk, File, Open};
 use gocompat::human_bytes;
-use gocompat::log::{Log, LogLine};
+use gocompat::log::{Level, Log, LogLine};
 use journal_protocol::{CHUNK_BYTES, Download, Engine, ErrorKind, Located, Position, Snapshot, Upload};
 use mvcc::ViewSource;
 use types::LogIndex;
 
 use crate::config::Config;
+use crate::data_file_opening::open_read_only;
 use crate::error::Error;
 use crate::message::{JournalTask, Task, ToRaft};
 use crate::router::{Router, Transfer};
@@ -211,6 +213,7 @@ pub(crate) fn load(
     own: ViewSource,
     cluster_id: u64,
     confirmed: Position,
+    unix_ms: u64,
 ) -> Transfer {
     let mut loader: Option<Loader> = None;
     let mut step = move |engine: &mut dyn Engine, router: &dyn Router| {
@@ -230,7 +233,11 @@ pub(crate) fn load(
                 .iter()
                 .find(|later| later.position.index == confirmed.index)
             {
-                return Ok(Some(same.position));
+                return match (same.position.term, same.position.leader) == (confirmed.term, confirmed.leader)
+                {
+                    true => Ok(Some(same.position)),
+                    false => Err(Error::ForeignSnapshot),
+                };
             }
             loader = Some(Loader::new(&disk, &config, snapshots));
             return Ok(None);
@@ -238,6 +245,8 @@ pub(crate) fn load(
         let Some(position) = loader.step(engine, Some(&own), router)? else {
             return Ok(None);
         };
+        keep_unless_included(&disk, &config, &own.load().db, &loader.path, unix_ms, router)
+            .map_err(|error| loader.abandon(error))?;
         let path = wal::snapfile::db_path(&config.snap_dir(), position.index);
         let renamed = disk.rename(&loader.path, &path);
         renamed
@@ -251,4 +260,65 @@ pub(crate) fn load(
         router.to_raft(ToRaft::ForJournal(JournalTask(Task::Loaded(result))));
         false
     })
+}
+
+/// Makes sure that nothing is lost when the snapshot at `loaded` replaces `own`, the data file of a running member.
+fn keep_unless_included(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    own: &bbolt::Snapshot,
+    loaded: &Path,
+    unix_ms: u64,
+    log: &dyn Log,
+) -> Result<(), Error> {
+    let reason = match compare(disk, own, loaded) {
+        Ok(Comparison::Included | Comparison::Superseded) => return Ok(()),
+        Ok(Comparison::Lacks { .. } | Comparison::Differs) => return Err(Error::ForeignSnapshot),
+        Ok(Comparison::Unknown(_)) => Reason::Unverified,
+        Err(Error::Damaged { .. }) => Reason::Damaged,
+        Err(error) => return Err(error),
+    };
+    let dir = &config.data_dir;
+    let failed = |error| {
+        Error::Refused(format!(
+            "cannot keep a copy of the old data file in {}: {error}",
+            dir.display()
+        ))
+    };
+    let folder = Folder::unused(&**disk, dir, None, reason, unix_ms).map_err(failed)?;
+    folder.copy_data_file(&**disk, own).map_err(failed)?;
+    log_kept(&folder, log);
+    Ok(())
+}
+
+/// Looks for the writes of our data file in the snapshot at `loaded`.
+pub(crate) fn compare(
+    disk: &Arc<dyn Disk>,
+    own: &bbolt::Snapshot,
+    loaded: &Path,
+) -> Result<Comparison, Error> {
+    let compare = || {
+        let db = open_read_only(disk, loaded)?;
+        aside::compare(own, &db.snapshot(), aside::compacted(&db.snapshot())?)
+    };
+    compare().map_err(|error| match error.is_damage() {
+        true => Error::damaged(loaded, error),
+        false => Error::io(loaded, std::io::Error::other(error)),
+    })
+}
+
+pub(crate) fn log_kept(folder: &Folder, log: &dyn Log) {
+    let line = match folder.reason {
+        Reason::LostWrites => LogLine::new(
+            Level::Error,
+            "the journal contradicts this member's data, so the database has lost writes while the member was away, and \
+             their revisions have been used again. The old data file has been kept, and 'mainstay doctor' shows how to \
+             read it. Restart the clients that cache data",
+        ),
+        reason => {
+            LogLine::warn("the old data file has been set aside, and 'mainstay doctor' shows how to read it")
+                .with("reason", reason.text().to_owned())
+        }
+    };
+    log.log(line.with("path", folder.path.display().to_string()));
 }

@@ -9,6 +9,7 @@ use api::error;
 use api::etcdserverpb::{
     AlarmRequest, AlarmType, DeleteRangeRequest, InternalRaftRequest, alarm_request::AlarmAction,
 };
+use aside::Reason;
 use disk::mem::MemDisk;
 use disk::{Disk, Open};
 use journal_protocol::{Engine, ErrorKind, Founding, Position, Request, Tables, Upload};
@@ -90,7 +91,7 @@ impl Cluster {
         let name = format!("m{}", self.nodes.len());
         let (queues, config) = (Queues::default(), Config { name, ..settings() });
         self.starts += 1;
-        let cache = member::journal::prepare(&disk, &config, &mut self.tables, &queues)?;
+        let cache = member::journal::prepare(&disk, &config, &mut self.tables, 1, &queues)?;
         let member = member::journal::open(
             &disk,
             &config,
@@ -195,6 +196,11 @@ impl Cluster {
     fn has_logged(&self, node: usize, text: &str) -> bool {
         let lines = self.nodes[node].driver.log_texts();
         lines.iter().any(|line| line.contains(text))
+    }
+
+    fn copies(&self, node: usize) -> Vec<Reason> {
+        let copies = aside::list(&self.nodes[node].disk, &settings().data_dir, None).unwrap();
+        copies.iter().map(|copy| copy.reason).collect()
     }
 
     fn fatal(&self, node: usize) -> Option<String> {
@@ -318,6 +324,7 @@ fn a_member_behind_the_log_installs_a_snapshot() {
     cluster.call(1, put("k", "v")).unwrap();
     cluster.until(|cluster| cluster.revision(0) == cluster.revision(1));
     assert!(cluster.has_logged(1, "applied snapshot"));
+    assert_eq!(cluster.copies(1), []);
     let hash_of = |node: usize| hash(&cluster.nodes[node].driver.member.views.load());
     assert_eq!(hash_of(0), hash_of(1));
 }
@@ -333,7 +340,7 @@ fn a_cache_is_kept_unless_it_is_damaged_corrupt_or_too_old() {
         cluster.join(disk);
         cluster.wait(2);
         assert_eq!(cluster.revision(0), cluster.revision(1));
-        assert!(!cluster.has_logged(1, "contradicts"));
+        assert_eq!(cluster.copies(1), []);
         cluster.has_logged(1, "loading a snapshot")
     };
     assert!(!restart(&mut cluster, &|_, _| {}));
@@ -398,6 +405,20 @@ fn lost_rows_halt_the_journal_and_stay_readable_after_a_restart() {
 }
 
 #[test]
+fn the_data_file_of_a_halted_member_has_the_index_that_it_reports() {
+    let mut cluster = Cluster::of(1);
+    cluster.wait(3);
+    let (standby, mut changes_nothing) = (cluster.tables.clone(), InternalRaftRequest::default());
+    changes_nothing.delete_range.get_or_insert_default().key = "missing".into();
+    cluster.call(0, changes_nothing).unwrap();
+    cluster.tables = standby;
+    cluster.wait(3);
+    let db = bbolt::Db::open(&cluster.kill(0), &settings().db_path(), bbolt::Options::default()).unwrap();
+    let (index, _) = mvcc::schema::consistent_index(&db.snapshot()).unwrap();
+    assert_eq!(index, cluster.tables.describe().unwrap().members[0].applied);
+}
+
+#[test]
 fn lost_rows_that_are_noticed_after_a_trim_are_kept() {
     for later_writes in [0, 20] {
         let mut cluster = Cluster::of(1);
@@ -418,10 +439,51 @@ fn lost_rows_that_are_noticed_after_a_trim_are_kept() {
         cluster.fill_log();
         cluster.join(disk.clone());
         assert!(cluster.has_logged(1, "The old data file has been kept"));
-        let files = disk.list(&settings().snap_dir()).unwrap();
-        assert!(files.iter().any(|file| file.name.starts_with("db.lost-")));
+        assert_eq!(cluster.copies(1), [Reason::LostWrites]);
         assert_eq!(cluster.revision(0), cluster.revision(1));
     }
+}
+
+#[test]
+fn a_cache_with_lost_writes_survives_whatever_keeps_it_from_halting_the_journal() {
+    for reason in [Reason::ReplacedJournal, Reason::Damaged, Reason::Unverified] {
+        let mut cluster = Cluster::of(1);
+        cluster.wait(3);
+        let standby = cluster.tables.clone();
+        cluster.call(0, put("k", "lost")).unwrap();
+        cluster.wait(1);
+        let disk = cluster.kill(0);
+        cluster.tables = standby;
+        let spoil = |name| {
+            let file = disk.open(&settings().data_dir.join(name), Open::Write).unwrap();
+            file.write_at(&[0xff; 8192], 0).unwrap();
+        };
+        match reason {
+            Reason::ReplacedJournal => found(&mut cluster.tables, 9),
+            Reason::Damaged => spoil("member/snap/db"),
+            _ => spoil("member/journal"),
+        }
+        cluster.join(disk);
+        assert_eq!(cluster.copies(0), [reason]);
+    }
+}
+
+#[test]
+fn a_running_member_keeps_a_write_whose_fate_compaction_has_hidden() {
+    let mut cluster = Cluster::of(2);
+    cluster.call(1, put("k", "v")).unwrap();
+    cluster.wait(2);
+    cluster.nodes[1].is_cut_off = true;
+    let (mut delete, mut compact) = <(InternalRaftRequest, InternalRaftRequest)>::default();
+    delete.delete_range.get_or_insert_default().key = "k".into();
+    compact.compaction.get_or_insert_default().revision = 4;
+    for request in [delete, put("other", "v"), compact] {
+        cluster.call(0, request).unwrap();
+    }
+    cluster.fill_log();
+    cluster.nodes[1].is_cut_off = false;
+    cluster.until(|cluster| cluster.revision(1) == 4);
+    assert_eq!(cluster.copies(1), [Reason::Unverified]);
 }
 
 #[test]

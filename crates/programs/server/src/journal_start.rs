@@ -35,7 +35,7 @@ pub fn open(
     let mut engine = journal::Postgres::new(settings).map_err(Error::Journal)?;
     let (mut warned_at, mut has_discarded_cache) = (None::<Instant>, false);
     loop {
-        let opened = member::journal::prepare(disk, config, &mut engine, log).and_then(|cache| {
+        let opened = member::journal::prepare(disk, config, &mut engine, unix_ms(), log).and_then(|cache| {
             if !is_line_given {
                 config.line = cache.release_line().unwrap_or_default();
             }
@@ -55,6 +55,16 @@ pub fn open(
                 } else {
                     RETRY_PAUSE
                 });
+            }
+            Err(Error::Io { path, source }) if aside::lacks_room(&source) => {
+                let text = "waiting for room to load the journal's data without deleting the old data; free some \
+                            space on this member's disk";
+                logging::notify_systemd_status(text, Some(3 * WARN_EVERY));
+                log.warn(text)
+                    .text("path", path.display().to_string())
+                    .error(&source)
+                    .emit();
+                thread::sleep(WARN_EVERY);
             }
             Err(Error::Damaged { reason, .. }) if !std::mem::replace(&mut has_discarded_cache, true) => {
                 log.warn("the cached data file is damaged; replacing it")

@@ -92,6 +92,8 @@ pub(super) enum Waiting {
     SendSnapshot(Box<raft::Message>),
     /// A snapshot for the journal.
     JournalSnapshot,
+    /// The operator of a halted journal, who may read the data file.
+    Rescue,
     /// A graceful shutdown, which waits for the final commit.
     Stop,
 }

@@ -157,7 +157,7 @@ impl ApplyStage {
                     arrived: false,
                 }),
                 Waiting::JournalSnapshot => self.pin_for_journal(false, router),
-                Waiting::Compacted(_) | Waiting::Stop => {}
+                Waiting::Compacted(_) | Waiting::Rescue | Waiting::Stop => {}
             }
         }
         if ended.can_stop {
@@ -199,7 +199,7 @@ impl ApplyStage {
                 Waiting::Defragment => self.start_defragment(router),
                 Waiting::SendSnapshot(message) => self.send_filled_snapshot(*message, router),
                 Waiting::JournalSnapshot => self.pin_for_journal(true, router),
-                Waiting::Stop => {}
+                Waiting::Rescue | Waiting::Stop => {}
             }
         }
         if can_stop {

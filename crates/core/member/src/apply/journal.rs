@@ -79,6 +79,7 @@ impl ApplyStage {
                 }
             }
             Event::Pin => self.commits.wait(Waiting::JournalSnapshot),
+            Event::Halted => self.commits.wait(Waiting::Rescue),
         }
     }
 

@@ -93,10 +93,18 @@ impl JournalStage {
         }
     }
 
-    pub(super) fn load_snapshot(&mut self, router: &dyn Router) {
+    pub(super) fn load_snapshot(&mut self, now: Instant, router: &dyn Router) {
         if !std::mem::replace(&mut self.snapshots.is_loading, true) {
             let (disk, config, views) = (self.disk.clone(), self.config.clone(), self.views.clone());
-            let transfer = journal_transfer::load(disk, config, views, self.shared.cluster_id, self.position);
+            let unix_ms = self.started.1 + now.saturating_since(self.started.0).as_millis() as u64;
+            let transfer = journal_transfer::load(
+                disk,
+                config,
+                views,
+                self.shared.cluster_id,
+                self.position,
+                unix_ms,
+            );
             router.to_journal(ToJournal::Transfer(Box::new(transfer)));
         }
     }

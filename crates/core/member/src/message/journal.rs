@@ -70,4 +70,7 @@ pub(crate) enum Event {
     },
     /// Commit everything that has been applied, and send the data file with [`Task::Pinned`].
     Pin,
+    /// The journal is halted. Commit everything that has been applied, because the operator may import the data file,
+    /// and the import compares its index with the one that we have reported.
+    Halted,
 }

@@ -1,9 +1,9 @@
 //! Opens a member of a journal. Its data directory is only a cache: [`prepare`] keeps the data file if the log continues
 //! it, and loads a snapshot otherwise.
 //!
-//! Two things are never overwritten, because they may be the only copy of something: the directory of a member with a
-//! WAL or of another cluster, and a cache with rows that the journal has lost. Once the log has been trimmed past such a
-//! cache, it is too late to halt the journal, so we only move its data file aside.
+//! A cache can still be the only copy of writes that the journal has lost. If the log shows that, the member halts the
+//! journal. Otherwise, a snapshot only overwrites a data file whose writes are known to be in the journal, and any other
+//! file is set aside. The directory of a member with a WAL, or of another cluster, is refused.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use std::sync::Arc;
 use api::clock::Instant;
 use api::etcdserverpb::AlarmType;
 use api::version::ReleaseLine;
+use aside::{Comparison, Folder, Reason};
 use disk::Disk;
-use gocompat::log::{Level, Log, LogLine};
+use gocompat::log::{Log, LogLine};
 use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
 use mvcc::schema;
 use types::{LogIndex, MemberId};
@@ -20,13 +21,13 @@ use types::{LogIndex, MemberId};
 use super::{Identity, Loaded, Member, Startup, dirs, start_file};
 use crate::apply::{VersionWindow, defrag};
 use crate::config::Config;
-use crate::data_file_opening::{open_read_only, store_options};
+use crate::data_file_opening::open_read_only;
 use crate::error::Error;
 use crate::ids::scatter;
 use crate::journal_marker::{Marker, Record, is_cache};
 use crate::journal_stage::{JournalStage, Start};
 use crate::journal_state::State;
-use crate::journal_transfer::Loader;
+use crate::journal_transfer::{Loader, compare, log_kept};
 use crate::stages::{ConsensusStage, LogStage};
 
 /// A data directory that is ready for [`open`]. It stays locked while this value or the member exists.
@@ -48,12 +49,18 @@ enum Origin {
 }
 
 /// What a start finds in the data directory.
+#[derive(Clone, Copy)]
 enum Found {
     Usable(Position, Origin),
     /// The data file is intact, but the log has been trimmed past it, so it must be replaced by a snapshot. The position
     /// is the last one that the previous process confirmed.
     Trimmed(Position),
-    Nothing,
+    /// The data file belongs to a journal that has been replaced.
+    Replaced,
+    /// Nothing says where the data file stands in the log, if there is one.
+    Unknown,
+    /// The data file is damaged, but the log still has the last row that it may hold.
+    Dispensable,
 }
 
 impl Cache {
@@ -69,10 +76,12 @@ impl Cache {
 /// # Errors
 ///
 /// After [`Error::Locked`], and after an [`Error::Journal`] whose kind isn't `Misconfigured`, wait and try again.
+/// The same goes for a full disk, since the old data file is never deleted to make room.
 pub fn prepare(
     disk: &Arc<dyn Disk>,
     config: &Config,
     engine: &mut dyn Engine,
+    unix_ms: u64,
     log: &dyn Log,
 ) -> Result<Cache, Error> {
     refuse_other_data(&**disk, config)?;
@@ -82,15 +91,16 @@ pub fn prepare(
     let marker = Marker::lock(&**disk, &config.data_dir, !config.unsafe_no_fsync)?;
     dirs::remove_leftovers(&**disk, config, log)?;
     wal::snapfile::release_db(&**disk, &config.snap_dir(), LogIndex(u64::MAX))?;
-    let record = marker
-        .read()
-        .filter(|record| !journal.replaced.contains(&record.cluster_id));
-    let mut found = Found::Nothing;
+    let mut record = marker.read();
+    let mut found = match record.take_if(|record| journal.replaced.contains(&record.cluster_id)) {
+        Some(_) => Found::Replaced,
+        None => Found::Unknown,
+    };
     if let Some(record) = &record {
         if record.cluster_id != journal.cluster_id {
             return Err(Error::Refused(format!(
                 "{} has the data of cluster {:x}, but the journal belongs to cluster {:x}. Check --journal and \
-                 --journal-schema. If they are right and you don't need that data, delete the directory",
+                 --journal-schema. If they are right, move the directory away: it may be the only copy of that data",
                 config.data_dir.display(),
                 record.cluster_id,
                 journal.cluster_id
@@ -103,7 +113,7 @@ pub fn prepare(
         .filter(|id| *id != MemberId::NONE);
     let (position, origin) = match found {
         Found::Usable(position, origin) => (position, origin),
-        Found::Nothing | Found::Trimmed(_) => {
+        _ => {
             let mut loader = Loader::new(disk, config, std::mem::take(&mut journal.snapshots));
             let position = loop {
                 if let Some(position) = loader.step(engine, None, log)? {
@@ -111,12 +121,8 @@ pub fn prepare(
                 }
             };
             let path = config.db_path();
-            if let Found::Trimmed(confirmed) = found
-                && confirmed.row < position.row
-                && (position.index < confirmed.index
-                    || contradicts(disk, config, &loader.path, position.index)?)
-            {
-                set_aside(&**disk, &path, confirmed.index, log)?;
+            if let Some(reason) = reason_to_keep(disk, &path, found, &loader.path, &position)? {
+                set_aside(disk, config, reason, unix_ms, log)?;
             }
             marker.clear()?;
             let renamed = disk
@@ -170,7 +176,15 @@ fn examine(
         Ok(index) => index,
         Err(Error::Damaged { reason, .. }) => {
             log.log(LogLine::warn("the cached data file is damaged; replacing it").with("error", reason));
-            return Ok(Found::Nothing);
+            return Ok(
+                match engine
+                    .locate(confirmed, confirmed.index)
+                    .map_err(Error::Journal)?
+                {
+                    Located::At(_) => Found::Dispensable,
+                    Located::Missing | Located::Trimmed => Found::Unknown,
+                },
+            );
         }
         Err(error) => return Err(error),
     };
@@ -182,35 +196,50 @@ fn examine(
     })
 }
 
-/// Checks whether our data file has writes that are missing from the snapshot that we have just downloaded to `loaded`.
-/// `index` is the snapshot's last log index.
-///
-/// A data file with damaged rows proves nothing. Any other error fails the start, since the caller would otherwise
-/// overwrite a file that it hasn't been able to compare.
-fn contradicts(disk: &Arc<dyn Disk>, config: &Config, loaded: &Path, index: LogIndex) -> Result<bool, Error> {
-    let path = config.db_path();
-    let open = |path| open_read_only(disk, path).map_err(|error| start_file::open_error(path, error));
-    let failed = |path, error: mvcc::Error| Error::io(path, std::io::Error::other(error));
-    let views = match mvcc::Store::open(open(&path)?, store_options(config)) {
-        Ok((_store, views)) => views,
-        Err(error) if error.is_damage() => return Ok(false),
-        Err(error) => return Err(failed(&path, error)),
-    };
-    crate::history::contradicts(&open(loaded)?.snapshot(), index, &views.load())
-        .map_err(|error| failed(loaded, error))
+/// Says why the data file at `path` must not be overwritten by the snapshot at `position`, which we have downloaded to
+/// `loaded`. Returns `None` if nothing would be lost.
+fn reason_to_keep(
+    disk: &Arc<dyn Disk>,
+    path: &Path,
+    found: Found,
+    loaded: &Path,
+    position: &Position,
+) -> Result<Option<Reason>, Error> {
+    let file = disk.metadata(path).map_err(|error| Error::io(path, error))?;
+    if file.is_none_or(|file| file.len == 0) || matches!(found, Found::Dispensable) {
+        return Ok(None);
+    }
+    let own = open_read_only(disk, path).map_err(|error| start_file::open_error(path, error));
+    let compared = own.and_then(|own| match own.check().first() {
+        Some(violation) => Err(Error::damaged(path, violation)),
+        None => compare(disk, &own.snapshot(), loaded),
+    });
+    Ok(match (compared, found) {
+        (Err(Error::Damaged { .. }), _) => Some(Reason::Damaged),
+        (Err(error), _) => return Err(error),
+        (Ok(Comparison::Included), _) => None,
+        (Ok(_), Found::Replaced) => Some(Reason::ReplacedJournal),
+        (Ok(comparison), Found::Trimmed(confirmed)) if confirmed.row < position.row => match comparison {
+            Comparison::Superseded if confirmed.index <= position.index => None,
+            Comparison::Unknown(_) => Some(Reason::Unverified),
+            _ => Some(Reason::LostWrites),
+        },
+        // The file may simply be newer than the snapshot.
+        (Ok(_), _) => Some(Reason::Unverified),
+    })
 }
 
-/// Renames the data file, so that the operator can still get at the writes that the journal has lost.
-fn set_aside(disk: &dyn Disk, path: &Path, index: LogIndex, log: &dyn Log) -> Result<(), Error> {
-    let aside = path.with_file_name(format!("db.lost-{index}"));
-    let renamed = disk
-        .rename(path, &aside)
-        .and_then(|()| disk::sync_parent(disk, path));
-    renamed.map_err(|error| Error::io(path, error))?;
-    let message = "the journal contradicts this member's data, so the database has lost writes while the member was \
-                   away, and their revisions have been used again. The old data file has been kept: to read it, run \
-                   `mainstay snapshot restore --skip-hash-check` on it. Restart the clients that cache data";
-    log.log(LogLine::new(Level::Error, message).with("path", aside.display().to_string()));
+fn set_aside(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    reason: Reason,
+    unix_ms: u64,
+    log: &dyn Log,
+) -> Result<(), Error> {
+    let failed = |error| Error::io(&config.data_dir, error);
+    let folder = Folder::unused(&**disk, &config.data_dir, None, reason, unix_ms).map_err(failed)?;
+    folder.take_data_file(disk, &config.db_path()).map_err(failed)?;
+    log_kept(&folder, log);
     Ok(())
 }
 
@@ -252,6 +281,8 @@ pub fn open(
     };
     let opened = assemble(disk, &config, cache, Startup { now, unix_ms, seed }, log);
     if matches!(opened, Err(Error::Damaged { .. })) && cache.origin == Origin::Kept {
+        // The log continues this file, so the journal has all of its writes. If the file stays, `prepare` deals with it.
+        drop(disk.remove_file(&config.db_path()));
         cache.marker.clear()?;
     }
     opened
@@ -284,16 +315,17 @@ fn assemble(
     };
     let loaded = Loaded::new(disk, config, db, identity, startup, log)?;
     // A new ID would get rid of the alarm, but not of the data that has caused it.
-    let mut corrupt = loaded.machine.alarms().list(AlarmType::Corrupt as i32);
-    if cache.origin == Origin::Kept
-        && corrupt.any(|alarm| Some(MemberId(alarm.member_id)) == cache.predecessor)
-    {
+    let is_corrupt = (loaded.machine.alarms().list(AlarmType::Corrupt as i32))
+        .any(|alarm| Some(MemberId(alarm.member_id)) == cache.predecessor);
+    if cache.origin == Origin::Kept && is_corrupt {
+        // The alarm names the minority, which isn't always wrong.
+        drop(loaded);
+        set_aside(disk, config, Reason::Unverified, startup.unix_ms, log)?;
         return Err(Error::damaged(
             &config.db_path(),
             "it differs from the other members' data",
         ));
     }
-    drop(corrupt);
     let (shared, views) = (loaded.shared.clone(), loaded.views.clone());
     let applied = views.peek().applied_index;
     shared.set_applied(applied);
@@ -314,6 +346,7 @@ fn assemble(
         is_lost: cache.origin == Origin::Lost,
         predecessor: cache.predecessor,
         seed: scatter(member_id.0),
+        unix_ms: startup.unix_ms,
     };
     let stage = JournalStage::new(
         start,

@@ -318,7 +318,13 @@ impl World {
         let (disk, config, now) = (node.disk.shared(), &node.config, Instant::default());
         let unix_ms = START_UNIX_MS + self.now.since_start().as_millis() as u64;
         let started = Running::start_with(config, now, seed, |log| {
-            let cache = member::journal::prepare(&disk, config, &mut Connection { server, calls_left }, log)?;
+            let cache = member::journal::prepare(
+                &disk,
+                config,
+                &mut Connection { server, calls_left },
+                unix_ms,
+                log,
+            )?;
             member::journal::open(&disk, config, &cache, now, unix_ms, seed, log)
         });
         match started {

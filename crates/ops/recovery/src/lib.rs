@@ -29,7 +29,7 @@ pub mod state_file;
 
 pub use decision::{Answers, Plan, Probe, Refusal, Response, Situation, Source};
 pub use error::Error;
-pub use exchange::{Directories, REMOVED_MEMBER};
+pub use exchange::{Directories, RESTORE_STAGING};
 pub use local::{Files, Local, Survivor};
 pub use members::{Members, label};
 pub use remains::Remains;

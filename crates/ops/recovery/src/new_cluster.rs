@@ -35,17 +35,9 @@ pub fn first_revision(known: Revision, now: i64) -> Revision {
     ))
 }
 
-/// The current revision of a data file. It takes compactions into account, because they may have deleted the rows of
-/// the last revisions.
+/// The current revision of a data file.
 pub fn revision_of(rows: &bbolt::Snapshot) -> Result<Revision, Error> {
-    let last = rows.cursor(schema::KEY.as_bytes(), Wait::Block)?.last()?;
-    let last = last.map(|(row, _)| mvcc::RevKey::decode(&row)).transpose()?;
-    let compactions = schema::compactions(rows)?;
-    Ok(last
-        .map(|key| key.rev.main)
-        .max(compactions.scheduled)
-        .max(compactions.finished)
-        .unwrap_or(Revision::ZERO))
+    Ok(aside::revision_of(rows)?)
 }
 
 /// Makes `member` the only member in the staged data file `db`, and stages a matching WAL. The new cluster starts at

@@ -81,7 +81,7 @@ impl Directories {
 
     /// Renames a damaged `.snap` file as etcd does, so that the member ignores it.
     pub fn set_aside(&self, snapshot_file: &Path) -> Result<(), Error> {
-        self.rename(snapshot_file, &snapshot_file.with_extension("snap.broken"))
+        self.rename(snapshot_file, &wal::broken_path(&*self.disk, snapshot_file)?)
     }
 
     /// Finds the newest intact data file that the member has received from a leader as a snapshot, provided that the
@@ -112,16 +112,18 @@ impl Directories {
         db.check().is_empty().then_some(end)
     }
 
-    /// Moves the data file into a new directory whose name is derived from `old`. If `base` is given, that file then
+    /// Sets the data file aside, with `unix_ms` as the time. If `base` is given, that file then
     /// becomes the data file. Returns the new path of the old file, or `None` if there was none. If this is
     /// interrupted, the data file is simply missing, and the rebuild can be repeated.
-    pub fn replace_data_file(&self, base: Option<&Path>, old: &str) -> Result<Option<PathBuf>, Error> {
+    pub fn replace_data_file(&self, base: Option<&Path>, unix_ms: u64) -> Result<Option<PathBuf>, Error> {
         let (file, mut kept) = (self.data_file(), None);
         if self.exists(&file)? {
             self.check_unused(&file)?;
-            let dir = self.data.join(self.unused_name(&self.data, old)?);
-            self.create(&dir)?;
-            self.rename(&file, kept.insert(dir.join("db")))?;
+            let old = self.unused_folder(aside::Reason::Rebuild, unix_ms)?;
+            kept = Some(
+                old.take_data_file(&self.disk, &file)
+                    .map_err(Error::at(&old.path))?,
+            );
         }
         base.map_or(Ok(()), |base| self.rename(base, &file))?;
         Ok(kept)

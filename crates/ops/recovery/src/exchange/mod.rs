@@ -14,13 +14,14 @@ mod tests;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use aside::{Folder, Reason};
 use disk::{Disk, Lock, Open};
 use wal::EXCHANGE_MARKER;
 
 use crate::error::Error;
 
-/// The directory in the data directory to which `--auto-cluster` moves the files of a removed member.
-pub const REMOVED_MEMBER: &str = "removed-member";
+/// The directory in which `snapshot restore` builds what will become `member`.
+pub const RESTORE_STAGING: &str = "restore.tmp";
 
 const STAGING: &str = "recovery.tmp";
 
@@ -88,28 +89,32 @@ impl Directories {
         self.exists(&self.wal_dir().join(EXCHANGE_MARKER))
     }
 
-    /// Whether the unfinished exchange, if there is one, was committed with the name `old`.
-    pub fn is_committed_as(&self, old: &str) -> Result<bool, Error> {
-        let names = || self.names(&self.wal_dir().join(EXCHANGE_MARKER));
-        Ok(self.is_committed()? && names()?.iter().any(|name| name.starts_with(old)))
+    /// Whether the unfinished exchange, if there is one, was committed for this reason.
+    pub fn is_committed_as(&self, reason: Reason) -> Result<bool, Error> {
+        Ok(self.is_committed()? && self.committed_folder()?.is_some_and(|old| old.reason == reason))
     }
 
-    /// Deletes the old files of a finished exchange that was committed with the name `old`.
-    pub fn delete_old(&self, old: &str) -> Result<(), Error> {
-        let mut dirs = [self.data.join(old)].into_iter().chain(self.next_to_wal(old));
-        dirs.try_for_each(|dir| self.disk.remove_dir_all(&dir).map_err(Error::at(&dir)))
+    /// The marker is a directory, and the name of its only entry records where the old files will go.
+    fn committed_folder(&self) -> Result<Option<Folder>, Error> {
+        let name = self.names(&self.wal_dir().join(EXCHANGE_MARKER))?.pop();
+        Ok(name.and_then(|name| Folder::at(&self.data.join(name), self.wal.as_deref())))
+    }
+
+    pub(crate) fn unused_folder(&self, reason: Reason, unix_ms: u64) -> Result<Folder, Error> {
+        Folder::unused(&*self.disk, &self.data, self.wal.as_deref(), reason, unix_ms)
+            .map_err(Error::at(&self.data))
     }
 
     /// Commits to swapping the member's files for the staged files, which must already be durable. The old files will
-    /// be moved to a directory named `old`.
+    /// be set aside with this reason and time.
     ///
     /// # Errors
     ///
     /// Fails on any I/O error. Also fails, without changing anything, if the WAL directory is a mount point.
-    pub fn commit(&self, old: &str) -> Result<(), Error> {
+    pub fn commit(&self, reason: Reason, unix_ms: u64) -> Result<(), Error> {
         let marker = self.wal_staging().join(EXCHANGE_MARKER);
-        // The marker is a directory, and the name of its only entry records where the old files will go.
-        self.create(&marker.join(self.unused_name(&self.data, old)?))?;
+        let old = self.unused_folder(reason, unix_ms)?.path;
+        self.create(&marker.join(old.file_name().expect("a folder has a name")))?;
         self.rename(&marker, &self.wal_dir().join(EXCHANGE_MARKER))
     }
 
@@ -121,20 +126,18 @@ impl Directories {
     pub fn finish(&self) -> Result<Vec<PathBuf>, Error> {
         let (wal_dir, snap_dir) = (self.wal_dir(), self.data.join("member/snap"));
         let marker = wal_dir.join(EXCHANGE_MARKER);
-        let name = self.names(&marker)?.pop();
         let is_staged = self.exists(&self.data.join(STAGING))? && self.exists(&self.staged_wal_dir())?;
-        let Some(name) = name.filter(|_| is_staged) else {
+        let Some(old) = self.committed_folder()?.filter(|_| is_staged) else {
             return Err(Error::Damaged(format!(
                 "the files of an interrupted recovery were deleted; move the old files back from the directories named \
-                 before-*, remove {}, and run the command again",
+                 before-* or removed-member*, remove {}, and run the command again",
                 marker.display()
             )));
         };
-        let old = self.data.join(&name);
-        let (old_member, old_wal) = (old.join("member"), self.next_to_wal(&name));
+        let old_member = old.path.join("member");
         if self.exists(&self.staged_snap_dir())? {
             self.check_unused(&self.data_file())?;
-            self.move_content(&wal_dir, old_wal.as_ref().unwrap_or(&old_member.join("wal")))?;
+            self.move_content(&wal_dir, &old.wal)?;
             // If a member tries to start during the exchange, it recreates the snap directory, so we may have to move
             // that directory more than once.
             if self.exists(&snap_dir)? {
@@ -150,13 +153,22 @@ impl Directories {
         // A member may have opened the old data file just before we moved it. Check that none has, because it would
         // combine that file with the new WAL.
         self.check_unused(&old_member.join("snap/db"))?;
+        // A server creates an empty data file while it waits for a restore, which isn't worth the operator's attention.
+        if old.reason == Reason::Restore {
+            old.remove_if_blank(&self.disk).map_err(Error::at(&old.path))?;
+        }
+        if self.exists(&old.path)? || self.exists(&old.wal)? {
+            old.record_member(&self.disk).map_err(Error::at(&old.path))?;
+        }
         // An earlier attempt may have been killed before it synced its last rename, so sync the directories again.
         for dir in [&self.data.join("member"), &wal_dir] {
             self.disk.sync_dir(dir).map_err(Error::at(dir))?;
         }
         self.rename(&marker, &self.wal_staging().join(EXCHANGE_MARKER))?;
         self.discard()?;
-        let all = [old].into_iter().chain(old_wal);
+        let all = [old.path]
+            .into_iter()
+            .chain(self.wal.is_some().then_some(old.wal));
         Ok(all.filter(|dir| self.exists(dir).unwrap_or(true)).collect())
     }
 
@@ -189,7 +201,7 @@ impl Directories {
         Ok(())
     }
 
-    pub(crate) fn unused_name(&self, dir: &Path, wanted: &str) -> Result<String, Error> {
+    fn unused_name(&self, dir: &Path, wanted: &str) -> Result<String, Error> {
         let used = self.names(dir)?;
         let numbered = (2..).map(|number| format!("{wanted}.{number}"));
         let free = [wanted.to_owned()]

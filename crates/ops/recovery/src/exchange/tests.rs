@@ -10,6 +10,7 @@ use crate::{Files, Local, Members, new_cluster};
 
 const OLD: u64 = 1;
 const NEW: u64 = 2;
+const KEPT: &str = "removed-member-19700101000000";
 
 /// The result of starting a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +53,7 @@ fn recover(dirs: &Directories, aim: Start) -> Result<Vec<PathBuf>, Error> {
         } else {
             dirs.stage_join()?;
         }
-        dirs.commit("old")?;
+        dirs.commit(Reason::Removed, 0)?;
     }
     dirs.finish()
 }
@@ -102,8 +103,8 @@ fn check(wal: Option<&str>, before: Start, aim: Start) {
                 assert_eq!(start(&dirs), aim, "{case}");
             }
             let old = Directories {
-                data: dirs.data.join("old"),
-                wal: dirs.next_to_wal("old"),
+                data: dirs.data.join(KEPT),
+                wal: dirs.next_to_wal(KEPT),
                 disk: dirs.disk,
             };
             assert_eq!(start(&old), before, "{case}");
@@ -144,5 +145,11 @@ fn an_exchange_waits_for_a_running_member_and_needs_its_staged_files() {
 fn old_files_never_replace_older_ones() {
     let dirs = directories(&MemDisk::new(), None);
     let kept = [1, 2, 3].map(|id| recover(&dirs, Start::Member(id)).unwrap());
-    assert_eq!(kept.concat(), ["/data/old", "/data/old.2"].map(PathBuf::from));
+    assert_eq!(
+        kept.concat(),
+        ["", ".2"].map(|end| dirs.data.join(format!("{KEPT}{end}")))
+    );
+    let listed = aside::list(&dirs.disk, &dirs.data, None).unwrap();
+    let revisions: Vec<_> = listed.iter().map(|copy| copy.extent.revision).collect();
+    assert_eq!(revisions, [Some(Revision(1)), Some(Revision(2))]);
 }

@@ -24,7 +24,7 @@ use auto_cluster::List;
 use config::{AutoCluster, Config};
 use disk::Disk;
 use logging::Log;
-use recovery::{Directories, REMOVED_MEMBER};
+use recovery::Directories;
 
 use crate::bootstrap::StartError;
 pub use helm_hook::HelmHook;
@@ -40,34 +40,47 @@ const REPORT_PAUSE: Duration = Duration::from_secs(2);
 const REPEAT_PAUSE: Duration = Duration::from_secs(60);
 
 /// Gets the data directory ready, before anything else looks at it. This finishes a change of files that a crash has
-/// interrupted, and sets the files of a removed member aside.
+/// interrupted, and sets the files of a removed member aside. If the disk is too full for that, it waits.
 ///
 /// # Errors
 /// If the files cannot be moved. Nothing is lost, and the next start tries again.
 pub fn prepare(config: &Config, disk: &Arc<dyn Disk>, log: &Log) -> Result<(), StartError> {
     let dirs = directories(config, disk);
     let run = || {
-        if dirs.is_committed_as(REMOVED_MEMBER)? || dirs.is_committed_as(restore::REPLACED)? {
-            dirs.finish()?;
-        } else if std::env::var(REMOVED_VARIABLE) == Ok(std::process::id().to_string()) {
-            // Keep only the newest copy, so that repeated removals can't fill the disk.
-            dirs.delete_old(REMOVED_MEMBER)?;
+        if !dirs.is_committed_as(aside::Reason::Removed)? && !dirs.is_committed_as(aside::Reason::Restore)? {
+            if std::env::var(REMOVED_VARIABLE) != Ok(std::process::id().to_string()) {
+                return Ok(());
+            }
             dirs.prepare()?;
             dirs.stage_join()?;
-            dirs.commit(REMOVED_MEMBER)?;
-            let old = dirs.finish()?;
+            dirs.commit(aside::Reason::Removed, crate::clock::unix_ms())?;
+        }
+        let was_removed = dirs.is_committed_as(aside::Reason::Removed)?;
+        let old: Vec<_> = dirs
+            .finish()?
+            .iter()
+            .map(|dir| dir.display().to_string())
+            .collect();
+        if was_removed {
             log.warn("this member was removed from the cluster, so it has set its data aside to join again")
-                .list(
-                    "old-data",
-                    old.iter()
-                        .map(|dir| dir.display().to_string())
-                        .collect::<Vec<_>>(),
-                )
+                .list("old-data", old)
                 .emit();
         }
         Ok(())
     };
-    run().map_err(|error: recovery::Error| StartError::Settings(error.to_string()))
+    let mut reasons = Reasons::new();
+    loop {
+        match run() {
+            Err(recovery::Error::Io(path, error)) if aside::lacks_room(&error) => {
+                let text =
+                    "waiting for room to set this member's old data aside; free some space on its disk";
+                logging::notify_systemd_status(text, Some(REPEAT_PAUSE));
+                std::thread::sleep(REPORT_PAUSE);
+                reasons.report(text, &format!("{}: {error}", path.display()), log);
+            }
+            done => return done.map_err(|error| StartError::Settings(error.to_string())),
+        }
+    }
 }
 
 /// Whether the list currently has this member.

@@ -22,9 +22,6 @@ use types::{Lookup, MemberId, Revision};
 use super::record::Record;
 use crate::bootstrap::StartError;
 
-/// The directory that receives the empty files which the restored ones replace. It is deleted afterwards.
-pub const REPLACED: &str = "replaced-by-restore";
-
 /// How often we expect a cluster to write to the target if neither its heartbeats nor our own settings say so.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -242,9 +239,8 @@ impl Staged {
             .write(&*dirs.disk, &dirs.data)
             .map_err(StartError::Settings)?;
         let installed = dirs
-            .commit(REPLACED)
-            .and_then(|()| dirs.finish())
-            .and_then(|_| dirs.delete_old(REPLACED));
+            .commit(aside::Reason::Restore, crate::clock::unix_ms())
+            .and_then(|()| dirs.finish());
         installed.map_err(|error| StartError::Settings(error.to_string()))?;
         log.warn("restored the cluster from its backups")
             .text("restored-cluster-id", format!("{:x}", self.archive.cluster_id))

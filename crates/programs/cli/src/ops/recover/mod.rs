@@ -472,7 +472,7 @@ impl Recovery<'_> {
         })?;
         for dir in &old {
             self.show(format!(
-                "The old files are in {}. Delete them when the cluster is healthy.",
+                "The old files are in {}. Keep them until you are sure that no write is missing.",
                 dir.display()
             ));
         }
@@ -543,9 +543,8 @@ impl Recovery<'_> {
         }
         for entry in self.dirs.data.read_dir().into_iter().flatten().flatten() {
             let path = entry.path();
-            let is_own = entry.file_name().to_string_lossy().starts_with("before-")
-                || entry.file_name() == recovery::REMOVED_MEMBER
-                || self.dirs.staged_snap_dir().starts_with(&path);
+            let is_own =
+                aside::Folder::at(&path, None).is_some() || self.dirs.staged_snap_dir().starts_with(&path);
             if !is_own && path.join("member").exists() {
                 let path = path.display();
                 return Err(failed(format!("the data of a member is in {path}; nothing was changed"))

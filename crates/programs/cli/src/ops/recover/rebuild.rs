@@ -175,8 +175,6 @@ impl Recovery<'_> {
                 .map_err(Error::at(path))?;
         }
         self.seen.local.db = None;
-        Ok(self
-            .dirs
-            .replace_data_file(staged, &staging::name_for_old_files())?)
+        Ok(self.dirs.replace_data_file(staged, staging::unix_ms())?)
     }
 }

@@ -218,7 +218,7 @@ impl Recovery<'_> {
             }
             self.set_owner(&dir)?;
         }
-        dirs.commit(&name_for_old_files()).map_err(|error| {
+        dirs.commit(aside::Reason::Recovery, unix_ms()).map_err(|error| {
             failed(error).with_tip("the WAL directory must be on the same disk as its parent; if it is a link, give its target as --wal-dir")
         })?;
         self.seen.local.db = None;
@@ -233,11 +233,8 @@ impl Recovery<'_> {
     }
 }
 
-pub(super) fn name_for_old_files() -> String {
-    let time: String = backup::format_time(backup::now())
-        .matches(char::is_numeric)
-        .collect();
-    format!("before-{time}")
+pub(super) fn unix_ms() -> u64 {
+    backup::now().unsigned_abs() * 1000
 }
 
 /// Copies a file's owner when we run as root, so that the unprivileged member can use the files we create.

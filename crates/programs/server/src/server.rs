@@ -714,9 +714,17 @@ pub fn texts(urls: &[Url]) -> Vec<String> {
 
 /// Catches two common mistakes: a `--data-dir` that points at the `member` subdirectory, and a directory mounted in
 /// place of the data file. In the first case we would create an empty store, which would look as if all data were lost.
+/// The same would happen after a restore that was killed.
 fn check_directory(config: &Config, disk: &dyn Disk) -> Result<(), StartError> {
     let dir = &config.data_dir;
     let has = |name: &str| matches!(disk.metadata(&dir.join(name)), Ok(Some(_)));
+    let is_placeholder = matches!(disk.metadata(&dir.join("member")), Ok(Some(found)) if !found.is_dir);
+    if has(recovery::RESTORE_STAGING) && !has("member/snap") || is_placeholder {
+        return Err(StartError::Settings(format!(
+            "{} is not a directory, which means that 'snapshot restore' has not finished; run it again",
+            dir.join("member").display()
+        )));
+    }
     let data_file = dir.join("member/snap/db");
     if matches!(disk.metadata(&data_file), Ok(Some(found)) if found.is_dir) {
         return Err(StartError::Settings(format!(

@@ -121,6 +121,11 @@ impl Output {
             resolved.set_file_name("");
             resolved.push(target);
         }
+        let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+        if !is_stream && resolved.ends_with("db") && File::open(&resolved).is_ok_and(is_locked) {
+            let text = format!("{} is the data file of a running member", given.display());
+            return Err(Failure::new(EXIT_INTERRUPTED, text).with_tip("choose another file name"));
+        }
         let path = match is_stream {
             true => given.to_owned(),
             false => PathBuf::from(format!("{}.part", resolved.display())),
@@ -139,6 +144,22 @@ impl Output {
             path,
             destination: (!is_stream).then_some(resolved),
         })
+    }
+
+    /// Like [`Output::open`], but refuses to replace a file.
+    pub(crate) fn open_new(given: &Path) -> Result<Output, Failure> {
+        let output = Output::open(given)?;
+        match output.destination.as_ref().is_some_and(|path| path.exists()) {
+            true => Err(Failure::new(
+                crate::EXIT_ERROR,
+                format!(
+                    "{} exists, and may have data that this snapshot lacks",
+                    given.display()
+                ),
+            )
+            .with_tip("choose another file name")),
+            false => Ok(output),
+        }
     }
 
     pub(crate) fn is_stream(&self) -> bool {

@@ -164,6 +164,11 @@ fn v2_data(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path) -> Result<Option<St
 /// place inside the data directory.
 fn files_of(dir: &str, wal_dir: &str) -> Result<Files, Failure> {
     let member_dir = Path::new(dir).join("member");
+    if super::unfinished::Unfinished::is_in(Path::new(dir)) {
+        return Err(failed(format!(
+            "'snapshot restore' has not finished with {dir}; run it again"
+        )));
+    }
     if !member_dir.is_dir() {
         return Err(failed(format!(
             "{dir} has no directory \"member\": give the directory that the member has as --data-dir"
@@ -442,7 +447,7 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
     let member_id = MemberId(member.as_ref().map_or(0, Metadata::node_id));
     if schema::removed_members(&rows).map_err(text)?.contains(&member_id) {
         report.problems.push(format!(
-            "member {member_id:x} was removed from its cluster; remove the directory, and start the member with --join"
+            "member {member_id:x} was removed from its cluster; move the directory away, and start the member with --join"
         ));
     }
     let options = state_machine::Options {

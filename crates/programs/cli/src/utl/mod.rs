@@ -4,9 +4,11 @@
 
 pub(crate) mod check;
 mod data_file;
+mod inspect;
 mod migrate;
 pub(crate) mod restore;
 pub(crate) mod snapshot_file;
+mod unfinished;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -37,6 +39,10 @@ pub(crate) static TOOL: Tool = Tool {
   etcdutl defrag --data-dir=/var/lib/etcd",
         ),
         ("check", "  etcdutl check /var/lib/etcd"),
+        (
+            "inspect",
+            "  etcdutl inspect /var/lib/etcd/before-20260314092653 --save=copy.db",
+        ),
         (
             "snapshot restore",
             "  etcdutl snapshot restore backup.db --data-dir=restored.etcd
@@ -74,6 +80,7 @@ pub(crate) static TOOL: Tool = Tool {
     ],
     commands: &[
         check::CHECK,
+        inspect::INSPECT,
         DEFRAG,
         STATUS,
         restore::RESTORE,
@@ -146,6 +153,7 @@ pub(crate) fn execute(program: &str, parsed: &Parsed) -> Result<(), Failure> {
         ["defrag"] => defrag(parsed),
         ["migrate"] => migrate::migrate(parsed),
         ["check"] => check::check(parsed),
+        ["inspect"] => inspect::inspect(parsed),
         ["bbolt", words @ ..] => data_file::run(words, parsed),
         ["completion"] => completion::print(TOOL.clap(TOOL.name, true), &parsed.args),
         _ => {

@@ -1,12 +1,12 @@
 //! The `snapshot restore` command, which creates the data directory of a new member from a snapshot. It copies the data
 //! file while verifying its digest, replaces the old membership with `--initial-cluster`, and writes a matching WAL. To
-//! avoid destroying data, it refuses a directory that isn't empty.
+//! avoid destroying data, it refuses a directory that isn't empty, unless it holds a restore that was killed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use types::{MemberId, Revision};
 
 use super::failed;
 use super::snapshot_file::SnapshotFile;
+use super::unfinished::Unfinished;
 use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
 use crate::progress::Progress;
 use crate::text::of_system;
@@ -103,31 +104,46 @@ pub(super) fn restore(parsed: &Parsed) -> Result<(), Failure> {
     let snap_dir = plan.snap_dir();
     let fields = fields(source, &plan, &snap_dir, parsed.int("initial-memory-map-size"));
     log::info("restoring snapshot", &fields);
-    let had_dir = plan.data_dir.exists();
-    let disk: Arc<dyn Disk> = RealDisk::shared();
-    // Creating this directory acts as a lock: of two concurrent restores, only one can succeed.
+    let (had_dir, is_repeated) = (plan.data_dir.exists(), Unfinished::is_in(&plan.data_dir));
     let member_dir = plan.data_dir.join("member");
-    disk::create_dir_synced(&*disk, &plan.data_dir)
-        .and_then(|()| DirBuilder::new().mode(0o700).create(&member_dir))
-        .and_then(|()| disk::sync_parent(&*disk, &member_dir))
-        .map_err(|error| Failure::of_file(&member_dir, &error))?;
-    let written = write_member(&disk, &plan, source, parsed.is("skip-hash-check"), bump);
+    let of_member = |error| Failure::of_file(&member_dir, &error);
+    let unfinished = Unfinished::claim(&plan.data_dir).map_err(of_member)?;
+    remove_made(&plan, &unfinished);
+    let written = unfinished.prepare().map_err(of_member).and_then(|()| {
+        write_member(
+            &RealDisk::shared(),
+            &plan,
+            &unfinished,
+            source,
+            parsed.is("skip-hash-check"),
+            bump,
+        )
+    });
     if written.is_err() {
-        remove_made(&plan, had_dir);
-    } else {
-        log::info("restored snapshot", &fields);
+        // Leave things as we found them. After a killed restore, that means that no server can start.
+        remove_made(&plan, &unfinished);
+        if !is_repeated {
+            let _ = fs::remove_file(&member_dir);
+        }
+        if !had_dir {
+            let _ = fs::remove_dir(&plan.data_dir);
+        }
+        return written;
     }
-    written
+    unfinished.finish().map_err(of_member)?;
+    log::info("restored snapshot", &fields);
+    Ok(())
 }
 
 fn write_member(
     disk: &Arc<dyn Disk>,
     plan: &Plan,
+    unfinished: &Unfinished,
     source: &str,
     skip_check: bool,
     bump: i64,
 ) -> Result<(), Failure> {
-    let snap_dir = plan.snap_dir();
+    let snap_dir = unfinished.staged.join("snap");
     disk::create_dir_synced(&**disk, &snap_dir).map_err(|error| Failure::of_file(&snap_dir, &error))?;
     let db_path = snap_dir.join("db");
     copy_verified(Path::new(source), &db_path, skip_check)?;
@@ -157,18 +173,15 @@ fn write_member(
     };
     new_cluster::put_members(&mut batch, &plan.membership);
     db.commit(&batch).map_err(failed)?;
-    // The WAL appears last, and all at once. A member refuses a data file that has no WAL, so it can't start from the
-    // files of a restore that was killed. Next to a WAL, it might accept a data file that still had the snapshot's
-    // consistent index, and would then skip new entries up to that index.
-    let staged = plan.staged_wal_dir();
-    let publish = || {
-        disk.rename(&staged, &plan.wal_dir)?;
-        disk::sync_parent(&**disk, &plan.wal_dir)
-    };
-    disk.remove_dir_all(&staged)
-        .map_err(|error| Failure::of_file(&staged, &error))?;
+    let inside = plan.wal_in_member().map(|path| unfinished.staged.join(path));
+    let staged = inside.clone().unwrap_or_else(|| plan.staged_wal_dir());
+    let of_wal = |error| Failure::of_file(&plan.wal_dir, &error);
+    disk::create_dir_synced(&**disk, &disk::parent(&staged)).map_err(of_wal)?;
     new_cluster::write_wal(disk, &membership, plan.own_id, &staged, &snap_dir).map_err(failed)?;
-    publish().map_err(|error| Failure::of_file(&plan.wal_dir, &error))
+    match inside {
+        Some(_) => Ok(()),
+        None => unfinished.publish_wal(&staged, &plan.wal_dir).map_err(of_wal),
+    }
 }
 
 /// The fields of the log lines at the start and the end of a restore (etcd: `snapshot/v3_snapshot.go`).
@@ -194,14 +207,14 @@ fn fields(
     ]
 }
 
-/// Removes the new files after a failed restore, so that the next attempt finds an empty directory. Ignores errors.
-fn remove_made(plan: &Plan, had_dir: bool) {
-    let _ = fs::remove_dir_all(plan.data_dir.join("member"));
-    let _ = fs::remove_dir_all(&plan.wal_dir);
-    let _ = fs::remove_dir_all(plan.staged_wal_dir());
-    if !had_dir {
-        let _ = fs::remove_dir(&plan.data_dir);
+/// Removes the files of a restore that has failed or was killed, and nothing else. Ignores errors.
+fn remove_made(plan: &Plan, unfinished: &Unfinished) {
+    let _ = fs::remove_dir_all(&unfinished.staged);
+    // Rename the WAL first, because we couldn't recognize it if we were killed after deleting half of it.
+    if Unfinished::owns(&plan.data_dir, &plan.wal_dir) {
+        let _ = fs::rename(&plan.wal_dir, plan.staged_wal_dir());
     }
+    let _ = fs::remove_dir_all(plan.staged_wal_dir());
 }
 
 /// The settings for a restore, derived from the command-line flags after validating them.
@@ -281,6 +294,7 @@ impl Plan {
             dir => PathBuf::from(dir),
         };
         if data_dir.exists()
+            && !Unfinished::is_in(&data_dir)
             && let Some(tip) = unusable(&data_dir)
         {
             let text = format!("data-dir {:?} not empty or could not be read", data_dir.display());
@@ -288,19 +302,40 @@ impl Plan {
         }
         let wal_dir = match parsed.text("wal-dir") {
             "" => data_dir.join("member").join("wal"),
-            dir if Path::new(dir).exists() => return Err(failed(format!("wal-dir {dir:?} exists"))),
+            dir if Path::new(dir).exists() && !Unfinished::owns(&data_dir, Path::new(dir)) => {
+                return Err(failed(format!("wal-dir {dir:?} exists")));
+            }
             dir => PathBuf::from(dir),
         };
-        Ok(Plan {
+        let plan = Plan {
             data_dir,
             wal_dir,
             own_id,
             cluster_id,
             membership,
-        })
+        };
+        // Creating a WAL empties its directory.
+        match plan
+            .wal_in_member()
+            .is_some_and(|path| Path::new("snap").starts_with(&path) || path.iter().any(|part| part == ".."))
+        {
+            true => Err(failed("--wal-dir must be a directory of its own")),
+            false => Ok(plan),
+        }
     }
 
-    /// Where the WAL is written before it is renamed to `wal_dir`.
+    /// The WAL directory relative to `member`, if it is in there, as it is by default.
+    fn wal_in_member(&self) -> Option<PathBuf> {
+        let resolved = |path: &Path| {
+            let path = std::path::absolute(path).ok()?;
+            (path.ancestors())
+                .find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)))
+        };
+        let member = resolved(&self.data_dir)?.join("member");
+        Some(resolved(&self.wal_dir)?.strip_prefix(member).ok()?.to_owned())
+    }
+
+    /// Where a separate WAL is written before it is renamed to `wal_dir`.
     fn staged_wal_dir(&self) -> PathBuf {
         let mut path = self.wal_dir.components().as_path().as_os_str().to_owned();
         path.push(".restore.tmp");
@@ -565,29 +600,48 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_that_stops_halfway_has_no_wal() {
-        let (dir, disk) = (tempfile::tempdir().unwrap(), RealDisk::shared());
-        let path = |name: &str| dir.path().join(name).display().to_string();
-        let mut batch = Batch::new();
-        batch.create_bucket(schema::META.as_bytes());
-        let db = Db::open(&disk, Path::new(&path("snapshot")), Options::default());
-        db.unwrap().commit(&batch).unwrap();
-        let args = ["snapshot", "restore", "snapshot", "--data-dir", &path("data")].map(String::from);
-        let plan = Plan::new(&super::super::TOOL.parse("etcdutl", &args).unwrap()).unwrap();
-        // This directory is in the way of the `.snap` file, which is written when half of the WAL is done.
-        fs::create_dir_all(
-            plan.snap_dir()
-                .join("0000000000000001-0000000000000001.snap/file"),
-        )
-        .unwrap();
-        let failure = write_member(&disk, &plan, &path("snapshot"), true, 0).unwrap_err();
-        assert!(failure.text.contains(".snap"), "{failure:?}");
-        assert!(!plan.wal_dir.exists());
-        let db = Db::open(&disk, &plan.snap_dir().join("db"), Options::default()).unwrap();
-        assert_eq!(
-            schema::consistent_index(&db.snapshot()).unwrap().0,
-            types::LogIndex(1)
-        );
+    fn a_restore_that_stops_before_its_last_step_can_be_repeated() {
+        for wal in ["data/member/wal", "data/wal", "fast/wal"] {
+            let (dir, disk) = (tempfile::tempdir().unwrap(), RealDisk::shared());
+            let path = |name: &str| dir.path().join(name).display().to_string();
+            let mut batch = Batch::new();
+            batch.create_bucket(schema::META.as_bytes());
+            let db = Db::open(&disk, Path::new(&path("snapshot")), Options::default());
+            db.unwrap().commit(&batch).unwrap();
+            let parse = |file, data, wal| {
+                let (file, data, wal) = (path(file), path(data), path(wal));
+                let args = [
+                    "snapshot",
+                    "restore",
+                    &file,
+                    "--skip-hash-check",
+                    "--data-dir",
+                    &data,
+                    "--wal-dir",
+                    &wal,
+                ];
+                super::super::TOOL
+                    .parse("etcdutl", &args.map(String::from))
+                    .unwrap()
+            };
+            let parsed = parse("snapshot", "data", wal);
+            let plan = Plan::new(&parsed).unwrap();
+            let unfinished = Unfinished::claim(&plan.data_dir).unwrap();
+            unfinished.prepare().unwrap();
+            write_member(&disk, &plan, &unfinished, &path("snapshot"), true, 0).unwrap();
+            assert!(restore(&parsed).unwrap_err().text.contains("another"), "{wal}");
+            drop(unfinished);
+            assert!(plan.data_dir.join("member").is_file());
+            restore(&parsed).unwrap();
+
+            // This path only leads to the first member's WAL once `other` exists.
+            let detour = format!("other/../{wal}");
+            for file in ["snapshot", "missing"] {
+                assert!(restore(&parse(file, "other", &detour)).is_err());
+            }
+            assert!(restore(&parsed).is_err());
+            assert!(plan.snap_dir().join("db").exists() && wal::check(&*disk, &plan.wal_dir).is_ok());
+        }
     }
 
     #[test]

@@ -221,7 +221,7 @@ pub enum Halt {
 }
 
 impl Halt {
-    /// The member whose data a new journal should be made from, if rows were lost.
+    /// The member that has the most of the lost rows. The journal may have newer writes that this member lacks.
     pub fn member_with_most_data(members: &[MemberRow]) -> Option<&MemberRow> {
         let ahead = members.iter().filter(|member| member.has_lost_rows);
         ahead.max_by_key(|member| member.applied)
@@ -235,16 +235,16 @@ impl Halt {
                 .to_owned();
         };
         let best = Halt::member_with_most_data(members).map(|member| &member.profile);
-        let name = best.map_or("the member with the highest revision", |best| &best.name);
+        let name = best.map_or("the member that has halted the journal", |best| &best.name);
         let url = best.and_then(|best| best.client_urls.first());
         format!(
             "the database has lost writes that it had confirmed, as happens after an asynchronous failover or a restore: \
-             a member had reached entry {} (row {}), but the journal ended at entry {} (row {}). The most data is on \
-             {name}, so keep its data directory. To bring the writes back, run `mainstay snapshot save --endpoints={} \
+             a member had reached entry {} (row {}), but the journal ended at entry {} (row {}). The lost writes are on \
+             {name}, so keep its data directory. To bring them back, run `mainstay snapshot save --endpoints={} \
              rescue.db` and then, with the members' journal settings, `mainstay journal import --replace --bump-revision \
              1000000000 rescue.db`. Nobody can log in with a password while the journal is halted, so if you need one, \
-             import the file member/snap/db from that data directory instead of rescue.db. If other members \
-             have written since the loss, the import discards those writes, so save them with 'mainstay journal export'",
+             import the file member/snap/db from that data directory instead of rescue.db. If the journal has taken \
+             other writes since the loss, the import refuses to discard them, and explains your choices",
             member.1,
             member.0,
             journal.1,

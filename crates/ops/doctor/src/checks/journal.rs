@@ -67,7 +67,9 @@ fn rescue(finding: Finding, cluster: &Cluster, name: &str, url: &String) -> Find
     let import = "mainstay journal import --replace --bump-revision 1000000000";
     let then = "The members then exit, and must be started again";
     let finding = finding.advise(format!(
-        "{name} has the most data. Don't delete its data directory or its pod, and don't roll out any changes."
+        "{name} has the lost writes. Don't delete its data directory or its pod, and don't roll out any changes. The \
+         journal may have taken other writes since the loss. In that case, the import below refuses to discard them, \
+         and explains your choices."
     ));
     // Logging in is a write, and a URL that several members share may lead to the wrong one.
     let sharing = cluster

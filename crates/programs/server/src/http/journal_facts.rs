@@ -43,8 +43,8 @@ pub fn collect(common: &Common) -> Option<Journal> {
         members: members.collect(),
         problem: status.problem.clone(),
         halt: status.halt.map(|halt| match halt {
-            Halt::Sealed => JournalHalt::Sealed,
-            Halt::LostRows { .. } => JournalHalt::LostWrites {
+            Halt::Sealed if best.is_none() => JournalHalt::Sealed,
+            Halt::Sealed | Halt::LostRows { .. } => JournalHalt::LostWrites {
                 name: best.map(|best| best.name.clone()).unwrap_or_default(),
                 url: (best.and_then(|best| best.client_urls.first()).cloned()).unwrap_or_default(),
             },

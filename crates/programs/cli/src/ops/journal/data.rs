@@ -174,6 +174,8 @@ pub(super) struct FirstSnapshot {
     pub(super) revision: Revision,
     /// The revision before `--bump-revision`.
     pub(super) source_revision: Revision,
+    /// The compacted revision before `--bump-revision`.
+    pub(super) source_compacted: Revision,
     pub(super) leases: Vec<LeaseId>,
 }
 
@@ -190,6 +192,7 @@ impl FirstSnapshot {
         let (index, term) = (index.max(LogIndex(1)), term.max(Term(1)));
         let source_revision = new_cluster::revision_of(&rows).map_err(|error| source.failed(error))?;
         let source_revision = source_revision.max(Revision(1));
+        let source_compacted = aside::compacted(&rows).map_err(|error| source.failed(error))?;
         let leases = schema::leases(&rows).map_err(|error| source.failed(error))?;
         for alarm in schema::alarms(&rows).map_err(|error| source.failed(error))? {
             let kind = api::etcdserverpb::AlarmType::try_from(alarm.kind)
@@ -222,6 +225,7 @@ impl FirstSnapshot {
             term,
             revision,
             source_revision,
+            source_compacted,
             leases: leases.iter().map(|lease| lease.id).collect(),
         })
     }

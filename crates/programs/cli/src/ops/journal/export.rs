@@ -31,10 +31,8 @@ pub(super) fn export(engine: &mut dyn Engine, seals: bool) -> Result<Exported, F
     let mut journal = engine.describe()?;
     let cluster_id = journal.cluster_id;
     for _ in 0..ATTEMPTS {
-        match lost_writes(&journal) {
-            Some(text) if seals => return Err(failed(text)),
-            Some(text) => note!("Warning: the export will be incomplete, because {text}."),
-            None => {}
+        if let Some(text) = lost_writes(&journal).filter(|_| seals) {
+            return Err(failed(text));
         }
         // Seal as late as possible. Clients are then stopped only briefly, and not at all if the export can't succeed.
         if let Some(mut replay) = Replay::load(engine, &journal)?
@@ -84,7 +82,7 @@ pub(super) fn lost_writes(journal: &Description) -> Option<String> {
     // A journal keeps its first reason for a halt, so a loss that is noticed after sealing only shows in the members.
     let member = Halt::member_with_most_data(&journal.members)?;
     Some(format!(
-        "the database has lost writes that it had confirmed. The most data is on {}, so take a snapshot there with \
+        "the database has lost writes that it had confirmed. The lost writes are on {}, so take a snapshot there with \
          `mainstay snapshot save`",
         member.profile.name
     ))

@@ -1,4 +1,4 @@
-//! Founds a journal on a data file. Nothing changes for members until the last step, which is one transaction, so these
+//! Founds a journal on a data file. The last step is one transaction, and no data changes before it, so these
 //! commands can be killed at any point and run again.
 
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub(super) fn import(
     engine: &mut dyn Engine,
     data: &FirstSnapshot,
     replaced: Option<&Description>,
-    last_check: &mut dyn FnMut() -> Result<(), Failure>,
+    last_check: &mut dyn FnMut(&mut dyn Engine) -> Result<(), Failure>,
 ) -> Result<Outcome, Failure> {
     if let Some(current) = existing(engine)? {
         // An earlier run may have been killed after its last step. A replacement is only done if nothing has happened
@@ -88,7 +88,7 @@ pub(super) fn import(
         upload,
         replaced.map(|old| old.cluster_id),
     )?;
-    last_check()?;
+    last_check(engine)?;
     match engine.found(&founding) {
         Ok(true) => Ok(founded(engine, &founding)),
         Ok(false) => Err(overtaken()),

@@ -28,6 +28,12 @@ const RANGES: [(&str, &str); 3] = [("/", "0"), ("\x01", "/"), ("0", "\x7f")];
 /// The keys that don't begin with an ASCII character. Some databases reject these bounds.
 const OTHER_KEYS: (&str, &str) = ("\x7f", "\u{10ffff}");
 
+/// Since version 0.17, kine counts this range without comparing any keys. It can't list it page by page.
+const ALL_KEYS: (&str, &str) = ("\0", "\0");
+
+/// The key that kine creates whenever it starts.
+const HEALTH_KEY: &str = "/registry/health";
+
 /// How kine refuses a snapshot request. The error has no status code of its own.
 pub(crate) const NO_SNAPSHOTS: &str = "snapshot is not supported";
 
@@ -110,6 +116,8 @@ pub(super) async fn copy(kine: &mut impl Kine, scratch: &Scratch) -> Result<Copi
         revision: header.revision,
         batch: Batch::new(),
         batch_bytes: 0,
+        listed: HashSet::new(),
+        has_client_keys: false,
         written: HashSet::new(),
         ttls: BTreeSet::new(),
         progress: Progress::of_keys("saving"),
@@ -126,12 +134,55 @@ pub(super) async fn copy(kine: &mut impl Kine, scratch: &Scratch) -> Result<Copi
             failure.text
         ),
     }
+    check_complete(kine, &writer).await?;
     let latest = kine.range(count(RANGES[0], 0)).await?.header.unwrap_or_default();
     Ok(Copied {
         keys: writer.finish()?,
         revision: header.revision,
         latest: latest.revision,
     })
+}
+
+/// Looks for keys that the lists have missed. If the database doesn't sort keys by their bytes, a range can skip keys,
+/// and its count then agrees with it. So we also ask in ways that don't depend on any order.
+async fn check_complete(kine: &mut impl Kine, writer: &Writer<'_>) -> Result<(), Failure> {
+    let incomplete = |text: String| {
+        failed(format!("{text}, so no snapshot was saved")).with_tip(
+            "its database probably doesn't sort keys by their bytes. On PostgreSQL, stop kine, run 'ALTER TABLE kine ALTER \
+             COLUMN name TYPE text COLLATE \"C\"' in its database, and try again",
+        )
+    };
+    let listed = writer.listed.len() as i64;
+    match kine.range(count(ALL_KEYS, writer.revision)).await {
+        Ok(all) if all.count > listed => {
+            return Err(incomplete(format!(
+                "kine has {} keys, but lists only {listed}",
+                all.count
+            )));
+        }
+        Ok(all) if all.count == listed => {}
+        _ => note!(
+            "Warning: this kine can't count all of its keys, so compare the number below with its database, or use kine \
+             0.17 or newer."
+        ),
+    }
+    let get = RangeRequest {
+        key: HEALTH_KEY.into(),
+        ..Default::default()
+    };
+    let is_missed =
+        |pair: &KeyValue| pair.mod_revision <= writer.revision && !writer.listed.contains(&pair.mod_revision);
+    if kine.range(get).await?.kvs.iter().any(is_missed) {
+        return Err(incomplete(format!(
+            "kine has the key {HEALTH_KEY}, but doesn't list it"
+        )));
+    }
+    match writer.has_client_keys {
+        true => Ok(()),
+        false => Err(failed("kine has no keys except its own, so no snapshot was saved").with_tip(
+            "kine creates an empty database if it finds none, so check its --endpoint and its working directory",
+        )),
+    }
 }
 
 fn count((start, end): (&'static str, &'static str), revision: i64) -> RangeRequest {
@@ -188,7 +239,10 @@ struct Writer<'a> {
     revision: i64,
     batch: Batch,
     batch_bytes: usize,
-    /// The revisions of the keys so far.
+    /// The revisions of all keys that kine has listed.
+    listed: HashSet<i64>,
+    has_client_keys: bool,
+    /// The revisions of the keys that we have copied.
     written: HashSet<i64>,
     ttls: BTreeSet<i64>,
     progress: Progress,
@@ -196,6 +250,8 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     fn put(&mut self, mut pair: KeyValue) -> Result<(), Failure> {
+        self.listed.insert(pair.mod_revision);
+        self.has_client_keys |= pair.key != HEALTH_KEY && !pair.key.starts_with(b"compact_rev_key");
         // kine's own note of its last compaction. The API server's key of the same name has a version.
         if pair.key == "compact_rev_key" && pair.version == 0 {
             return Ok(());

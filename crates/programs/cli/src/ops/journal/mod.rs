@@ -8,6 +8,7 @@ mod data;
 mod export;
 mod import;
 pub(crate) mod kine;
+mod replace;
 mod source;
 mod status;
 #[cfg(test)]
@@ -15,9 +16,10 @@ mod tests;
 
 use std::io::{IsTerminal, stdin};
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 use journal::Postgres;
-use journal_protocol::{Description, Error, ErrorKind};
+use journal_protocol::{Description, Engine, Error, ErrorKind};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
@@ -75,7 +77,15 @@ pub(crate) const IMPORT: Command = command(
     FROM_ENDPOINTS,
     switch(
         "replace",
-        "Discard the existing journal with all its data. Its members exit, and must be started again",
+        "Replace the existing journal. Its members exit, and must be started again",
+    ),
+    text_flag(
+        "save-old",
+        "Where --replace saves the journal's data if the import lacks some of it (default: journal-CLUSTER-TIME.db)",
+    ),
+    switch(
+        "discard-writes",
+        "Replace a journal that has lost writes, even though it or a member has writes that the import lacks",
     ),
     flag(
         "bump-revision",
@@ -228,12 +238,38 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
         failure.wrapped(&format!("cannot import {}: ", file.unwrap_or("the snapshot")), "")
     })?;
     let replaced = existing.as_ref().filter(|_| replaces);
-    if let Some(old) = replaced.filter(|old| old.halt.is_none() && stdin().is_terminal()) {
-        confirm_replacement(old, &place(&settings))?;
-    }
-    let mut last_check = || match &source {
+    let check_source = || match &source {
         Some(source) => runtime.block_on(source.check_unchanged(context, &data)),
         None => Ok(()),
+    };
+    let mut old_data = None;
+    let mut last_check = |engine: &mut dyn Engine| {
+        let Some(old) = replaced else {
+            return check_source();
+        };
+        let replacement = replace::Replacement {
+            data: &data,
+            may_discard: context.parsed.is("discard-writes"),
+            save_to: std::path::absolute(match context.parsed.text("save-old") {
+                "" => format!(
+                    "journal-{:x}-{}.db",
+                    old.cluster_id,
+                    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()
+                ),
+                path => path.to_owned(),
+            })?,
+        };
+        let mut confirm = || {
+            if old.halt.is_none() && stdin().is_terminal() {
+                confirm_replacement(old, &place(&settings))?;
+            }
+            check_source()
+        };
+        if replacement.secure(engine, &mut confirm)? {
+            let path = old_data.insert(replacement.save_to.display().to_string());
+            note!("Saved the old journal's data to {path}.");
+        }
+        Ok(())
     };
     let Outcome { cluster_id, is_new } = import::import(&mut engine, &data, replaced, &mut last_check)?;
     let (cluster_id, place, revision) = (format!("{cluster_id:x}"), place(&settings), data.revision);
@@ -243,7 +279,8 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
             "This snapshot was already imported as cluster {cluster_id} into {place}. Nothing was changed."
         ),
     };
-    let result = json!({"cluster_id": cluster_id, "created": is_new, "revision": revision});
+    let result =
+        json!({"cluster_id": cluster_id, "created": is_new, "revision": revision, "old_data": old_data});
     print(context, &result, &text);
     if is_new && replaced.is_some() {
         note!(
@@ -256,8 +293,7 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
 /// A journal that isn't halted may be in use, so a person has to show that they mean this one.
 fn confirm_replacement(old: &Description, place: &str) -> Result<(), Failure> {
     note!(
-        "This discards all data of cluster {:x} in {place}. Members that use it: {}. 'mainstay journal export' can \
-         save that data first.\nTo confirm, type the cluster ID:",
+        "This replaces all data of cluster {:x} in {place}. Members that use it: {}.\nTo confirm, type the cluster ID:",
         old.cluster_id,
         old.members.len()
     );
@@ -273,7 +309,14 @@ fn export(context: &Context, file: &str) -> Result<(), Failure> {
     let seals = context.parsed.is("seal");
     let mut engine = Postgres::new(&settings(context)?)?;
     // Open the file first, so that a wrong path is noticed before the journal is sealed.
-    let mut output = Output::open(Path::new(file))?;
+    let mut output = match export::lost_writes(&engine.describe()?).filter(|_| !seals) {
+        // An earlier export or a member's snapshot may have the writes that this one will lack.
+        Some(text) => {
+            note!("Warning: the export will be incomplete, because {text}.");
+            Output::open_new(Path::new(file))?
+        }
+        None => Output::open(Path::new(file))?,
+    };
     let is_stream = output.is_stream();
     let exported = export::export(&mut engine, seals)?;
     let saved = exported

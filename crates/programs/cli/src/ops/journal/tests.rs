@@ -15,6 +15,7 @@ use types::{LogIndex, MemberId, Revision};
 
 use super::data::{FirstSnapshot, Scratch};
 use super::export::{self, Exported};
+use super::replace::Replacement;
 use super::{import, kine, status};
 use crate::Failure;
 use crate::ctl::snapshot::Output;
@@ -201,13 +202,17 @@ fn an_import_that_dies_at_any_step_can_be_repeated() {
                     .map(drop)
                     .ok_or(Error::new(ErrorKind::TimedOut, "killed"))
             };
-            let result = import::import(&mut Hooked(&mut tables, dying), &first, old.as_ref(), &mut || {
-                Ok(())
-            });
+            let result = import::import(
+                &mut Hooked(&mut tables, dying),
+                &first,
+                old.as_ref(),
+                &mut |_: &mut dyn Engine| Ok(()),
+            );
             let found = import::existing(&mut tables).unwrap();
             let is_done = found != old;
             let replaced = found.as_ref().filter(|_| old.is_some());
-            let outcome = import::import(&mut tables, &second, replaced, &mut || Ok(())).unwrap();
+            let outcome =
+                import::import(&mut tables, &second, replaced, &mut |_: &mut dyn Engine| Ok(())).unwrap();
             assert_eq!(outcome.is_new, !is_done, "after {steps} steps");
             assert_eq!(keys(export::export(&mut tables, false)), "n");
             if result.is_ok() {
@@ -220,7 +225,7 @@ fn an_import_that_dies_at_any_step_can_be_repeated() {
 #[test]
 fn an_import_only_discards_the_journal_that_it_was_told_to() {
     let (data, mut tables) = (data_of(&mut journal_with(&["n"]), 0), journal_with(&["o"]));
-    let (old, go_on) = (tables.describe().unwrap(), &mut || Ok(()));
+    let (old, go_on) = (tables.describe().unwrap(), &mut |_: &mut dyn Engine| Ok(()));
     assert!(
         import::import(&mut tables, &data, None, go_on)
             .unwrap_err()
@@ -228,9 +233,9 @@ fn an_import_only_discards_the_journal_that_it_was_told_to() {
             .contains("--replace")
     );
     assert!(
-        import::import(&mut tables, &data, Some(&old), &mut || Err(Failure::bad_args(
-            "in use"
-        )))
+        import::import(&mut tables, &data, Some(&old), &mut |_: &mut dyn Engine| Err(
+            Failure::bad_args("in use")
+        ))
         .is_err()
     );
     assert_eq!(tables.describe().unwrap(), old);
@@ -238,7 +243,7 @@ fn an_import_only_discards_the_journal_that_it_was_told_to() {
         let mut tables = tables.clone();
         let rival = |tables: &mut Tables| {
             let data = data_of(&mut journal_with(&["r"]), 0);
-            import::import(tables, &data, Some(&old), &mut || Ok(())).unwrap();
+            import::import(tables, &data, Some(&old), &mut |_: &mut dyn Engine| Ok(())).unwrap();
         };
         assert!(
             import::import(
@@ -416,7 +421,7 @@ fn lost_writes_fail_a_sealed_export_and_show_in_the_status() {
                 .err()
                 .unwrap()
                 .text
-                .contains("The most data is on m2")
+                .contains("The lost writes are on m2")
         );
         assert_eq!(keys(export::export(&mut tables, false)), "a");
 
@@ -432,6 +437,71 @@ fn lost_writes_fail_a_sealed_export_and_show_in_the_status() {
     }
 }
 
+/// Prepares to replace a journal with the data of `source`. Returns the keys that were saved to a file, if any.
+fn secure(engine: &mut dyn Engine, source: &Tables, may_discard: bool) -> Result<Option<String>, String> {
+    let dir = tempfile::tempdir().unwrap();
+    let replacement = Replacement {
+        data: &data_of(&mut source.clone(), 1000),
+        may_discard,
+        save_to: dir.path().join("old.db"),
+    };
+    let is_saved = replacement
+        .secure(engine, &mut || Ok(()))
+        .map_err(|failure| failure.text)?;
+    Ok(is_saved.then(|| {
+        let pairs = pairs(&Scratch::copy_of(&replacement.save_to).unwrap());
+        pairs
+            .iter()
+            .map(|pair| String::from_utf8_lossy(&pair.key))
+            .collect()
+    }))
+}
+
+#[test]
+fn a_rescue_discards_no_write_unless_it_is_told_to() {
+    // The member has the lost writes `l` and `m`. Each case has the journal's writes since that loss.
+    for (later, is_from_member, refusal, saved) in [
+        (&[][..], true, None, None),
+        (&["x"], true, Some("1 of the journal's writes"), Some("ax")),
+        (
+            &["x", "y", "z"],
+            true,
+            Some("3 of the journal's writes"),
+            Some("axyz"),
+        ),
+        (&[], false, Some("m2 still has"), None),
+        (&["x", "y", "z"], false, Some("m2 still has"), None),
+    ] {
+        let mut tables = journal_with(&["a"]);
+        let mut member = tables.clone();
+        ["l", "m"].iter().for_each(|key| put(&mut member, key));
+        later.iter().for_each(|key| put(&mut tables, key));
+        join(&mut tables, 2, member.describe().unwrap().last);
+        let source = if is_from_member { member } else { tables.clone() };
+        match (secure(&mut tables, &source, false), refusal) {
+            (Ok(None), None) => {}
+            (Err(text), Some(expected)) if text.contains(expected) => {}
+            other => panic!("{later:?}: {other:?}"),
+        }
+        assert_eq!(secure(&mut tables, &source, true).unwrap().as_deref(), saved);
+    }
+}
+
+#[test]
+fn going_back_to_a_backup_saves_the_very_last_write_or_fails() {
+    let (backup, mut tables) = (journal_with(&["a"]), journal_with(&["a", "b"]));
+    let mut damaged = tables.clone();
+    damaged.damage(2, false);
+    assert!(
+        secure(&mut damaged, &backup, true)
+            .unwrap_err()
+            .contains("can't be saved")
+    );
+    assert_eq!(secure(&mut damaged, &tables, false), Ok(None));
+    let mut busy = interrupted(&mut tables, "seal", |tables| put(tables, "c"));
+    assert_eq!(secure(&mut busy, &backup, false).unwrap().unwrap(), "abc");
+}
+
 /// Answers as kine does. Its keys are sorted.
 #[derive(Clone, Default)]
 struct FakeKine {
@@ -439,6 +509,8 @@ struct FakeKine {
     header: pb::ResponseHeader,
     /// Whether lists end early without saying so.
     truncates: bool,
+    /// The prefix of the keys that no range covers, as with a collation that ignores punctuation.
+    hides: Option<&'static str>,
 }
 
 impl kine::Kine for FakeKine {
@@ -447,7 +519,12 @@ impl kine::Kine for FakeKine {
         let mut kvs: Vec<KeyValue> = self
             .pairs
             .iter()
-            .filter(|pair| range.contains(&pair.key))
+            .filter(|pair| {
+                let is_hidden = self
+                    .hides
+                    .is_some_and(|prefix| pair.key.starts_with(prefix.as_bytes()));
+                range.end == "\0" || (range.contains(&pair.key) && !is_hidden)
+            })
             .cloned()
             .collect();
         let count = kvs.len() as i64;
@@ -515,6 +592,18 @@ fn a_copy_of_kine_has_every_key_with_its_revisions() {
             Some(Revision(compacted))
         );
     }
+    for (prefix, expected) in [("/", "lists only 4,"), ("/registry/0777", "lists only 1203,")] {
+        let hiding = FakeKine {
+            hides: Some(prefix),
+            ..fake.clone()
+        };
+        assert!(copy(&hiding).err().unwrap().contains(expected), "{prefix}");
+    }
+    let empty = FakeKine {
+        pairs: vec![pair("/registry/health", 2, 2, 0, 0)],
+        ..fake.clone()
+    };
+    assert!(copy(&empty).err().unwrap().contains("no keys except its own"));
     fake.truncates = true;
     assert_eq!(
         copy(&fake).err().unwrap(),

@@ -4,13 +4,24 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use doctor::{FileSystem, Host, Share};
+use doctor::{FileSystem, Host, SetAside, Share};
 
 /// Collects facts about a member's data and WAL directories. The directories need not exist yet.
 pub fn of_directories(data_dir: &Path, wal_dir: Option<&Path>) -> Host {
     let data_file = data_dir.join("member/snap/db");
+    // A directory that can't be listed has its own findings.
+    let copies = aside::list(&disk::RealDisk::shared(), data_dir, wal_dir).unwrap_or_default();
     let wal_dir = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_owned);
     let mut host = Host::default();
+    host.set_aside.extend(copies.into_iter().map(|copy| SetAside {
+        path: absolute(&copy.path),
+        wal_dir: copy.wal.as_deref().map(absolute),
+        reason: copy.reason.text().to_owned(),
+        has_lost_writes: copy.reason == aside::Reason::LostWrites,
+        time: copy.time,
+        index: copy.extent.index,
+        revision: copy.extent.revision,
+    }));
     let data_file_bytes = fs::metadata(&data_file).map_or(0, |file| file.len());
     host.file_systems.extend(file_system(data_dir, data_file_bytes));
     let device = |dir| fs::metadata(existing_ancestor(dir)).ok().map(|found| found.dev());

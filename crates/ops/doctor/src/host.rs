@@ -18,6 +18,8 @@ pub struct Host {
     pub file_systems: Vec<FileSystem>,
     /// The paths of any private keys and data directories that every user of the machine can read.
     pub exposed_paths: Vec<String>,
+    /// The data that has been set aside in the data directory.
+    pub set_aside: Vec<SetAside>,
     /// The memory that the kernel can't reclaim, as a share of the cgroup's limit. `None` if there is no limit.
     pub memory_bytes: Option<Share>,
     /// The share of scheduling periods in which the cgroup was throttled. `None` if there is no CPU limit.
@@ -61,6 +63,26 @@ pub struct Host {
     pub earlier_data: Vec<EarlierData>,
     /// The member's journal. `None` in Raft mode, and before the member has started.
     pub journal: Option<Journal>,
+}
+
+/// A copy of old data that only the operator may delete.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SetAside {
+    /// The absolute path of its folder or file.
+    pub path: String,
+    /// The absolute path of its WAL, if that is elsewhere.
+    pub wal_dir: Option<String>,
+    /// Completes the sentence "It was set aside because ...".
+    pub reason: String,
+    /// Whether the cluster has certainly lost some of its writes, without anybody having agreed to that.
+    pub has_lost_writes: bool,
+    /// When it was set aside, if that is known.
+    pub time: Option<String>,
+    /// Its last entry, if that is known.
+    pub index: Option<LogIndex>,
+    /// The revision of its data file, if that is known.
+    pub revision: Option<types::Revision>,
 }
 
 /// A journal, as one of its members sees it.
@@ -111,7 +133,7 @@ pub struct JournalMember {
 pub enum JournalHalt {
     /// The database has lost confirmed writes.
     LostWrites {
-        /// The name of the member with the most data. Empty if it is unknown.
+        /// The name of the member with the lost writes. Empty if it is unknown.
         name: String,
         /// A client URL of that member. Empty if it is unknown.
         url: String,

@@ -30,7 +30,7 @@ pub use facts::{Certificate, Cluster, Hash, LocalSettings, Member, Migration};
 pub use finding::{Finding, Severity, Step, split_ctl};
 pub use host::{
     CertificateFile, Database, EarlierData, FileSystem, Files, Host, Journal, JournalHalt, JournalMember,
-    OtherCluster, Preflight, Share, Space,
+    OtherCluster, Preflight, SetAside, Share, Space,
 };
 pub use metrics::{Buckets, Metrics, Window};
 pub use migration::{Assessment, Verdict, assess};

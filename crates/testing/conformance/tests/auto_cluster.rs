@@ -79,11 +79,9 @@ fn one_list_forms_repairs_shrinks_grows_and_moves_a_cluster() {
     set_list(&cluster, &[0, 1, 2]);
     cluster.spawn(2, &[]);
     wait_for_voters(&cluster, &[0, 1, 2]);
-    assert!(
-        cluster.members[2]
-            .data()
-            .join("removed-member/member/snap/db")
-            .exists()
+    assert_eq!(
+        crate::last_copy::inspect_copies(&harness, &cluster.members[2]).len(),
+        1
     );
 
     // With all addresses changed, no quorum is left at the addresses that the membership has.

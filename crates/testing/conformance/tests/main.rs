@@ -33,6 +33,7 @@ mod journal_faults;
 mod journal_kubernetes;
 mod journal_operations;
 mod kill;
+mod last_copy;
 mod locks;
 mod log_archive;
 mod members;

@@ -165,6 +165,42 @@ pub(super) const RIGHTS: Check = Check {
     },
 };
 
+pub(super) const SET_ASIDE: Check = Check {
+    name: "set-aside",
+    about: "Reports a note for each copy of old data that was set aside instead of being deleted, or a warning if it \
+            has writes that a journal has lost.",
+    run: |cluster| {
+        on_hosts(cluster, |member, host| {
+            host.set_aside.iter().map(|copy| {
+                let mut text = format!("{} keeps old data in {}", member.label(), copy.path);
+                text.extend(copy.wal_dir.iter().map(|dir| format!(" and {dir}")));
+                text += ". It was set aside";
+                text.extend(copy.time.iter().map(|time| format!(" at {time}")));
+                text += &format!(" because {}.", copy.reason);
+                if let (Some(index), Some(revision)) = (copy.index, copy.revision) {
+                    text += &format!(" It reaches at least entry {index} and revision {revision}.");
+                }
+                let mut command = format!("mainstay utl inspect {}", quoted(&copy.path));
+                command.extend(
+                    copy.wal_dir
+                        .iter()
+                        .map(|dir| format!(" --wal-dir={}", quoted(dir))),
+                );
+                let severity = if copy.has_lost_writes {
+                    Severity::Warning
+                } else {
+                    Severity::Note
+                };
+                Finding::new(severity, &member.name, text)
+                    .run(command, "on its machine, to see what it holds")
+                    .advise(
+                        "It may be the only copy of some writes, so it stays until you move or delete it.",
+                    )
+            })
+        })
+    },
+};
+
 pub(super) const SAME_HOST: Check = Check {
     name: "same-host",
     about: "Reports a warning if several voters run on the same machine, even in different containers. Members on \

@@ -98,6 +98,7 @@ pub const CHECKS: &[Check] = &[
     settings::CHECKS_OFF,
     machine::CLOCK,
     machine::RIGHTS,
+    machine::SET_ASIDE,
     network::ROUND_TRIP,
     network::UNSTEADY,
     safety::CLIENT_ACCESS,
@@ -265,7 +266,7 @@ pub(crate) const GAPS: &[Check] = &[members::UNCHECKED, members::DOWN, members::
 const OF_FILES: &[Check] = &[stopped::FILES];
 
 /// The checks that need only the directories of a member.
-const OF_DIRECTORIES: &[Check] = &[machine::FREE, machine::KIND, machine::RIGHTS];
+const OF_DIRECTORIES: &[Check] = &[machine::FREE, machine::KIND, machine::RIGHTS, machine::SET_ASIDE];
 
 /// The checks of a running member that `--preflight` can also run before the member starts.
 const ALSO_PREFLIGHT: &[Check] = &[

@@ -862,6 +862,9 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("file-rights", Severity::Warning, "read /p.key", |c| {
         host(c).exposed_paths.push("/p.key".into())
     }),
+    ("set-aside", Severity::Note, "keeps old data", |c| {
+        host(c).set_aside.push(crate::SetAside::default())
+    }),
     ("same-host", Severity::Warning, "m1 and m3", |c| {
         host(c).boot_id = "3".into()
     }),

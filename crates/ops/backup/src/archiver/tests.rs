@@ -151,7 +151,7 @@ fn target(end: &LogFile) -> impl Fn(&Action) -> Option<Outcome> {
         Action::RecordLoss(loss) => Some(Outcome::LossRecorded(*loss)),
         Action::FindHeartbeat => Some(Outcome::LastHeartbeat(None)),
         Action::Beat(beat) => Some(Outcome::HeartbeatStored(beat.clone())),
-        Action::Upload { .. } | Action::Prune(_) => None,
+        Action::Upload { .. } | Action::Prune(_) | Action::ExchangeDecisions { .. } => None,
     }
 }
 

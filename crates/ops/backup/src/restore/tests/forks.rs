@@ -205,6 +205,7 @@ impl World {
             Action::Beat(beat) => archive
                 .store_heartbeat(beat, true)
                 .map(Outcome::HeartbeatStored)?,
+            Action::ExchangeDecisions { .. } => unreachable!("the archiver leaves this to the server"),
             Action::Prune(now) => {
                 let inventory = archive.inventory()?;
                 for (entry, _) in inventory

@@ -78,6 +78,12 @@ enum Task {
     Damage,
     /// Compare with etcd 3.7 under faults of the leader's disks, clock and process (needs root and strace)
     Faults { names: Vec<String> },
+    /// Run real clusters under random faults and a careless operator (needs Go, PostgreSQL and namespaces)
+    #[command(disable_help_flag = true)]
+    Drill {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        args: Vec<String>,
+    },
     /// Compare our Raft core with those of etcd 3.6 and 3.7 on random steps (needs Go)
     Oracle {
         #[arg(default_value_t = 10_000_000)]
@@ -132,6 +138,7 @@ fn main() -> ExitCode {
         Task::Fuzz(options) => fuzz::run_all(&options),
         Task::Damage => fuzz::damage(),
         Task::Faults { names } => faults(&names),
+        Task::Drill { args } => drill(&args),
         Task::Oracle { steps, first_seed } => interop::oracle(steps, first_seed),
         Task::Mutants { selection } => mutants::run_all(&selection),
         Task::Sim(options) => sim::run_all(&options),
@@ -164,6 +171,14 @@ fn faults(names: &[String]) -> Result<(), String> {
         .env("MAINSTAY_BIN", release_binary()?)
         .env("MAINSTAY_PEERS", peers::build(&[peers::CURRENT_LINE])?)
         .current_dir(root()))
+}
+
+fn drill(args: &[String]) -> Result<(), String> {
+    // With the whole workspace selected, cargo can reuse the build of `cargo test`.
+    cargo(&["build", "--workspace", "--bin=mainstay", "--example=drill"])?;
+    run(Command::new(target().join("debug/examples/drill"))
+        .args(args)
+        .env("MAINSTAY_PEERS", peers::build(&[peers::CURRENT_LINE])?))
 }
 
 fn check() -> Result<(), String> {

@@ -437,11 +437,23 @@ impl Member {
 
     /// Starts a server on the data directory, without waiting for it.
     pub fn spawn(&self, harness: &Harness, program: Program, flags: &[&str]) -> Server {
+        self.spawn_with(harness, program, flags, |path| Command::new(path))
+    }
+
+    /// Like [`Member::spawn`], but `launch` makes the command from the program's path, for example to run it in other
+    /// namespaces. A wrapper must `exec` the program, so that signals reach the server.
+    pub fn spawn_with(
+        &self,
+        harness: &Harness,
+        program: Program,
+        flags: &[&str],
+        launch: impl Fn(&Path) -> Command,
+    ) -> Server {
         let (client, peer) = (self.endpoint(), self.peer());
         let mut command = match program {
-            Program::Etcd(line) => Command::new(harness.etcd_program(line, "etcd")),
+            Program::Etcd(line) => launch(&harness.etcd_program(line, "etcd")),
             Program::Mainstay(line) => {
-                let mut command = Command::new(&harness.mainstay);
+                let mut command = launch(&harness.mainstay);
                 command.arg("server");
                 if !line.is_empty() {
                     command.env("ETCD_EMULATED_VERSION", line);
@@ -669,7 +681,12 @@ impl Drop for Server {
 /// Sends a raw HTTP request to a server on this machine, and returns everything that the server sends until it closes
 /// the connection.
 pub fn http(port: u16, request: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    http_to("127.0.0.1", port, request)
+}
+
+/// Like [`http`], for a server at any address.
+pub fn http_to(host: &str, port: u16, request: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect((host, port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     stream.write_all(request.as_bytes())?;
     let mut answer = Vec::new();

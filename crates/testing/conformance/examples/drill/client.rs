@@ -1,0 +1,133 @@
+//! The client, which writes unique values through every machine, and the search for those values in files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+
+/// The time between two writes through the same machine.
+pub const PAUSE: Duration = Duration::from_millis(250);
+
+/// The write that all members and the target have before the first step. A cluster that lacks it has started empty.
+pub const FIRST_WRITE: u64 = 0;
+
+/// An acknowledged write, with what its transaction saw.
+#[derive(Clone)]
+pub struct Ack {
+    pub number: u64,
+    pub machine: String,
+    pub sent: Instant,
+    pub received: Instant,
+    pub cluster_id: u64,
+    pub saw_first_write: bool,
+    /// For each machine, the latest write through it that this cluster has.
+    pub saw: BTreeMap<String, u64>,
+}
+
+#[derive(Default)]
+pub struct Client {
+    sent: AtomicU64,
+    acks: Mutex<Vec<Ack>>,
+}
+
+impl Client {
+    /// Writes through a machine until the process exits.
+    pub fn keep_writing(self: Arc<Client>, machine: String, address: String) {
+        thread::spawn(move || {
+            loop {
+                self.write(&machine, &address, self.sent.fetch_add(1, Ordering::Relaxed) + 1);
+                thread::sleep(PAUSE);
+            }
+        });
+    }
+
+    pub fn acks(&self) -> Vec<Ack> {
+        self.acks.lock().expect("no writer panics").clone()
+    }
+
+    /// Returns `None` unless the write is acknowledged.
+    pub fn write(&self, machine: &str, address: &str, number: u64) -> Option<()> {
+        let encode = |text: &str| BASE64_STANDARD.encode(text);
+        let decode = |value: &Value| String::from_utf8(BASE64_STANDARD.decode(value.as_str()?).ok()?).ok();
+        let put = |key: String, value: String| json!({"request_put": {"key": encode(&key), "value": encode(&value)}});
+        let operations = [
+            put(format!("write/{number}"), format!("<drill {number}>")),
+            put(format!("latest/{machine}"), number.to_string()),
+            json!({"request_range": {"key": encode(&format!("write/{FIRST_WRITE}"))}}),
+            json!({"request_range": {"key": encode("latest/"), "range_end": encode("latest0")}}),
+        ];
+        let body = json!({"success": operations}).to_string();
+        let request = format!(
+            "POST /v3/kv/txn HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let sent = Instant::now();
+        let response = conformance::http_to(address, 2379, &request).ok()?;
+        let response: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
+        let range = |at: usize| response["responses"][at]["response_range"]["kvs"].as_array();
+        let latest = |pair: &Value| {
+            Some((
+                decode(&pair["key"])?.replace("latest/", ""),
+                decode(&pair["value"])?.parse().ok()?,
+            ))
+        };
+        let ack = Ack {
+            number,
+            machine: machine.to_owned(),
+            sent,
+            received: Instant::now(),
+            cluster_id: response["header"]["cluster_id"].as_str()?.parse().ok()?,
+            saw_first_write: range(2).is_some(),
+            saw: range(3)?.iter().filter_map(latest).collect(),
+        };
+        self.acks.lock().expect("no writer panics").push(ack);
+        Some(())
+    }
+}
+
+/// The writes whose values are in this file, or in any file below this directory. Apart from zstd, the search knows no
+/// formats or file names, so it doesn't matter how Mainstay sets data aside.
+pub fn writes_in(path: &Path) -> BTreeSet<u64> {
+    const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries
+            .flatten()
+            .flat_map(|entry| writes_in(&entry.path()))
+            .collect();
+    }
+    let (bytes, mut unpacked) = (used_part(path), Vec::new());
+    for at in 0..bytes.len() {
+        if bytes[at] == ZSTD_MAGIC[0] && bytes[at..].starts_with(&ZSTD_MAGIC) {
+            // Whatever follows the frame causes an error, but the frame has been unpacked by then.
+            let _ = zstd::stream::copy_decode(&bytes[at..], &mut unpacked);
+        }
+    }
+    let text = String::from_utf8_lossy(&bytes) + String::from_utf8_lossy(&unpacked);
+    let number = |rest: &str| rest.strip_prefix("drill ")?.split_once('>')?.0.parse().ok();
+    text.split('<').filter_map(number).collect()
+}
+
+/// Reads a file up to its preallocated end, which is nearly all of a WAL segment.
+fn used_part(path: &Path) -> Vec<u8> {
+    const ZERO_PAGES_MAX: usize = 128;
+    let (mut bytes, mut page, mut zero_pages) = (Vec::new(), [0; 4096], 0);
+    let Ok(mut file) = File::open(path) else {
+        return bytes;
+    };
+    while zero_pages < ZERO_PAGES_MAX
+        && let Ok(length @ 1..) = file.read(&mut page)
+    {
+        zero_pages = if page == [0; 4096] { zero_pages + 1 } else { 0 };
+        if zero_pages <= 1 {
+            bytes.extend_from_slice(&page[..length]);
+        }
+    }
+    bytes
+}

@@ -1,0 +1,130 @@
+//! The trusting operator, who pastes the commands that Mainstay prints and confirms whatever `recover` asks.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use conformance::Server;
+use serde_json::Value;
+
+use crate::world::{World, count};
+
+const COMMANDS_MAX: usize = 8;
+
+/// How the commands that we run begin. Others, such as `systemctl` or `rm`, could affect the real machine.
+const PROGRAMS: [&str; 4] = ["mainstay ", "etcdctl ", "etcdutl ", "ETCDCTL_ENDPOINTS="];
+
+/// Runs the commands in `advice` on a machine, then the commands that those print, and so on.
+pub fn follow(world: &mut World, at: usize, advice: &str) {
+    let (mut queue, mut done) = (VecDeque::from(commands_in(advice)), BTreeSet::new());
+    while done.len() < COMMANDS_MAX
+        && let Some(line) = queue.pop_front()
+    {
+        if !done.insert(line.clone()) {
+            continue;
+        }
+        if line.contains("recover --keep") {
+            // There may be one such command for each side of a split, and the operator prefers this machine's side.
+            let is_here =
+                |other: &&String| other.contains("--keep") && other.contains(&world.machines[at].address);
+            let line = queue.iter().find(is_here).unwrap_or(&line);
+            paste(world, at, line);
+            world.kept.insert(line.clone());
+            return;
+        }
+        let output = match line.starts_with("mainstay recover") {
+            true => recover(world, at, &line.replace(" --plan", "")),
+            false => Some(paste(world, at, &line).1),
+        };
+        let Some(output) = output else { return };
+        queue.extend(commands_in(&output));
+    }
+}
+
+/// Follows the latest warnings and errors in the member's log.
+pub fn follow_log(world: &mut World, at: usize) {
+    let log = world.machines[at]
+        .server
+        .as_ref()
+        .map(Server::log)
+        .unwrap_or_default();
+    let lines = log
+        .lines()
+        .rev()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let lines = Vec::from_iter(lines.filter(|line| line["level"] != "info").take(20));
+    let fields = lines
+        .iter()
+        .filter_map(Value::as_object)
+        .flat_map(|line| line.values());
+    follow(
+        world,
+        at,
+        &Vec::from_iter(fields.filter_map(Value::as_str)).join("\n"),
+    );
+}
+
+/// Stops the member, runs a `recover` command, and starts the member again. Returns the output if the command refuses.
+pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
+    world.machines[at].kill();
+    let (is_done, output) = paste(world, at, &confirmed(world, at, line));
+    if is_done && let Some((_, rest)) = output.split_once("ETCD_JOIN=") {
+        world.machines[at].join = rest.split([' ', '\n', '\'', '"', '\\']).next().map(str::to_owned);
+    }
+    world.start(at);
+    (!is_done).then_some(output)
+}
+
+/// Stops all members, kills `recover` soon after it has begun to change the data directory, and starts them again.
+pub fn interrupt_recover(world: &mut World, at: usize) {
+    let running = Vec::from_iter(world.all().filter(|at| world.machines[*at].is_running()));
+    running.iter().for_each(|at| world.machines[*at].kill());
+    let (line, delay) = (confirmed(world, at, "mainstay recover"), fastrand::f32() / 10.0);
+    let watch = "while kill -0 $! && [ \"$(ls -A ../data)\" = \"$files\" ]; do sleep 0.01; done";
+    world.run(
+        at,
+        &format!("files=$(ls -A ../data); {line} & {watch}; sleep {delay}; kill -9 $!"),
+    );
+    running.into_iter().for_each(|at| world.start(at));
+}
+
+/// Adds the flags that confirm the plan of a `recover` command.
+fn confirmed(world: &World, at: usize, line: &str) -> String {
+    let with = |flags: &str| line.replacen("recover", &format!("recover {flags}"), 1);
+    let (_, plan) = world.run(at, &with("--plan"));
+    let flags = plan
+        .lines()
+        .find_map(|line| line.strip_prefix("A script confirms this by "));
+    flags.map_or(line.to_owned(), with)
+}
+
+fn paste(world: &World, at: usize, line: &str) -> (bool, String) {
+    let (is_done, output) = world.run(at, line);
+    let is_name = |word: &&str| {
+        word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--join", "--keep"].contains(word)
+    };
+    let name = Vec::from_iter(line.split_whitespace().filter(is_name)).join(" ");
+    count(
+        if is_done {
+            "commands with exit code 0"
+        } else {
+            "commands with other exit codes"
+        },
+        &name,
+    );
+    (is_done, output)
+}
+
+/// Finds the commands that are quoted, or that fill the rest of a line after a prompt or a colon.
+fn commands_in(text: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for (opening, closing) in [("$ ", '\n'), (": ", '\n'), ("\n", '\n'), ("'", '\''), ("`", '`')] {
+        let rests = text
+            .match_indices(opening)
+            .map(|(at, _)| text[at + opening.len()..].trim_start());
+        let commands = rests.filter(|rest| PROGRAMS.iter().any(|program| rest.starts_with(program)));
+        let commands = commands.filter_map(|rest| rest.split(closing).next());
+        // A quoted command may have been wrapped.
+        found.extend(commands.map(|command| Vec::from_iter(command.split_whitespace()).join(" ")));
+    }
+    found.retain(|command| !command.contains([';', '&', '|', '>', '`', '$']) && !command.contains("--help"));
+    found
+}

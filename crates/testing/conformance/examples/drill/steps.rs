@@ -1,0 +1,163 @@
+//! What each step of a story does. Any step may come in any state, because shrinking removes the steps before it.
+
+use local_postgres::OldPrimary;
+
+use crate::operator;
+use crate::story::Step;
+use crate::world::{World, count};
+
+const SNAPSHOT: &str = "$TMPDIR/snapshot.db";
+
+pub fn take(world: &mut World, step: &Step) {
+    let chosen = Vec::from_iter(step.args.iter().filter_map(|name| world.find(name)));
+    match step.verb {
+        "wait" => return world.wait(step.args[0].parse().expect("seconds")),
+        "save" => save(world, chosen[0]),
+        "restart"
+        | "force"
+        | "mistype-list"
+        | "list-only-itself"
+        | "correct-settings"
+        | "boot-without-volume"
+        | "boot-with-volume" => reboot(world, step.verb, &chosen),
+        "lose-volume" | "restore" | "restore-alone" | "interrupt-restore" | "roll-back" => {
+            wipe(world, &chosen);
+            reboot(world, step.verb, &chosen);
+        }
+        "copy" => {
+            world.machines[chosen[0]].take_image("../copy");
+            wipe(world, &chosen[1..]);
+            reboot(world, step.verb, &chosen[1..]);
+        }
+        // The machine that loses the name keeps running.
+        "move-names" | "move-names-back" => {
+            let prefix = if step.verb == "move-names" { "n" } else { "m" };
+            let heirs = Vec::from_iter(
+                step.args
+                    .iter()
+                    .filter_map(|name| world.find(&name.replace('m', prefix))),
+            );
+            world
+                .names
+                .extend(heirs.iter().map(|at| (world.machines[*at].host(), *at)));
+            world.publish_names();
+            heirs.into_iter().for_each(|at| world.start(at));
+        }
+        "rehearse-restore" => {
+            let at = world.find("x1").expect("the story has that machine");
+            match world.story.has("auto-restore") {
+                true => world.start(at),
+                false => drop(operator::recover(world, at, "mainstay recover --at=latest")),
+            }
+        }
+        "fail-over-postgres" => {
+            let postgres = world.postgres.as_mut().expect("a journal");
+            let old = postgres.fail_over(OldPrimary::Killed).expect("a failover");
+            postgres.rebuild(old).expect("a new standby");
+        }
+        // The database goes back by two seconds.
+        "restore-postgres" => {
+            let postgres = world.postgres.as_mut().expect("a journal");
+            let standby = postgres.standbys()[0];
+            postgres.detach(standby).expect("detached");
+            std::thread::sleep(std::time::Duration::from_secs(2));
+            postgres.fail_over_to_lagging(standby).expect("a failover");
+            world.record_loss();
+        }
+        // Wrong settings and moved names stay, since they don't go away by themselves.
+        "end-faults" => {
+            for verb in [
+                "boot-with-volume",
+                "free-disk",
+                "mount-target",
+                "reconnect",
+                "thaw",
+                "start",
+            ] {
+                world.all().for_each(|at| act(world, verb, at));
+            }
+        }
+        verb => chosen.into_iter().for_each(|at| act(world, verb, at)),
+    }
+    world.wait(1);
+}
+
+/// Saves a snapshot from this member for later restores, and an image of every volume for `roll-back`.
+pub fn save(world: &mut World, at: usize) {
+    world.run(at, &format!("etcdctl snapshot save {SNAPSHOT}"));
+    if world.story.uses("roll-back") {
+        world
+            .machines
+            .iter_mut()
+            .for_each(|machine| machine.take_image("image"));
+    }
+}
+
+/// The part of a step that concerns a single machine.
+fn act(world: &mut World, verb: &str, at: usize) {
+    let machine = &mut world.machines[at];
+    let data = machine.member.data().display().to_string();
+    let restore = format!("etcdutl snapshot restore --data-dir={data}");
+    match verb {
+        "restart" | "lose-volume" => {}
+        "kill" => machine.kill(),
+        "start" => world.start(at),
+        "freeze" | "thaw" => machine.set_frozen(verb == "freeze"),
+        "cut" | "reconnect" => machine.set_cut(verb == "cut"),
+        "fill-disk" | "free-disk" => machine.set_full(verb == "fill-disk"),
+        "boot-with-volume" | "boot-without-volume" => machine.set_volume(verb == "boot-with-volume"),
+        "mount-target" => machine.mount_target(),
+        "unmount-target" => machine.unmount_target(),
+        "stall-target" => {
+            if !machine.stall_target() {
+                count("skipped", "stall-target, which needs /dev/fuse");
+            }
+        }
+        // The flag stays set until `correct-settings`.
+        "force" => machine.is_forced = true,
+        "mistype-list" => machine.list.last_mut().expect("a host").push_str("-typo"),
+        "list-only-itself" => machine.list = vec![machine.host()],
+        "correct-settings" => world.correct_settings(at),
+        "roll-back" => machine.sh("cp -a image/. data"),
+        "copy" => machine.sh("cp -a ../copy/. data"),
+        "restore" => drop(world.run(at, &format!("{restore} {} {SNAPSHOT}", world.identity(at)))),
+        // Without the member's flags, the result is a cluster of one.
+        "restore-alone" => drop(world.run(at, &format!("{restore} {SNAPSHOT}"))),
+        "interrupt-restore" => {
+            let input = format!("(head -c 9000 {SNAPSHOT}; sleep 1.1)");
+            world.run(
+                at,
+                &format!(
+                    "{input} | timeout -s KILL 1 {restore} {} /dev/stdin",
+                    world.identity(at)
+                ),
+            );
+        }
+        "recover" => drop(operator::recover(world, at, "mainstay recover")),
+        "interrupt-recover" => operator::interrupt_recover(world, at),
+        "rejoin" => operator::follow(world, at, "$ mainstay recover --join"),
+        "import" => {
+            let import = "mainstay journal import --replace --bump-revision=1000000000";
+            operator::follow(world, at, &format!("$ {import} {data}/member/snap/db"));
+        }
+        "follow-doctor" => operator::follow(world, at, "$ mainstay doctor --window=0s"),
+        "follow-log" => operator::follow_log(world, at),
+        _ => unreachable!("{verb} has no action"),
+    }
+}
+
+/// Acts on these machines while all of them are down.
+fn reboot(world: &mut World, verb: &str, chosen: &[usize]) {
+    for verb in ["kill", verb, "start"] {
+        chosen.iter().for_each(|at| act(world, verb, *at));
+    }
+}
+
+fn wipe(world: &mut World, chosen: &[usize]) {
+    chosen.iter().for_each(|at| world.machines[*at].kill());
+    for machine in chosen.iter().map(|at| &world.machines[*at]) {
+        machine.set_full(false);
+        machine.sh("find data -mindepth 1 -delete");
+    }
+    world.record_loss();
+}

@@ -1,0 +1,298 @@
+//! Everything that exists while a story is played: the machines, DNS, the backup target, PostgreSQL and the client. It
+//! also records what the drill has done to them, from which the checks work out what Mainstay still promises.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::env::temp_dir;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use conformance::{Harness, Program, eventually};
+
+use crate::client::{Client, FIRST_WRITE, PAUSE, writes_in};
+use crate::machine::{Machine, ROUTER, sh};
+use crate::story::Story;
+
+pub struct World {
+    pub story: Story,
+    pub harness: Harness,
+    pub machines: Vec<Machine>,
+    /// The machine that each DNS name points to.
+    pub names: BTreeMap<String, usize>,
+    pub postgres: Option<local_postgres::Cluster>,
+    pub client: Arc<Client>,
+    /// The moments at which the drill has destroyed data, each with the writes that still had a copy afterwards.
+    pub losses: Vec<(Instant, BTreeSet<u64>)>,
+    /// The `recover --keep` commands that the operator has run.
+    pub kept: BTreeSet<String>,
+    /// Whether a member has been in a situation that it can't tell from a first start.
+    pub may_start_empty: bool,
+}
+
+impl World {
+    /// Starts the cluster, and waits until every member accepts writes and the target has the first of them.
+    pub fn new(story: &Story) -> World {
+        let mut harness = Harness::find();
+        sh(&format!(
+            "ip link set lo up; ip address add {ROUTER}/32 dev lo; echo 1 > /proc/sys/net/ipv4/ip_forward
+             mkdir $TMPDIR; mount -t tmpfs drill $TMPDIR; cd $TMPDIR; mkdir -p bin nfs/backups
+             for file in hosts resolv.conf; do touch $file; mount --bind $file /etc/$file; done
+             for name in mainstay etcdctl etcdutl; do ln -s \"$MAINSTAY_BIN\" bin/$name; done"
+        ));
+        let postgres = story.has("journal").then(|| {
+            let settings = local_postgres::Settings {
+                hba: "host all mainstay all trust".to_owned(),
+                configuration: "listen_addresses = '0.0.0.0'".to_owned(),
+                ..local_postgres::Settings::default()
+            };
+            let postgres = local_postgres::Cluster::start_with(&settings).expect("PostgreSQL starts");
+            harness
+                .env
+                .push(("ETCD_JOURNAL", postgres.url().replace("127.0.0.1", ROUTER)));
+            postgres
+        });
+        let names = story.machines();
+        let mut world = World {
+            story: story.clone(),
+            harness,
+            machines: names
+                .iter()
+                .zip(1..)
+                .map(|(name, subnet)| Machine::new(name, subnet))
+                .collect(),
+            names: names.into_iter().zip(0..).collect(),
+            postgres,
+            client: Arc::default(),
+            losses: Vec::new(),
+            kept: BTreeSet::new(),
+            may_start_empty: false,
+        };
+        world.publish_names();
+        world.form_cluster();
+        world.may_start_empty = false;
+        world
+    }
+
+    fn form_cluster(&mut self) {
+        if self.postgres.is_some() {
+            assert!(self.run(0, "mainstay journal create").0, "no journal");
+        }
+        let voters = 0..self.story.voters().len();
+        self.all().for_each(|at| self.correct_settings(at));
+        voters.clone().for_each(|at| self.start(at));
+        // As the guides recommend, members get `--join` once the cluster exists.
+        let endpoints = Vec::from_iter(
+            self.story
+                .voters()
+                .iter()
+                .map(|host| format!("http://{host}.test:2379")),
+        );
+        for machine in &mut self.machines {
+            let joins = machine.name == "r1" || self.story.has("join") && machine.name != "x1";
+            machine.join = joins.then(|| endpoints.join(","));
+        }
+        for at in voters.chain(self.find("r1")) {
+            self.start(at);
+            let machine = &self.machines[at];
+            eventually(&format!("{} has the first write", machine.name), || {
+                sleep(PAUSE);
+                self.client
+                    .write(&machine.name, &machine.address, FIRST_WRITE)
+                    .filter(|()| machine.has_data())
+            });
+        }
+        for machine in &self.machines {
+            self.client
+                .clone()
+                .keep_writing(machine.name.clone(), machine.address.clone());
+        }
+        if self.story.has("target") {
+            let backup = format!("mainstay backup now --endpoints={}", self.machines[0].endpoint());
+            eventually("a backup", || self.run(0, &backup).0.then_some(()));
+        }
+    }
+
+    pub fn all(&self) -> std::ops::Range<usize> {
+        0..self.machines.len()
+    }
+
+    pub fn find(&self, name: &str) -> Option<usize> {
+        self.machines.iter().position(|machine| machine.name == name)
+    }
+
+    pub fn publish_names(&self) {
+        let line = |(name, at): (&String, &usize)| format!("{:15} {name}.test\n", self.machines[*at].address);
+        let text = String::from_iter(self.names.iter().map(line)) + "127.0.0.1 localhost\n";
+        // The length never changes, so we needn't truncate the file, and no lookup finds it empty.
+        let mut hosts = File::options()
+            .write(true)
+            .open(temp_dir().join("hosts"))
+            .expect("opened");
+        hosts.write_all(text.as_bytes()).expect("written");
+    }
+
+    pub fn correct_settings(&mut self, at: usize) {
+        let (machine, voters) = (&mut self.machines[at], self.story.voters());
+        machine.list = if voters.contains(&machine.host()) {
+            voters
+        } else {
+            vec![machine.host()]
+        };
+        machine.is_forced = false;
+    }
+
+    pub fn is_auto(&self, at: usize) -> bool {
+        self.story.has("auto") && self.machines[at].name != "r1"
+    }
+
+    fn is_etcd(&self, at: usize) -> bool {
+        self.story.has("etcd") && self.machines[at].name == "m3"
+    }
+
+    /// The flags that `snapshot restore` shares with the server.
+    pub fn identity(&self, at: usize) -> String {
+        let (host, list) = (self.machines[at].host(), self.list(at));
+        format!(
+            "--name={host} --initial-advertise-peer-urls=http://{host}.test:2380 --initial-cluster={list}"
+        )
+    }
+
+    fn list(&self, at: usize) -> String {
+        let entry = |host: &String| format!("{}=http://{host}.test:2380", &host[..2]);
+        Vec::from_iter(self.machines[at].list.iter().map(entry)).join(",")
+    }
+
+    pub fn flags(&self, at: usize) -> Vec<String> {
+        let (machine, story, is_ours) = (&self.machines[at], &self.story, !self.is_etcd(at));
+        let join = machine.join.as_deref().unwrap_or_default();
+        let groups: [(bool, &str); _] = [
+            (true, &format!("--data-dir={}", machine.member.data().display())),
+            (true, "--listen-client-urls=http://0.0.0.0:2379"),
+            (true, &format!("--advertise-client-urls={}", machine.endpoint())),
+            (story.has("journal"), &format!("--name={}", machine.name)),
+            (story.has("raft"), &self.identity(at)),
+            (
+                story.has("raft"),
+                "--listen-peer-urls=http://0.0.0.0:2380 --election-timeout=500",
+            ),
+            (machine.is_forced, "--force-new-cluster"),
+            (machine.name == "r1", "--replica"),
+            (is_ours && !join.is_empty(), &format!("--join={join}")),
+            (!is_ours && !join.is_empty(), "--initial-cluster-state=existing"),
+            (self.is_auto(at), &format!("--auto-cluster={}", self.list(at))),
+            (self.is_auto(at) && story.has("auto-restore"), "--auto-restore"),
+            (
+                is_ours && story.has("target"),
+                &format!(
+                    "--backup-log-interval=1s --backup-target=file://{}",
+                    target().display()
+                ),
+            ),
+        ];
+        let chosen = groups.iter().filter(|(is_chosen, _)| *is_chosen);
+        chosen
+            .flat_map(|(_, flags)| flags.split(' ').map(str::to_owned))
+            .collect()
+    }
+
+    /// Starts a member, unless it is running.
+    pub fn start(&mut self, at: usize) {
+        if !self.machines[at].is_running() {
+            self.may_start_empty = self.may_start_empty || self.looks_like_first_start(at);
+            let program = if self.is_etcd(at) {
+                Program::Etcd("3.7")
+            } else {
+                Program::Mainstay("")
+            };
+            let flags = self.flags(at);
+            self.machines[at].spawn(&self.harness, program, &flags);
+        }
+    }
+
+    /// Lets time pass. Like systemd, we restart members that have exited by themselves every few seconds.
+    pub fn wait(&mut self, seconds: u16) {
+        for second in 0..seconds {
+            for at in self.all() {
+                if self.machines[at].is_running() {
+                    self.may_start_empty = self.may_start_empty || self.looks_like_first_start(at);
+                } else if second % 4 == 1 && self.machines[at].server.is_some() {
+                    self.start(at);
+                }
+            }
+            sleep(Duration::from_secs(1));
+        }
+    }
+
+    /// Whether the guarantees allow this member to form an empty cluster now.
+    fn looks_like_first_start(&mut self, at: usize) -> bool {
+        let replica = self
+            .find("r1")
+            .filter(|replica| self.machines[*replica].is_running());
+        let machine = &self.machines[at];
+        if machine.is_forced && machine.disk().join("member/wal").exists() && !machine.has_data() {
+            // It had only begun to join, and the operator demands a cluster with what it has.
+            return true;
+        }
+        if !self.is_auto(at) {
+            return self.story.has("raft")
+                && machine.join.is_none()
+                && !machine.disk().join("member").exists();
+        }
+        let calls = |replica: &usize| {
+            let replica = &self.machines[*replica];
+            !replica.is_frozen && !replica.is_cut && !machine.is_cut && self.names[&machine.host()] == at
+        };
+        let others = machine.list.iter().filter(|host| **host != machine.host());
+        let others = others.filter_map(|host| self.names.get(host).copied());
+        let mut witnesses = [at].into_iter().chain(others).chain(replica.filter(calls));
+        !self.story.has("target") && !witnesses.any(|witness| self.machines[witness].has_data())
+    }
+
+    /// Runs a command on a machine, for as long as an operator's patience lasts.
+    pub fn run(&self, at: usize, line: &str) -> (bool, String) {
+        self.machines[at].run(&self.harness, &self.flags(at), line, 20.0)
+    }
+
+    /// The writes that are on a disk, in the target or in the journal. The drill's own snapshots and images don't count,
+    /// because Mainstay can't rely on them.
+    pub fn surviving_writes(&self) -> BTreeSet<u64> {
+        let export = temp_dir().join("export.db");
+        if let Some(postgres) = &self.postgres {
+            let _ = fs::remove_file(&export);
+            let args = [
+                "journal",
+                "export",
+                "--journal",
+                &postgres.url(),
+                &export.to_string_lossy(),
+            ];
+            if let (false, text) = conformance::run(&self.harness.mainstay, &args) {
+                eprintln!("cannot export the journal: {text}");
+            }
+        }
+        let places = self
+            .machines
+            .iter()
+            .flat_map(Machine::places)
+            .chain([target(), export]);
+        places.flat_map(|place| writes_in(&place)).collect()
+    }
+
+    /// Call this right after destroying data, so that Mainstay isn't blamed for it.
+    pub fn record_loss(&mut self) {
+        self.losses.push((Instant::now(), self.surviving_writes()));
+    }
+}
+
+/// The backup target. As the guide recommends, it is a directory inside a volume.
+pub fn target() -> PathBuf {
+    temp_dir().join("nfs/backups")
+}
+
+/// Counts an event for the final report.
+pub fn count(group: &str, what: &str) {
+    println!("count\t{group}\t{what}");
+}

@@ -27,6 +27,7 @@ pub struct Machine {
     pub is_cut: bool,
     pub has_target: bool,
     has_volume: bool,
+    is_full: bool,
     /// While the target is stalled, the FUSE connection on which we never answer.
     stall: Option<File>,
     /// A process that keeps the namespaces alive.
@@ -34,12 +35,13 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn new(name: &str, subnet: usize) -> Machine {
+    /// A volume that `can_fill` is a tmpfs. The others are plain directories, in which preallocating a WAL costs nothing.
+    pub fn new(name: &str, subnet: usize, can_fill: bool) -> Machine {
         let member = Member::new(name);
         let dir = member.dir.display().to_string();
         sh(&format!(
-            "ln -s $PWD/{name}.log {dir}/log; cd {dir}; mkdir -p volume under-nfs home etc/systemd/system
-             mkdir -m 700 data; mount -t tmpfs -o size=8g,mode=700 volume volume"
+            "ln -s $PWD/{name}.log {dir}/log; cd {dir}; mkdir -p under-nfs home etc/systemd/system
+             mkdir -m 700 data volume; if {can_fill}; then mount -t tmpfs -o size=8g,mode=700 volume volume; fi"
         ));
         let mut holder = Command::new("unshare")
             .args(["--net", "--mount", "sh", "-c", "echo; exec sleep infinity"])
@@ -69,6 +71,7 @@ impl Machine {
             is_cut: false,
             has_target: true,
             has_volume: false,
+            is_full: false,
             stall: None,
             holder,
         };
@@ -126,10 +129,18 @@ impl Machine {
         }
     }
 
-    pub fn set_full(&self, is_full: bool) {
+    pub fn set_full(&mut self, is_full: bool) {
+        if std::mem::replace(&mut self.is_full, is_full) == is_full {
+            return;
+        }
         // Size 0 would mean that there is no limit.
         let size = if is_full { "$((used ? used : 4))k" } else { "8g" };
-        self.sh(&format!("used=$(df -k --output=used volume | tail -1); mount --options-mode=ignore -o remount,size={size} volume"));
+        let measure = "used=$(df -k --output=used volume | tail -1)";
+        let resize = format!("mount --options-mode=ignore -o remount,size={size} volume");
+        // This fails if the member has written more in between.
+        self.sh(&format!(
+            "for try in $(seq 100); do {measure}; {resize} && exit; sleep 0.1; done; false"
+        ));
     }
 
     /// Without its volume, the member finds the mount point on the root disk. A change kills the member.

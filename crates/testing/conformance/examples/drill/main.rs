@@ -57,12 +57,15 @@ struct Options {
     /// Play the stories in regressions.txt instead of seeds
     #[arg(long)]
     regressions: bool,
-    /// How many stories run side by side. Each needs up to 1 GB of memory
+    /// How many stories run side by side. Each needs up to 1 GB of temporary space
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..))]
     jobs: u16,
     /// Don't look for a shorter form of the stories that fail
     #[arg(long)]
     no_shrink: bool,
+    /// Also keep the logs of stories that pass
+    #[arg(long)]
+    keep_logs: bool,
     #[arg(long, hide = true)]
     play: Option<Story>,
 }
@@ -208,6 +211,7 @@ impl Drill {
             .stderr(File::create(dir.join("transcript")).expect("created"))
             .output()
             .expect("util-linux is installed");
+        let _ = fs::remove_dir_all(dir.join("tmp"));
         let failure = |check, story, text: &str| Failure {
             check,
             report: format!("{story}\n    {text}\n    logs: {}", dir.display()),
@@ -230,18 +234,18 @@ impl Drill {
         }
         if !output.status.success() {
             let transcript = fs::read_to_string(dir.join("transcript")).unwrap_or_default();
-            let reason = transcript
-                .rsplit("panicked at ")
-                .next()
-                .unwrap_or_default()
-                .trim();
+            let reason = transcript.rsplit("panicked at ").next().unwrap_or_default();
+            let reason = Vec::from_iter(reason.lines().take(2)).join(" ");
             return Some(failure(
                 None,
                 story.clone(),
                 &format!("the story could not be played: {reason}"),
             ));
         }
-        let _ = fs::remove_dir_all(&dir);
+        match self.options.keep_logs {
+            true => println!("logs: {}", dir.display()),
+            false => drop(fs::remove_dir_all(&dir)),
+        }
         None
     }
 

@@ -9,8 +9,14 @@ use crate::world::{World, count};
 
 const COMMANDS_MAX: usize = 8;
 
-/// How the commands that we run begin. Others, such as `systemctl` or `rm`, could affect the real machine.
-const PROGRAMS: [&str; 4] = ["mainstay ", "etcdctl ", "etcdutl ", "ETCDCTL_ENDPOINTS="];
+/// How the commands that we run begin. Others, such as `rm` or `sysctl`, could affect the real machine.
+const PROGRAMS: [&str; 5] = [
+    "systemctl ",
+    "mainstay ",
+    "etcdctl ",
+    "etcdutl ",
+    "ETCDCTL_ENDPOINTS=",
+];
 
 /// Runs the commands in `advice` on a machine, then the commands that those print, and so on.
 pub fn follow(world: &mut World, at: usize, advice: &str) {
@@ -19,6 +25,16 @@ pub fn follow(world: &mut World, at: usize, advice: &str) {
         && let Some(line) = queue.pop_front()
     {
         if !done.insert(line.clone()) {
+            continue;
+        }
+        // The drill stands in for systemd. It doesn't stop members on advice, because `recover` below does that.
+        if let Some(rest) = line.strip_prefix("systemctl ") {
+            if rest.starts_with("restart") {
+                world.machines[at].kill();
+            }
+            if rest.contains("start") {
+                world.start(at);
+            }
             continue;
         }
         if line.contains("recover --keep") {

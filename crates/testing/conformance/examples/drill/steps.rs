@@ -82,14 +82,13 @@ pub fn take(world: &mut World, step: &Step) {
     world.wait(1);
 }
 
-/// Saves a snapshot from this member for later restores, and an image of every volume for `roll-back`.
+/// Saves a snapshot from this member for later restores, and volume images for `roll-back`.
 pub fn save(world: &mut World, at: usize) {
     world.run(at, &format!("etcdctl snapshot save {SNAPSHOT}"));
-    if world.story.uses("roll-back") {
-        world
-            .machines
-            .iter_mut()
-            .for_each(|machine| machine.take_image("image"));
+    for machine in &mut world.machines {
+        if world.story.does("roll-back", &machine.name) {
+            machine.take_image("image");
+        }
     }
 }
 
@@ -113,8 +112,11 @@ fn act(world: &mut World, verb: &str, at: usize) {
                 count("skipped", "stall-target, which needs /dev/fuse");
             }
         }
-        // The flag stays set until `correct-settings`.
-        "force" => machine.is_forced = true,
+        // The others carry on while the operator adds the flag, which stays set until `correct-settings`.
+        "force" => {
+            machine.is_forced = true;
+            world.wait(2);
+        }
         "mistype-list" => machine.list.last_mut().expect("a host").push_str("-typo"),
         "list-only-itself" => machine.list = vec![machine.host()],
         "correct-settings" => world.correct_settings(at),
@@ -155,7 +157,8 @@ fn reboot(world: &mut World, verb: &str, chosen: &[usize]) {
 
 fn wipe(world: &mut World, chosen: &[usize]) {
     chosen.iter().for_each(|at| world.machines[*at].kill());
-    for machine in chosen.iter().map(|at| &world.machines[*at]) {
+    for at in chosen {
+        let machine = &mut world.machines[*at];
         machine.set_full(false);
         machine.sh("find data -mindepth 1 -delete");
     }

@@ -185,8 +185,11 @@ impl Story {
         words.split_whitespace().all(has)
     }
 
-    pub fn uses(&self, verb: &str) -> bool {
-        self.steps.iter().any(|step| step.verb == verb)
+    /// Whether a step does this to the machine.
+    pub fn does(&self, verb: &str, machine: &String) -> bool {
+        self.steps
+            .iter()
+            .any(|step| step.verb == verb && step.args.contains(machine))
     }
 
     pub fn voters(&self) -> Vec<String> {
@@ -203,13 +206,14 @@ impl Story {
     pub fn machines(&self) -> Vec<String> {
         let mut all = self.voters();
         all.extend(self.has("replica").then(|| "r1".to_owned()));
-        let moves = || self.steps.iter().filter(|step| step.verb == "move-names");
+
         let moved = self
             .voters()
             .into_iter()
-            .filter(|name| moves().any(|step| step.args.contains(name)));
+            .filter(|name| self.does("move-names", name));
         all.extend(moved.map(|name| name.replace('m', "n")));
-        all.extend(self.uses("rehearse-restore").then(|| "x1".to_owned()));
+        let rehearses = self.steps.iter().any(|step| step.verb == "rehearse-restore");
+        all.extend(rehearses.then(|| "x1".to_owned()));
         all
     }
 

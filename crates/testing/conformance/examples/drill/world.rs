@@ -38,12 +38,13 @@ impl World {
         let mut harness = Harness::find();
         sh(&format!(
             "ip link set lo up; ip address add {ROUTER}/32 dev lo; echo 1 > /proc/sys/net/ipv4/ip_forward
-             mkdir $TMPDIR; mount -t tmpfs drill $TMPDIR; cd $TMPDIR; mkdir -p bin nfs/backups
+             mkdir $TMPDIR; cd $TMPDIR; mkdir -p bin ram nfs/backups; mount -t tmpfs ram ram
              for file in hosts resolv.conf; do touch $file; mount --bind $file /etc/$file; done
              for name in mainstay etcdctl etcdutl; do ln -s \"$MAINSTAY_BIN\" bin/$name; done"
         ));
         let postgres = story.has("journal").then(|| {
             let settings = local_postgres::Settings {
+                parent: temp_dir().join("ram"),
                 hba: "host all mainstay all trust".to_owned(),
                 configuration: "listen_addresses = '0.0.0.0'".to_owned(),
                 ..local_postgres::Settings::default()
@@ -61,7 +62,7 @@ impl World {
             machines: names
                 .iter()
                 .zip(1..)
-                .map(|(name, subnet)| Machine::new(name, subnet))
+                .map(|(name, subnet)| Machine::new(name, subnet, story.does("fill-disk", name)))
                 .collect(),
             names: names.into_iter().zip(0..).collect(),
             postgres,
@@ -178,6 +179,9 @@ impl World {
                 story.has("raft"),
                 "--listen-peer-urls=http://0.0.0.0:2380 --election-timeout=500",
             ),
+            (is_ours && story.has("raft target"), "--backup-log-interval=1s"),
+            // No step cuts the power, and syncs would make the stories wait for each other.
+            (story.has("raft"), "--unsafe-no-fsync"),
             (machine.is_forced, "--force-new-cluster"),
             (machine.name == "r1", "--replica"),
             (is_ours && !join.is_empty(), &format!("--join={join}")),
@@ -186,10 +190,7 @@ impl World {
             (self.is_auto(at) && story.has("auto-restore"), "--auto-restore"),
             (
                 is_ours && story.has("target"),
-                &format!(
-                    "--backup-log-interval=1s --backup-target=file://{}",
-                    target().display()
-                ),
+                &format!("--backup-target=file://{}", target().display()),
             ),
         ];
         let chosen = groups.iter().filter(|(is_chosen, _)| *is_chosen);

@@ -76,7 +76,8 @@ impl Machine {
             holder,
         };
         machine.sh(&format!(
-            "ip link set lo up; ip link set eth0 up; ip address add {address}/24 dev eth0; ip route add default via {gateway}"
+            "mount --bind etc $TMPDIR/etc; ip link set lo up
+             ip link set eth0 up; ip address add {address}/24 dev eth0; ip route add default via {gateway}"
         ));
         machine.set_volume(true);
         machine
@@ -217,7 +218,7 @@ impl Machine {
                 "cd home; PATH=$TMPDIR/bin:$PATH timeout -s KILL {seconds} sh -c \"$LINE\" 2>&1"
             ))
             .env("LINE", line)
-            .env("MAINSTAY_ROOT", &self.member.dir)
+            .env("MAINSTAY_ROOT", std::env::temp_dir())
             .envs(harness.env.clone())
             .output()
             .expect("the shell runs");

@@ -137,7 +137,7 @@ fn commands_in(text: &str) -> Vec<String> {
             .match_indices(opening)
             .map(|(at, _)| text[at + opening.len()..].trim_start());
         let commands = rests.filter(|rest| PROGRAMS.iter().any(|program| rest.starts_with(program)));
-        let commands = commands.filter_map(|rest| rest.split(closing).next());
+        let commands = commands.filter_map(|rest| rest.split([closing, '#']).next());
         // A quoted command may have been wrapped.
         found.extend(commands.map(|command| Vec::from_iter(command.split_whitespace()).join(" ")));
     }

@@ -38,7 +38,7 @@ impl World {
         let mut harness = Harness::find();
         sh(&format!(
             "ip link set lo up; ip address add {ROUTER}/32 dev lo; echo 1 > /proc/sys/net/ipv4/ip_forward
-             mkdir $TMPDIR; cd $TMPDIR; mkdir -p bin ram nfs/backups; mount -t tmpfs ram ram
+             mkdir $TMPDIR; cd $TMPDIR; mkdir -p bin etc ram nfs/backups; mount -t tmpfs ram ram
              for file in hosts resolv.conf; do touch $file; mount --bind $file /etc/$file; done
              for name in mainstay etcdctl etcdutl; do ln -s \"$MAINSTAY_BIN\" bin/$name; done"
         ));
@@ -201,7 +201,9 @@ impl World {
 
     /// Starts a member, unless it is running.
     pub fn start(&mut self, at: usize) {
-        if !self.machines[at].is_running() {
+        // A rehearsal whose restore has failed ends there. Its empty cluster would excuse any other.
+        let is_pointless = self.machines[at].name == "x1" && self.looks_like_first_start(at);
+        if !self.machines[at].is_running() && !is_pointless {
             self.may_start_empty = self.may_start_empty || self.looks_like_first_start(at);
             let program = if self.is_etcd(at) {
                 Program::Etcd("3.7")

@@ -819,11 +819,15 @@ impl World {
                 .iter()
                 .find(|member| member.id == id)?;
             let url = server.reconciler.moved().get(&id).or(stored.peer_urls.first())?;
-            (from.side == to.side && *url == to.url && !self.clusters[history].log.removed.contains(&id))
-                .then_some(())
+            (from.side == to.side && *url == to.url).then_some(())
         };
         let is_running = matches!(self.machines[one].process, Process::Running(_));
-        is_running && one == other || knows(one, other).or(knows(other, one)).is_some()
+        let is_removed = |at| {
+            self.id_of(at)
+                .is_some_and(|id| self.clusters[history].log.removed.contains(&id))
+        };
+        is_running && one == other
+            || !is_removed(one) && !is_removed(other) && knows(one, other).or(knows(other, one)).is_some()
     }
 
     fn can_lead(&self, history: usize, at: usize) -> bool {

@@ -458,8 +458,12 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     // because uploads mean that some member is still running where this machine can't reach it.
     let away = outside.dir.join("away");
     fs::rename(&dir, &away).expect("renamed");
+    refuses(&cluster, 1, "--plan", "its mark is missing");
+    assert!(run(&harness.mainstay, &["backup", "mark", &target]).0);
     let asking = until_question(&cluster, 1, "");
-    fs::rename(&away, &dir).expect("renamed");
+    for entry in fs::read_dir(&away).expect("a directory").flatten() {
+        fs::rename(entry.path(), dir.join(entry.file_name())).expect("renamed");
+    }
     answer(asking, "m0 m2", "still writes to the target");
 
     // Two survivors run the command at the same time.

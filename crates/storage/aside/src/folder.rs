@@ -9,7 +9,6 @@ use disk::{Disk, Open};
 use mvcc::schema;
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision};
-use wal::{Record, Salvaged};
 
 use crate::compare::revision_of;
 use crate::reason::Reason;
@@ -128,13 +127,8 @@ impl Folder {
     /// Writes the record for a member whose directories the caller has moved here. This can be repeated.
     pub fn record_member(&self, disk: &Arc<dyn Disk>) -> io::Result<()> {
         let mut extent = Extent::of_file(disk, &self.data_file(&**disk));
-        let mut last = None;
-        // A WAL that is missing or unreadable adds nothing to what we know.
-        drop(wal::salvage(&**disk, &self.wal, &mut |found| {
-            if let Salvaged::Record(Record::Entry(entry)) = found {
-                last = Some(entry.index);
-            }
-        }));
+        // A WAL that is missing or damaged adds nothing to what we know.
+        let last = wal::check(&**disk, &self.wal).ok().map(|wal| wal.last_index);
         extent.index = extent.index.max(last);
         self.write_record(&**disk, extent)
     }

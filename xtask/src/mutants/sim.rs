@@ -9,6 +9,12 @@ const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: 
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "replace an etcd leader early",
+        "crates/core/member/src/raft_stage.rs",
+        "if self.mainstay_term == Some(self.raft.term()) {",
+        "if true {",
+    ),
+    mutant(
         "grant an early pre-vote without evidence",
         "crates/core/raft/src/early_election.rs",
         "(&self.vacancy, message.from)",

@@ -112,6 +112,8 @@ pub struct RaftStage {
     campaign_at: Option<LogIndex>,
     /// The leader that was announced last.
     leader: MemberId,
+    /// The last term whose leader we know to have been Mainstay, which asks a quorum before it renews a lease.
+    mainstay_term: Option<Term>,
     wal_full: bool,
     file_full: bool,
     overloaded: bool,
@@ -183,6 +185,7 @@ impl RaftStage {
             gathering: Gathering::default(),
             campaign_at,
             leader: MemberId::NONE,
+            mainstay_term: None,
             wal_full: false,
             file_full: false,
             overloaded: false,
@@ -273,7 +276,11 @@ impl RaftStage {
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Down { id } => {
-                self.raft.report_down(id);
+                // An etcd leader that is only cut off renews leases for up to two election timeouts. Its successor
+                // extends them by one, so the other has to pass before the election.
+                if self.mainstay_term == Some(self.raft.term()) {
+                    self.raft.report_down(id);
+                }
                 self.proposals.forwarded.note_down(id);
             }
             ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
@@ -356,6 +363,17 @@ impl RaftStage {
             // Other errors are normal around elections and member removals. The sender either repeats the message or
             // gives up.
             Err(_) => {}
+        }
+        self.note_leader_kind();
+    }
+
+    /// Remembers that the leader is Mainstay, since its answer is forgotten when its connection closes. A term's leader
+    /// is a single process, so its binary can't be swapped within the term.
+    fn note_leader_kind(&mut self) {
+        let (term, leader) = (Some(self.raft.term()), self.raft.soft_state().leader);
+        // Only Mainstay knows read replicas.
+        if self.mainstay_term != term && self.shared.knows_replicas(leader) == Some(true) {
+            self.mainstay_term = term;
         }
     }
 

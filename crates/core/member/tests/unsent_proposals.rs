@@ -102,8 +102,9 @@ fn a_follower_that_cannot_apply_stops_taking_entries() {
 fn a_write_that_a_dead_leader_has_received_is_answered_at_once_and_never_sent_again() {
     for is_dead in [true, false] {
         let mut trio = Trio::start(|_| ());
-        let (old, started) = (trio.leader(), trio.now);
-        let follower = (old + 1) % 3;
+        let old = trio.leader();
+        introduce(&mut trio, old, true);
+        let (follower, started) = ((old + 1) % 3, trio.now);
         let before = revision(&trio, follower);
         trio.lost = Some(raft::MessageKind::Propose);
         let id = trio.members[follower].propose(put("k", ""));
@@ -121,5 +122,36 @@ fn a_write_that_a_dead_leader_has_received_is_answered_at_once_and_never_sent_ag
         trio.pass(Duration::from_secs(3));
         assert_eq!(revision(&trio, follower), before + 1);
         assert!(!trio.members[follower].answers.contains_key(&id));
+    }
+}
+
+/// Tells all members whether the member `at` runs Mainstay, and closes their connections after a few heartbeats.
+fn introduce(trio: &mut Trio, at: usize, is_mainstay: bool) {
+    let (id, since) = (trio.id(at), trio.now);
+    for other in &trio.members {
+        other.member.shared.set_active([(id, since)].into());
+        other.member.shared.set_knows_replicas(id, since, is_mainstay);
+    }
+    trio.pass(trio.configs[0].tick * 3);
+    for other in &trio.members {
+        other.member.shared.set_active([].into());
+    }
+}
+
+#[test]
+fn only_a_leader_that_is_known_to_be_mainstay_is_replaced_early() {
+    for is_mainstay in [Some(true), Some(false), None] {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        if let Some(is_mainstay) = is_mainstay {
+            introduce(&mut trio, old, is_mainstay);
+        }
+        trio.paused.insert(old);
+        for at in (0..3).filter(|at| *at != old) {
+            trio.members[at].queues.to_raft(ToRaft::Down { id: trio.id(old) });
+        }
+        trio.settle();
+        let leader = trio.members[(old + 1) % 3].member.shared.raft_status.leader();
+        assert_eq!(leader != trio.id(old), is_mainstay == Some(true));
     }
 }

@@ -31,7 +31,8 @@ impl Message {
 
 impl Raft {
     /// Reports that the process of member `id` has probably ended: all connections to it have closed, and its port
-    /// refuses new ones. Repeat the report for as long as that is so. A wrong report does no harm.
+    /// refuses new ones. Repeat the report for as long as that is so. A wrong report does the log no harm, but the
+    /// caller must not report a leader that relies on staying in office for an election timeout.
     pub fn report_down(&mut self, id: MemberId) {
         let is_leader = self.role == Role::Follower && id == self.leader && id != MemberId::NONE;
         if is_leader && self.vacancy.is_none() {

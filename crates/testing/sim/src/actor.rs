@@ -21,6 +21,8 @@ pub enum Actor {
     SlowMember,
     /// Repeatedly partitions the leader from the other members.
     LeaderIsolation,
+    /// Repeatedly makes the leader look dead to its followers, while it goes on renewing leases as etcd would.
+    EtcdLeader,
 }
 
 /// Who is waiting for the response to a call or stream on one of a member's front (client-serving) threads.

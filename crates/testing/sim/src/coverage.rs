@@ -38,6 +38,7 @@ goals {
     LeadersIsolated => "leaders cut off by a partition",
     PreVotesRejected => "pre-votes rejected",
     EarlyPreVotesGranted => "early pre-votes granted",
+    RenewalsWithoutQuorum => "leases renewed by an etcd leader without a quorum",
     VotesRejected => "votes rejected",
     AppendsRejected => "append messages rejected",
     EntriesReplaced => "uncommitted entries replaced by a later leader",

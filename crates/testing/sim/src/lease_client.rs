@@ -339,6 +339,20 @@ impl Simulation {
         }
     }
 
+    /// Lets the clients renew their leases for `span` at a leader that is cut off, after which they reach nobody.
+    pub(crate) fn renew_without_quorum(&mut self, span: Duration) {
+        for held in self
+            .lease_clients
+            .iter_mut()
+            .filter_map(|client| client.held.as_mut())
+        {
+            if !held.client_died && self.now < held.since + held.ttl {
+                (held.since, held.client_died) = (self.now + span, true);
+                self.trace.count(Counter::RenewalsWithoutQuorum);
+            }
+        }
+    }
+
     /// Checks that a lease did not expire too early.
     pub(crate) fn lease_ended(&mut self, id: LeaseId) {
         let fastest = self.nodes.iter().map(|node| node.rate.max(node.rate_before));
@@ -351,7 +365,7 @@ impl Simulation {
         let Some(held) = owner.and_then(|lease_client| lease_client.held.take()) else {
             return;
         };
-        let had = now - held.since;
+        let had = now.saturating_since(held.since);
         // An early expiry is only a bug if it can't be explained by a fast clock or by a clock jump.
         if had < held.ttl.div_f64(fastest) && held.jumps == jumps {
             return self.fail(format!(

@@ -44,6 +44,7 @@ mod disk_corruption;
 mod disruptors;
 mod down_reports;
 mod durability_checker;
+mod etcd_leader;
 mod faults;
 mod final_checks;
 mod force_new_cluster;

@@ -242,7 +242,7 @@ pub fn run_plan(plan: &Plan) -> Report {
 }
 
 /// Which of the targeted crashes are enabled in this run. Each hits a moment that random crashes would rarely find.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct CrashPoints {
     /// Kill a member right after it has sent a vote.
     after_vote: bool,
@@ -383,23 +383,32 @@ impl Simulation {
         for actor in clients.chain(watchers).chain(lease_clients).chain(stream_clients) {
             sim.add_actor(actor);
         }
-        let has_slow_member = sim.faults.has_slow_member;
-        if sim.rng.u8(0..4) == 0 || has_slow_member && sim.rng.u8(0..4) > 0 {
-            sim.add_actor(Actor::Operator);
-        }
-        if sim.plan.rng("replicas").u8(0..4) == 0 {
-            sim.add_actor(Actor::ReplicaOperator);
-        }
-        if has_slow_member {
-            sim.add_actor(Actor::SlowMember);
-        }
-        if sim.rng.u8(0..3) == 0 && !has_slow_member {
-            sim.add_actor(Actor::LeaderIsolation);
-        }
+        sim.add_disruptors();
         sim.after(Duration::from_secs(1), Event::ExchangeVersions);
         let first = sim.faults.pause(&mut sim.rng);
         sim.schedule_fault(Duration::from_secs(2) + first);
         sim
+    }
+
+    fn add_disruptors(&mut self) {
+        if self.plan.rng("etcd leader").u8(0..20) == 0 {
+            self.faults.disable_all();
+            self.crash_points = CrashPoints::default();
+            return self.add_actor(Actor::EtcdLeader);
+        }
+        let has_slow_member = self.faults.has_slow_member;
+        if self.rng.u8(0..4) == 0 || has_slow_member && self.rng.u8(0..4) > 0 {
+            self.add_actor(Actor::Operator);
+        }
+        if self.plan.rng("replicas").u8(0..4) == 0 {
+            self.add_actor(Actor::ReplicaOperator);
+        }
+        if has_slow_member {
+            self.add_actor(Actor::SlowMember);
+        }
+        if self.rng.u8(0..3) == 0 && !has_slow_member {
+            self.add_actor(Actor::LeaderIsolation);
+        }
     }
 
     /// Schedules an actor, unless the plan leaves it out.
@@ -522,6 +531,7 @@ impl Simulation {
             Actor::ReplicaOperator => self.replica_operator_acts(),
             Actor::SlowMember => self.slow_member_acts(),
             Actor::LeaderIsolation => self.leader_isolation_acts(),
+            Actor::EtcdLeader => self.etcd_leader_acts(),
         }
     }
 
@@ -796,13 +806,9 @@ impl Simulation {
         let ids = self.node_of_member.iter().filter(|(_, other)| reached(**other));
         let since = ids.map(|(id, _)| (*id, Instant::default())).collect();
         running.member.shared.set_active(since);
-        if self.actors.contains(&Actor::ReplicaOperator) {
-            for id in self.node_of_member.keys() {
-                running
-                    .member
-                    .shared
-                    .set_knows_replicas(*id, Instant::default(), true);
-            }
+        for (id, other) in &self.node_of_member {
+            let (shared, is_mainstay) = (&running.member.shared, !self.leads_like_etcd(*other));
+            shared.set_knows_replicas(*id, Instant::default(), is_mainstay);
         }
     }
 

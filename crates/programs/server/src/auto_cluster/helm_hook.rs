@@ -4,6 +4,7 @@
 //! the quorum. So this command questions the pods over their peer ports, and succeeds only when both are safe. It
 //! changes nothing itself. docs/decisions/helm-chart.md explains the design.
 
+use std::cmp::Ordering;
 use std::io::Write;
 use std::net::ToSocketAddrs;
 use std::process::ExitCode;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use auto_cluster::{Answer, Empty, List, Report, Running, State};
 use rafthttp::Dialer;
-use types::MemberId;
+use types::{Lookup, MemberId};
 
 use super::wire;
 use crate::bootstrap;
@@ -25,8 +26,18 @@ const WAIT_MAX: Duration = Duration::from_secs(240);
 const PAUSE: Duration = Duration::from_secs(1);
 
 const GAVE_UP: &str = "The StatefulSet was not changed, but the members already have the new list. Fix the problem and \
-    repeat the command, or run 'helm rollback' to restore the old list. If the upgrade is itself the fix and doesn't \
-    change the number of replicas, you can skip this check with --no-hooks.";
+    repeat the command, or run 'helm rollback' to restore the old list.";
+const OVERRIDE: &str = "If the upgrade or rollback is itself the fix and doesn't change the number of replicas, you can \
+    skip this check by adding --no-hooks to the helm command.";
+
+/// How glibc and musl say that a name doesn't exist, as opposed to a lookup that failed. The standard library only
+/// passes on the text.
+const NO_SUCH_NAME: [&str; 4] = [
+    "Name or service not known",
+    "No address associated with hostname",
+    "Name does not resolve",
+    "Name has no usable address",
+];
 
 /// The StatefulSet that Helm is about to change.
 #[derive(Debug)]
@@ -44,8 +55,8 @@ pub struct HelmHook {
 /// What we found under one pod name.
 struct Pod {
     name: String,
-    /// `None` if the name has no address, because the pod doesn't exist or hasn't been scheduled.
-    answer: Option<Answer>,
+    /// Absent if the name has no address, because the pod doesn't exist or hasn't been scheduled.
+    answer: Lookup<Answer>,
 }
 
 impl HelmHook {
@@ -58,11 +69,11 @@ impl HelmHook {
             .collect();
         while let Some(reason) = self.survey().map_or_else(Some, |pods| obstacle(&list, &pods)) {
             if start.elapsed() > WAIT_MAX {
-                say(&format!("Gave up, because {reason}. {GAVE_UP}"));
+                say(&format!("Gave up, because {reason}. {GAVE_UP} {OVERRIDE}"));
                 return ExitCode::FAILURE;
             }
             if reason != last {
-                say(&format!("Waiting, because {reason}."));
+                say(&format!("Waiting, because {reason}. {OVERRIDE}"));
                 last = reason;
             }
             thread::sleep(PAUSE);
@@ -82,16 +93,31 @@ impl HelmHook {
 
     /// Questions every pod that the StatefulSet could have, in the order of their numbers.
     fn survey(&self) -> Result<Vec<Pod>, String> {
-        let resolves = |host: &str| (host, 0).to_socket_addrs().is_ok();
-        // Without this check, a DNS failure would look as if there were no pods.
-        if !resolves("kubernetes.default.svc") {
-            return Err("this pod cannot reach the cluster's DNS server".to_owned());
-        }
         let ask = |at| Pod {
             name: self.name(at),
-            answer: resolves(&format!("{}.{}", self.name(at), self.domain)).then(|| self.ask(at)),
+            answer: match resolve(&format!("{}.{}", self.name(at), self.domain)) {
+                Lookup::Found(()) => Lookup::Found(self.ask(at)),
+                Lookup::Absent => Lookup::Absent,
+                Lookup::Unknown(reason) => Lookup::Unknown(reason),
+            },
         };
-        Ok((0..PODS_MAX).map(ask).collect())
+        // Ask all at once, so that timeouts don't add up and leave the first answers out of date.
+        let pods: Vec<Pod> = thread::scope(|scope| {
+            let threads: Vec<_> = (0..PODS_MAX).map(|at| scope.spawn(move || ask(at))).collect();
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("a question doesn't panic"))
+                .collect()
+        });
+        // A wrong DNS server or cluster domain denies every name, which would look as if there were no pods.
+        let suffix = self.domain.splitn(3, '.').nth(2).unwrap_or("svc");
+        let known = format!("kubernetes.default.{suffix}");
+        if pods.iter().all(|pod| pod.answer == Lookup::Absent) && resolve(&known) != Lookup::Found(()) {
+            return Err(format!(
+                "this pod cannot resolve {known}, so the cluster's DNS or the value clusterDomain is wrong"
+            ));
+        }
+        Ok(pods)
     }
 
     fn ask(&self, at: usize) -> Answer {
@@ -117,10 +143,32 @@ impl HelmHook {
     }
 }
 
+fn resolve(host: &str) -> Lookup<()> {
+    match (host, 0).to_socket_addrs().map_err(|error| error.to_string()) {
+        Ok(_) => Lookup::Found(()),
+        Err(text) if NO_SUCH_NAME.iter().any(|end| text.ends_with(end)) => Lookup::Absent,
+        Err(text) => Lookup::Unknown(text),
+    }
+}
+
 impl Pod {
+    /// Why we don't know what the pod is doing. Even a refused connection may only be the work of a network policy.
+    fn doubt(&self) -> Option<String> {
+        match &self.answer {
+            Lookup::Unknown(reason) | Lookup::Found(Answer::Silent(reason)) => {
+                Some(format!("{} could not be asked ({reason})", self.name))
+            }
+            Lookup::Found(_) | Lookup::Absent => None,
+        }
+    }
+
+    fn is_unmanaged(&self) -> bool {
+        self.answer == Lookup::Found(Answer::Unmanaged)
+    }
+
     fn report(&self) -> Option<&Report> {
         match &self.answer {
-            Some(Answer::Reply(reply)) => Some(&reply.report),
+            Lookup::Found(Answer::Reply(reply)) => Some(&reply.report),
             _ => None,
         }
     }
@@ -134,18 +182,26 @@ impl Pod {
 
     fn is_healthy_voter_of(&self, cluster: &Running) -> bool {
         let votes = |id| (cluster.members.iter()).any(|member| member.id == id && !member.is_learner);
-        self.running().is_some_and(|own| own.is_ready && votes(own.id))
+        self.running()
+            .is_some_and(|own| own.is_ready && own.leader != MemberId::NONE && votes(own.id))
     }
 }
 
 /// Why the StatefulSet can't safely be changed to run the members in `list`, which are the first of `pods`.
 fn obstacle(list: &List, pods: &[Pod]) -> Option<String> {
+    if let Some(reason) = split(pods) {
+        return Some(reason);
+    }
     let (staying, leaving) = pods.split_at(list.len().min(pods.len()));
     let clusters = || staying.iter().filter_map(Pod::running);
     let newest = clusters().max_by_key(|cluster| cluster.applied);
 
     // A pod with an outdated list could still join after we have looked, and would then be stopped as a voter.
-    let is_shrinking = leaving.iter().any(|pod| pod.answer.is_some());
+    let is_shrinking = leaving.iter().any(|pod| matches!(pod.answer, Lookup::Found(_)))
+        || pods
+            .iter()
+            .filter_map(Pod::report)
+            .any(|report| report.list.len() > list.len());
     let is_outdated = |pod: &&Pod| pod.report().is_some_and(|report| report.list != *list);
     if let Some(pod) = pods.iter().find(is_outdated).filter(|_| is_shrinking) {
         return Some(format!(
@@ -163,30 +219,62 @@ fn obstacle(list: &List, pods: &[Pod]) -> Option<String> {
             surplus.name
         ));
     }
-    let Some(cluster) = newest else {
-        let may_have_data =
-            |pod: &&Pod| pod.answer.is_some() && (pod.report().is_none() || pod.running().is_some());
-        let name = &leaving.iter().find(may_have_data)?.name;
+    if let Some(cluster) = newest {
+        return risk_to_quorum(cluster, staying);
+    }
+    let has_data = |pod: &&Pod| pod.running().is_some() || pod.is_unmanaged();
+    if let Some(Pod { name, .. }) = leaving.iter().find(has_data) {
         return Some(format!(
             "{name} would be stopped, but none of the remaining members is running"
         ));
-    };
+    }
+    // This is a first installation, a cluster without data, or a migration from etcd, unless we have missed something.
+    pods.iter()
+        .find_map(Pod::doubt)
+        .or_else(|| first_gap(staying, Pod::is_unmanaged))
+}
 
-    // A rolling update starts with the last pod and waits until each is ready, so the last ones may be down.
-    let is_healthy = |pod: &&Pod| pod.is_healthy_voter_of(cluster);
-    let down = staying
+/// Names two pods that don't follow the same leader. A restored or forced cluster can have the original's ID.
+fn split(pods: &[Pod]) -> Option<String> {
+    let members = || pods.iter().filter_map(|pod| Some((&pod.name, pod.running()?)));
+    let (name, one) = members().max_by_key(|(_, own)| own.leader)?;
+    let (other, _) = members().find(|(_, own)| {
+        own.cluster_id != one.cluster_id || ![one.leader, MemberId::NONE].contains(&own.leader)
+    })?;
+    Some(format!(
+        "{other} and {name} seem to be in separate clusters, which 'mainstay doctor' can confirm"
+    ))
+}
+
+/// Why restarting `pods` one by one might stop `cluster`.
+fn risk_to_quorum(cluster: &Running, pods: &[Pod]) -> Option<String> {
+    let is_healthy = |pod: &Pod| pod.is_healthy_voter_of(cluster);
+    let quorum = cluster.members.iter().filter(|member| !member.is_learner).count() / 2 + 1;
+    let may_vote = |pod: &&Pod| pod.running().is_some() || pod.is_unmanaged() || pod.doubt().is_some();
+    let has_leader = (pods.iter().filter_map(Pod::running)).any(|own| own.leader != MemberId::NONE);
+    match pods.iter().filter(|pod| is_healthy(pod)).count().cmp(&quorum) {
+        Ordering::Greater => None,
+        Ordering::Equal => first_gap(pods, is_healthy),
+        // A cluster that has certainly lost its quorum has nothing to lose, and the upgrade may be the repair.
+        Ordering::Less if !has_leader && pods.iter().filter(may_vote).count() < quorum => None,
+        Ordering::Less => (pods.iter().find_map(Pod::doubt)).or(Some(
+            "too few members report that they are ready, although the cluster may have a quorum".to_owned(),
+        )),
+    }
+}
+
+/// Names a pod that would be down while another one restarts. A rolling update starts with the last pod and waits until
+/// each is ready, so the last ones may be down.
+fn first_gap(pods: &[Pod], is_up: impl Fn(&Pod) -> bool) -> Option<String> {
+    let down = pods
         .iter()
         .rev()
-        .skip_while(|pod| !is_healthy(pod))
-        .find(|pod| !is_healthy(pod))?;
-    let quorum = cluster.members.iter().filter(|member| !member.is_learner).count() / 2 + 1;
-    // A cluster that has already lost its quorum has nothing to lose, and the upgrade may be the repair.
-    (staying.iter().filter(is_healthy).count() == quorum).then(|| {
-        format!(
-            "{} is not ready, so restarting another member would cost the quorum",
-            down.name
-        )
-    })
+        .skip_while(|pod| !is_up(pod))
+        .find(|pod| !is_up(pod))?;
+    Some(format!(
+        "{} is not ready, so restarting another member would cost the quorum",
+        down.name
+    ))
 }
 
 #[cfg(test)]
@@ -202,11 +290,12 @@ mod tests {
     }
 
     /// Builds pods from one letter each: a `v`oter, a `l`earner, a voter that is `d`own or has `n`o address, an `e`mpty
-    /// process, `x` for etcd, and `-` for no pod. A capital letter has the list of `pods.len()` members instead of the
-    /// new one.
+    /// process, `x` for etcd, and `-` for no pod. A capital letter has the list of all existing pods instead of the
+    /// new one. A voter may also be with`o`ut a leader, in a `s`eparate cluster, `f`orced to lead itself, or have a name
+    /// that fails to resolve (`?`).
     fn pods(letters: &str, replicas: usize) -> Vec<Pod> {
         let numbered = || letters.chars().zip(0_u64..);
-        let members = numbered().filter(|(letter, _)| "vVldn".contains(*letter));
+        let members = numbered().filter(|(letter, _)| "vVldnosf?".contains(*letter));
         let members: Vec<Member> = members
             .map(|(letter, at)| Member {
                 id: MemberId(at + 1),
@@ -224,6 +313,12 @@ mod tests {
                 }),
                 _ => State::Running(Running {
                     id,
+                    cluster_id: (letter == 's').into(),
+                    leader: match letter {
+                        'o' => MemberId::NONE,
+                        'f' => id,
+                        _ => MemberId(1),
+                    },
                     is_ready: true,
                     members: members.clone(),
                     ..Running::default()
@@ -233,7 +328,7 @@ mod tests {
                 name: name.clone(),
                 url: String::new(),
                 list: list(if letter.is_uppercase() {
-                    letters.len()
+                    letters.trim_end_matches('-').len()
                 } else {
                     replicas
                 }),
@@ -241,10 +336,11 @@ mod tests {
                 state,
             };
             let answer = match letter {
-                '-' | 'n' => None,
-                'd' => Some(Answer::Silent(String::new())),
-                'x' => Some(Answer::Unmanaged),
-                _ => Some(Answer::Reply(Box::new(Reply {
+                '-' | 'n' => Lookup::Absent,
+                '?' => Lookup::Unknown(String::new()),
+                'd' => Lookup::Found(Answer::Silent(String::new())),
+                'x' => Lookup::Found(Answer::Unmanaged),
+                _ => Lookup::Found(Answer::Reply(Box::new(Reply {
                     report,
                     asker_was_removed: false,
                 }))),
@@ -277,9 +373,22 @@ mod tests {
             ("vvd", 3, ""),
             ("dvvvv", 5, ""),
             ("ddvvv", 5, "m-1 is not ready"),
-            // Nothing must prevent a repair, or a migration.
-            ("ddv", 3, ""),
-            ("ddd", 3, ""),
+            // Silence proves nothing, since the others may be serving without us hearing of it.
+            ("ddd", 3, "m-0 could not be asked"),
+            ("???", 3, "m-0 could not be asked"),
+            ("ddv", 3, "m-0 could not be asked"),
+            ("o??", 3, "m-1 could not be asked"),
+            ("eed", 2, "m-2 could not be asked"),
+            ("dxx", 3, "m-0 could not be asked"),
+            ("-xx", 3, "m-0 is not ready"),
+            ("nnv", 3, "may have a quorum"),
+            ("noo", 3, "may have a quorum"),
+            ("ovv", 3, "m-0 is not ready"),
+            ("vvs", 3, "separate clusters"),
+            ("vvf", 3, "separate clusters"),
+            // What is known to be harmless passes: a repair, a migration and a first installation.
+            ("nno", 3, ""),
+            ("eee", 3, ""),
             ("xxx", 3, ""),
             ("---", 3, ""),
         ] {

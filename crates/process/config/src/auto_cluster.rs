@@ -13,6 +13,14 @@ const MEMBERS_MAX: usize = 64;
 
 pub(crate) const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
+/// The flags that the mode fills in unless they are given.
+pub(crate) const DERIVED: [&str; 4] = [
+    "name",
+    "initial-advertise-peer-urls",
+    "listen-peer-urls",
+    "advertise-client-urls",
+];
+
 /// The settings of a member that manages its own membership.
 #[derive(Clone, Debug, Default)]
 pub struct AutoCluster {
@@ -22,6 +30,8 @@ pub struct AutoCluster {
     pub file: String,
     /// This member's peer URL.
     pub url: String,
+    /// The settings that the mode has filled in, as one `--flag=value` on each line.
+    pub derived: String,
     /// `--auto-restore`.
     pub restore: bool,
     /// `--auto-restore-key-file`, or empty.
@@ -32,7 +42,8 @@ impl AutoCluster {
     /// Parses entries of the form `name=url`, separated by commas or white space. `#` starts a comment.
     ///
     /// # Errors
-    /// If the list is empty, an entry is malformed, or a name or a URL occurs twice.
+    /// If the list is empty, an entry is malformed, a name or a URL occurs twice, or a comment may hide more members
+    /// than it was meant to.
     pub fn parse_list(text: &str) -> Result<BTreeMap<String, String>, String> {
         let lines = text
             .lines()
@@ -55,11 +66,33 @@ impl AutoCluster {
             }
             list.insert(name.to_owned(), url);
         }
+        if let Some(name) = text.lines().find_map(|line| hidden_member(line, &list)) {
+            return Err(format!(
+                "a # comments out the rest of its line, which would also drop the member {name:?}; put each member on \
+                 a line of its own"
+            ));
+        }
         match list.is_empty() {
             true => Err("there are no members".to_owned()),
             false => Ok(list),
         }
     }
+}
+
+/// A member that is missing from `list` because `line` comments out another member before it.
+fn hidden_member<'a>(line: &'a str, list: &BTreeMap<String, String>) -> Option<&'a str> {
+    let name = |word: &'a str| Some(word.split_once('=').filter(|(_, url)| url.contains("://"))?.0);
+    let is_dropped = |name: &&str| !list.contains_key(*name);
+    let (before, comments) = line.split_once('#')?;
+    comments.split('#').find_map(|comment| {
+        let mut words = comment.split([',', ' ', '\t']).filter(|word| !word.is_empty());
+        match before.trim() {
+            // A whole line that begins with prose or with a current member is a remark, such as an earlier list.
+            "" => words.next().and_then(name).filter(is_dropped)?,
+            _ => words.find_map(name)?,
+        };
+        words.filter_map(name).find(is_dropped)
+    })
 }
 
 /// Reads the list, and derives from it the settings that would otherwise differ between members. Returns `None` if the
@@ -111,12 +144,17 @@ pub(crate) fn fill_in(
         },
     };
     let own = own_url(given, &name, &list).map_err(ConfigError::Invalid)?;
+    let unset: Vec<_> = DERIVED.into_iter().filter(|flag| !is_set(given, flag)).collect();
     fill_in_urls(given, &own);
     // The tools that read a member's settings, such as `recover`, look for the other members here.
     let entries: Vec<String> = list.iter().map(|(name, url)| format!("{name}={url}")).collect();
     given.set("initial-cluster", Value::Text(entries.join(",")));
     given.set("name", Value::Text(name));
+    let derived = unset.into_iter().filter(|flag| is_set(given, flag));
     Ok(Some(AutoCluster {
+        derived: derived
+            .map(|flag| format!("--{flag}={}\n", text(given, flag)))
+            .collect(),
         list,
         file,
         url: own.to_string(),
@@ -125,9 +163,14 @@ pub(crate) fn fill_in(
     }))
 }
 
-fn text(given: &Given, flag: &str) -> String {
+pub(crate) fn is_set(given: &Given, flag: &str) -> bool {
+    !text(given, flag).is_empty()
+}
+
+pub(crate) fn text(given: &Given, flag: &str) -> String {
     match given.get(flag) {
         Some(Value::Text(text)) => text.clone(),
+        Some(Value::Urls(urls)) => urls.iter().map(Url::to_string).collect::<Vec<_>>().join(","),
         _ => String::new(),
     }
 }
@@ -258,6 +301,29 @@ mod tests {
         for (args, wanted) in table {
             let found = describe(args);
             assert!(found.contains(wanted), "{args}: {found}");
+        }
+    }
+
+    #[test]
+    fn a_comment_does_not_drop_the_members_after_the_one_that_it_was_meant_for() {
+        for (text, expected) in [
+            ("A,#B,C", None),
+            ("A # B C", None),
+            ("A, # down: B, C", None),
+            ("#A,B\nC", None),
+            ("A,B,#C", Some("ab")),
+            ("A,#B,#C", Some("a")),
+            ("A\n#B\nC # replaces B", Some("ac")),
+            ("#A,B,C\nA,B", Some("ab")),
+            ("# until May: B,C\nA # rack=1 row=2", Some("a")),
+        ] {
+            let expand = |text: String, name: &str| {
+                text.replace(&name.to_uppercase(), &format!("{name}=http://{name}:1"))
+            };
+            let list =
+                super::AutoCluster::parse_list(&["a", "b", "c"].into_iter().fold(text.to_owned(), expand));
+            let names = list.ok().map(|list| list.into_keys().collect::<String>());
+            assert_eq!(names.as_deref(), expected, "{text}");
         }
     }
 }

@@ -20,6 +20,7 @@ mod flags;
 mod join;
 mod journal;
 mod leftovers;
+mod mode_change;
 #[cfg(test)]
 mod page;
 mod resolve;
@@ -47,6 +48,7 @@ pub use join::Join;
 pub use journal::{Durability, Journal};
 pub use leftovers::Leftover;
 use logging::{Level, LogConfig};
+pub use mode_change::{DERIVED_FILE, ListDir};
 pub use resolve::AutoCompaction;
 pub use secrets::{shown_arguments, shown_value, without_credentials};
 pub use tracing::Tracing;
@@ -302,15 +304,29 @@ pub struct Sources<'a> {
 
 /// Loads the settings. Warnings are added to `notices`, even if this fails.
 pub fn load(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Loaded, ConfigError> {
+    load_to_start(sources, &|_| Ok(Vec::new()), notices)
+}
+
+/// Like [`load`], but also fails if the data directories show that `--auto-cluster` was added or removed in a way that
+/// would make the member miss its data or its peers.
+pub fn load_to_start(
+    sources: &Sources<'_>,
+    list: ListDir<'_>,
+    notices: &mut Vec<Notice>,
+) -> Result<Loaded, ConfigError> {
     // Errors quote the value at fault, which may be a URL with a password.
-    read_sources(sources, notices).map_err(|error| match error {
+    read_sources(sources, list, notices).map_err(|error| match error {
         ConfigError::Usage(text) => ConfigError::Usage(without_credentials(&text)),
         ConfigError::Invalid(text) => ConfigError::Invalid(without_credentials(&text)),
         ConfigError::Shadowed(_) => error,
     })
 }
 
-fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Loaded, ConfigError> {
+fn read_sources(
+    sources: &Sources<'_>,
+    list: ListDir<'_>,
+    notices: &mut Vec<Notice>,
+) -> Result<Loaded, ConfigError> {
     let mut given = Given::default();
     let rest = match flags::parse(sources.args, &mut given, notices) {
         Ok(rest) => rest,
@@ -406,6 +422,9 @@ fn read_sources(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Load
     flags::set_replacements(&mut given, notices);
     let journal = journal::fill_in(&mut given, sources)?;
     let auto_cluster = auto_cluster::fill_in(&mut given, sources, notices)?;
+    if journal.is_none() {
+        mode_change::check(&given, auto_cluster.as_ref(), sources, list).map_err(ConfigError::Invalid)?;
+    }
     let mut config = resolve::resolve(&given, from_file, sources.default_host, notices)?;
     if journal.is_some() {
         config.listen_peer_urls.clear();

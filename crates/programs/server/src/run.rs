@@ -46,7 +46,13 @@ pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode
         read_file: &|path| std::fs::read_to_string(path),
         default_host: &doctor_host::default_host,
     };
-    let mut config = match config::load(&sources, &mut notices) {
+    let list = |dir: &std::path::Path| {
+        let entries = std::fs::read_dir(dir)?;
+        entries
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
+    };
+    let mut config = match config::load_to_start(&sources, &list, &mut notices) {
         Ok(Loaded::Run(config)) => *config,
         Ok(Loaded::Print(text)) => {
             let text = match is_etcd(program) {

@@ -205,6 +205,7 @@ impl Server {
                 .error(error)
                 .emit();
         }
+        note_derived(&config, &*disk, &log);
         let is_alone = member_config.initial_cluster.len() == 1 && member_config.new_cluster;
         if !is_initialized && is_alone && !config.join.is_asked_for() {
             let _ = metrics.findings.has_founded_cluster.set(());
@@ -739,6 +740,27 @@ fn check_directory(config: &Config, disk: &dyn Disk) -> Result<(), StartError> {
             dir.display()
         ))),
         false => Ok(()),
+    }
+}
+
+/// Records the settings that `--auto-cluster` has filled in, so that a start without the mode can ask for them.
+fn note_derived(config: &Config, disk: &dyn Disk, log: &Log) {
+    let path = config.data_dir.join(config::DERIVED_FILE);
+    let derived = config.auto_cluster.as_ref().map_or("", |mode| &mode.derived);
+    let write = || {
+        if derived.is_empty() {
+            return disk.metadata(&path)?.map_or(Ok(()), |_| disk.remove_file(&path));
+        }
+        let temporary = path.with_extension("flags.tmp");
+        let file = disk.open(&temporary, disk::Open::Truncate)?;
+        file.write_at(derived.as_bytes(), 0)?;
+        file.sync_all()?;
+        disk.rename(&temporary, &path)
+    };
+    if let Err(error) = write() {
+        log.warn("cannot record the settings that --auto-cluster has filled in")
+            .error(error)
+            .emit();
     }
 }
 

@@ -38,6 +38,7 @@ mod locks;
 mod log_archive;
 mod members;
 mod migrate_check;
+mod mode_change;
 mod nesting;
 mod observe;
 mod peer_tls;

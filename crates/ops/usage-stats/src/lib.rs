@@ -46,7 +46,7 @@ use types::Revision;
 pub use client::{Client, Connection, Sender, name};
 pub use counts::Counts;
 pub use message::KeyRange;
-pub use origins::Origin;
+pub use origins::{Check, Origin};
 pub use recorder::{Batch, Call, Path, Recorder};
 pub use slow::SlowRequest;
 pub use space::{Census, Period, RankedKey, Space, Tally};
@@ -126,13 +126,11 @@ pub struct Growth {
 impl Usage {
     /// Starts collecting statistics.
     pub fn new(host: Box<dyn Host>, timeline: Arc<Timeline>) -> Usage {
-        let mut tables = Tables::default();
-        tables.origins.timed_since = host.unix_ms(host.now()) / 1000 + 1;
         Usage {
             space: Mutex::new(space::Counter::new(host.view().revision, host.now())),
             host,
             timeline,
-            tables: Mutex::new(tables),
+            tables: Mutex::default(),
             metrics: Mutex::default(),
         }
     }
@@ -162,9 +160,7 @@ impl Usage {
         let mut tables = lock(&self.tables);
         let (before, now) = (tables.collected_at, self.host.now());
         let authors = self.timeline.take_authors();
-        tables
-            .origins
-            .add_applied(&authors, now, |at| self.host.unix_ms(at));
+        tables.origins.add_applied(&authors, |at| self.host.unix_ms(at));
         if now < before + COLLECT_PAUSE {
             return tables;
         }
@@ -220,11 +216,14 @@ impl Usage {
         self.collected().origins.get(revision)
     }
 
-    /// The store's revision at the beginning of the Unix second `time`, or `None` if this member doesn't know it. Where
-    /// only minutes are remembered, this is the revision at the beginning of that minute.
+    /// Records that this member was up to date, without which [`Usage::revision_at`] has no answer for that time.
+    pub fn checked(&self, check: Check) {
+        lock(&self.tables).origins.add_check(check);
+    }
+
+    /// The cluster's revision at the beginning of the Unix second `time`, or `None` if this member can't tell.
     pub fn revision_at(&self, time: u64) -> Option<Revision> {
-        let newest = self.host.view().revision;
-        self.collected().origins.last_before(time, newest)
+        self.collected().origins.last_before(time)
     }
 
     /// Returns the space used by each prefix, refreshing it first if the CPU budget allows. A long scan continues in

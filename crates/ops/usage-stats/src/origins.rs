@@ -34,6 +34,17 @@ pub struct Origin {
     pub cause: Option<&'static str>,
 }
 
+/// Proof that a member was up to date: early in a second, it had applied all that its cluster had acknowledged before.
+#[derive(Clone, Copy, Debug)]
+pub struct Check {
+    /// That second, in Unix time.
+    pub second: u64,
+    /// The member's revision after the check.
+    pub revision: Revision,
+    /// Whether the member was the only voter.
+    pub is_alone: bool,
+}
+
 /// A run-length encoded map from revisions to values, as (first, last, value) in ascending order.
 struct Runs<T>(VecDeque<(Revision, Revision, T)>);
 
@@ -65,9 +76,9 @@ impl<T: PartialEq> Runs<T> {
 
 #[derive(Default)]
 pub(crate) struct Origins {
-    /// The Unix second from which on every revision has a time. The member doesn't know when it applied the revisions
-    /// before its start, and records no times while it catches up.
-    pub(crate) timed_since: u64,
+    /// The periods in which this member is known to have kept up with its cluster, as their first and last checks. At
+    /// other times, it may have applied a revision long after the cluster had acknowledged it.
+    current: VecDeque<(Check, Check)>,
     /// When each revision was applied, in Unix seconds.
     seconds: Runs<u64>,
     /// When each revision was applied, rounded down to the minute. More revisions share each value than in `seconds`,
@@ -79,19 +90,31 @@ pub(crate) struct Origins {
 }
 
 impl Origins {
-    pub(crate) fn add_applied(
-        &mut self,
-        authors: &[Authored],
-        now: Instant,
-        unix_ms: impl Fn(Instant) -> u64,
-    ) {
+    pub(crate) fn add_check(&mut self, check: Check) {
+        // Missed checks don't matter if nothing was written meanwhile, or if nobody else could have written.
+        let continues = |last: &Check| {
+            last.second + 1 == check.second
+                || last.revision == check.revision
+                || last.is_alone && check.is_alone
+        };
+        match self.current.back_mut() {
+            // The clock was set back, so the same times would stand for two states.
+            Some((_, last)) if check.second < last.second => {
+                (self.current, self.seconds, self.minutes) = Default::default();
+            }
+            Some((_, last)) if continues(last) => *last = check,
+            _ => self.current.push_back((check, check)),
+        }
+        if self.current.len() == RUNS_MAX {
+            self.current.pop_front();
+        }
+    }
+
+    pub(crate) fn add_applied(&mut self, authors: &[Authored], unix_ms: impl Fn(Instant) -> u64) {
         for author in authors {
-            let seconds = unix_ms(author.at.unwrap_or(now)) / 1000;
-            if author.at.is_some() {
+            if let Some(seconds) = author.at.map(|at| unix_ms(at) / 1000) {
                 self.seconds.add(&author.revisions, seconds);
                 self.minutes.add(&author.revisions, seconds / 60 * 60);
-            } else {
-                self.timed_since = seconds + 1;
             }
             // Show no author for the end of a lease. The leader revokes expired leases as root, so showing that user
             // would be misleading.
@@ -135,19 +158,25 @@ impl Origins {
         self.clients.get(client).cloned()
     }
 
-    /// The last revision that was certainly applied before the Unix second `time`. `newest` is the store's revision.
-    pub(crate) fn last_before(&self, time: u64, newest: Revision) -> Option<Revision> {
+    /// The cluster's revision at the beginning of the Unix second `time`, if this member can tell.
+    pub(crate) fn last_before(&self, time: u64) -> Option<Revision> {
+        let (first, last) =
+            (self.current.iter()).rfind(|(first, last)| (first.second..=last.second).contains(&time))?;
         let lists = [(&self.seconds.0, 1), (&self.minutes.0, 60)];
-        lists.into_iter().find_map(|(runs, unit)| {
-            let next = runs.partition_point(|run| run.2 + unit <= time);
-            let last = runs.get(next).map_or(newest, |run| run.0 - 1);
-            // Revisions that arrived in a snapshot have no time, so we can't tell on which side of `time` they are.
-            let is_known = match next.checked_sub(1) {
-                Some(previous) => runs[previous].1 >= last,
-                None => time >= self.timed_since && runs.len() + 1 < RUNS_MAX,
-            };
-            is_known.then_some(last)
-        })
+        let (runs, unit) = lists
+            .into_iter()
+            .find(|(runs, _)| runs.len() + 1 < RUNS_MAX || runs[0].2 < time)?;
+        let next = runs.partition_point(|run| run.2 + unit <= time);
+        let revision = match runs.get(next) {
+            // We only remember the minute of these revisions, and `time` is within it.
+            Some(run) if run.2 < time => return None,
+            Some(run) => last.revision.min(run.0 - 1),
+            None => last.revision,
+        };
+        // Revisions that arrived in a snapshot have no time, so we can't tell on which side of `time` they are.
+        let is_timed = revision <= first.revision || next > 0 && runs[next - 1].1 >= revision;
+        // What was applied just before the first check may have been a backlog.
+        (is_timed && (revision >= first.revision || first.is_alone)).then_some(revision)
     }
 
     pub(crate) fn get(&self, revision: Revision) -> Origin {

@@ -441,3 +441,42 @@ fn growth_leaves_out_the_keys_from_before_the_start_and_before_the_period() {
     }
     assert_eq!(rig.census(0).total().growth(Period::Day) / 100, 10);
 }
+
+#[test]
+fn a_member_only_tells_the_revision_for_times_at_which_it_was_up_to_date() {
+    // Each word is a second, in which the member passes its `c`heck, or does so `a`lone, applies a `w`rite, or receives
+    // a write in a `s`napshot. The answers are for the beginnings of those seconds.
+    for (story, expected) in [
+        ("c cw cww c -", "1124?"),
+        ("- s c cw c", "??223"),
+        ("c - - cw c", "11112"),
+        ("cw c - - wwc c", "12???4"),
+        ("cw c - s cw c", "12??34"),
+        ("c s cw c", "1?23"),
+        ("c cs cw c", "???3"),
+        ("wa w - a", "1233"),
+    ] {
+        let (rig, mut revision) = (Rig::new(), Revision(1));
+        for (events, second) in story.split(' ').zip(0..) {
+            for event in events.chars() {
+                revision.0 += i64::from("ws".contains(event));
+                match event {
+                    'w' => rig.applied(revision.0, "", at(second * 1000)),
+                    'c' | 'a' => rig.usage.checked(Check {
+                        second,
+                        revision,
+                        is_alone: event == 'a',
+                    }),
+                    _ => {}
+                }
+            }
+        }
+        let answer = |second| {
+            rig.usage
+                .revision_at(second)
+                .map_or("?".to_owned(), |found| found.to_string())
+        };
+        let answers: String = (0..expected.len() as u64).map(answer).collect();
+        assert_eq!(answers, expected, "{story}");
+    }
+}

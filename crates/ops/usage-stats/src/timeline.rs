@@ -38,6 +38,8 @@ struct Reports {
     commits: VecDeque<(LogIndex, Instant)>,
     applied: VecDeque<Applied>,
     authors: Vec<Authored>,
+    /// The ID of the read index request that we wait for, and its answer.
+    read: (u64, Option<LogIndex>),
 }
 
 struct Sync {
@@ -120,6 +122,25 @@ impl Timeline {
                 });
             }
         }
+    }
+
+    /// Begins to wait for the answer to the read index request `id`, in place of any earlier one.
+    pub fn expect_read(&self, id: u64) {
+        lock(&self.0).read = (id, None);
+    }
+
+    /// Records the answer to a read index request, and returns whether it was the expected one.
+    pub fn read_confirmed(&self, id: u64, index: LogIndex) -> bool {
+        let (expected, answer) = &mut lock(&self.0).read;
+        if *expected == id {
+            *answer = Some(index);
+        }
+        *expected == id
+    }
+
+    /// The answer to the expected read index request, once it has arrived.
+    pub fn read_index(&self) -> Option<LogIndex> {
+        lock(&self.0).read.1
     }
 
     pub(crate) fn take_authors(&self) -> Vec<Authored> {

@@ -288,6 +288,7 @@ impl Server {
         };
         let usage = driver.timeline().map(|timeline| {
             usage_host::start(
+                &driver,
                 timeline.clone(),
                 clock,
                 &views,

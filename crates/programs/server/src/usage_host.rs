@@ -1,4 +1,4 @@
-//! Gives the `usage-stats` crate access to the clock, the store and the front threads, and runs its background thread.
+//! Gives the `usage-stats` crate access to the clock, the store and the front threads, and runs its background threads.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -6,14 +6,19 @@ use std::thread;
 use std::time::Duration;
 
 use api::clock::Instant;
+use member::{RaftRequest, Router, ToRaft};
 use mutex::lock;
-use usage_stats::{Batch, Timeline, Usage, Watchers};
+use usage_stats::{Batch, Check, Timeline, Usage, Watchers};
 
 use crate::clock::{Clock, unix_ms};
-use crate::driver::{FromMember, Mailbox};
+use crate::driver::{Driver, FromMember, Mailbox};
 
 /// How long to wait for the front threads.
 const WAIT_MAX: Duration = Duration::from_millis(500);
+/// How early in a second the member must have caught up, for it to count as up to date in that second.
+const LAG_MAX_MS: u64 = 250;
+/// How often we look whether it has.
+const LAG_POLL: Duration = Duration::from_millis(10);
 
 struct Host {
     clock: Clock,
@@ -24,9 +29,10 @@ struct Host {
     batches: (Sender<Batch>, Mutex<Receiver<Batch>>),
 }
 
-/// Starts the usage statistics thread, which ends when the returned value is dropped. If `with_traffic` is set, the
-/// thread also computes the traffic per key prefix and per user for the metrics page.
+/// Starts the usage statistics threads, which end when the returned value is dropped. If `with_traffic` is set, they
+/// also compute the traffic per key prefix and per user for the metrics page.
 pub fn start(
+    driver: &Arc<Driver>,
     timeline: Arc<Timeline>,
     clock: Clock,
     views: &mvcc::ViewSource,
@@ -47,7 +53,50 @@ pub fn start(
             thread::sleep(pause);
         }
     })?;
+    let mut ids = driver.shared().ids(fronts.len());
+    let (weak, driver, views) = (Arc::downgrade(&usage), Arc::downgrade(driver), views.clone());
+    thread::Builder::new().name("lag-check".into()).spawn(move || {
+        loop {
+            thread::sleep(Duration::from_millis(1000 - unix_ms() % 1000));
+            let Some((usage, driver)) = weak.upgrade().zip(driver.upgrade()) else {
+                return;
+            };
+            if let Some(check) = check_lag(&driver, &views, ids.next_id()) {
+                usage.checked(check);
+            }
+        }
+    })?;
     Ok(usage)
+}
+
+/// Finds out, as a linearizable read would, whether the member has everything that was acknowledged before this second.
+/// The request bypasses the front threads, so that it never holds up a client's read, and isn't logged if it is lost.
+fn check_lag(driver: &Driver, views: &mvcc::ViewSource, id: u64) -> Option<Check> {
+    let (shared, second) = (driver.shared(), unix_ms() / 1000);
+    let timeline = driver
+        .timeline()
+        .filter(|_| shared.is_ready() && !shared.raft_status.is_stopped())?;
+    let is_alone = shared.raft_status.read_index().is_some();
+    let mut is_current = is_alone;
+    if !is_alone {
+        timeline.expect_read(id);
+        driver.to_raft(ToRaft::Requests(vec![RaftRequest::ReadIndex { id }]));
+        driver.run_stages();
+    }
+    while !is_current {
+        thread::sleep(LAG_POLL);
+        is_current = timeline
+            .read_index()
+            .is_some_and(|index| index <= shared.applied());
+        if unix_ms().abs_diff(second * 1000) > LAG_MAX_MS {
+            return None;
+        }
+    }
+    Some(Check {
+        second,
+        revision: views.load().revision,
+        is_alone,
+    })
 }
 
 impl Host {

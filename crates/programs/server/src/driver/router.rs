@@ -42,6 +42,11 @@ impl Router for Driver {
         {
             timeline.committed(last.index, self.options.clock.now());
         }
+        if let (ToApply::ReadConfirmed { id, index }, Some(timeline)) = (&message, self.timeline())
+            && timeline.read_confirmed(*id, *index)
+        {
+            return;
+        }
         self.apply.push(message, true);
     }
 

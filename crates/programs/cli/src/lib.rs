@@ -38,7 +38,7 @@ use std::io::{self, StdoutLock, Write};
 use std::process::ExitCode;
 
 pub use ctl::own::SYNONYMS;
-pub use ctl::supervise::{LAUNCH, launch};
+pub use ctl::watchdog::{LAUNCH, launch};
 
 /// The name under which the client doesn't imitate etcdctl.
 pub const OWN_NAME: &str = "mainstay";

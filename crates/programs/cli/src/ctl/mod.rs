@@ -19,9 +19,10 @@ pub(crate) mod print;
 mod process_tree;
 mod queue;
 pub(crate) mod snapshot;
-pub(crate) mod supervise;
+mod supervise;
 mod txn;
 mod watch;
+pub(crate) mod watchdog;
 
 use std::future::Future;
 use std::io::IsTerminal;

@@ -17,20 +17,32 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How long we wait for killed processes to disappear.
 const KILL_MAX: Duration = Duration::from_secs(2);
 
+/// The children of this process that [`stop`] leaves alone.
+#[derive(Default)]
+pub(super) struct Spared {
+    /// These are spared together with their descendants.
+    bystanders: HashSet<Pid>,
+    /// This one is spared, but its descendants aren't.
+    pub(super) watchdog: Option<Pid>,
+}
+
 /// The children that this process has so far. A shell that runs `exec`, or `> >(tee log)`, leaves us children that have
 /// nothing to do with the command.
-pub(super) fn children() -> HashSet<Pid> {
+pub(super) fn children() -> Spared {
     let children = running_processes()
         .into_iter()
         .filter(|(_, parent)| *parent == Some(getpid()));
-    children.map(|(pid, _)| pid).collect()
+    Spared {
+        bystanders: children.map(|(pid, _)| pid).collect(),
+        watchdog: None,
+    }
 }
 
-/// Sends SIGTERM to all our descendants except `spared` and theirs, and SIGKILL to those that still run after `grace`.
+/// Sends SIGTERM to all our descendants except `spared`, and SIGKILL to those that still run after `grace`.
 /// Returns whether they have all ended, which they may not if they belong to another user.
 ///
 /// `child` is signalled even if `/proc` is unavailable. The caller must not reap it before this returns.
-pub(super) async fn stop(child: Option<Pid>, spared: &HashSet<Pid>, grace: Duration) -> bool {
+pub(super) async fn stop(child: Option<Pid>, spared: &Spared, grace: Duration) -> bool {
     let mut tree = HashSet::from_iter(child);
     for (signal, patience) in [(Signal::TERM, grace), (Signal::KILL, KILL_MAX)] {
         let deadline = Instant::now() + patience;
@@ -45,7 +57,7 @@ pub(super) async fn stop(child: Option<Pid>, spared: &HashSet<Pid>, grace: Durat
 
 /// Sends `signal` to every process in `tree`. The processes are paused first, so that none of them can start a new
 /// child that would miss the signal.
-fn signal_all(tree: &mut HashSet<Pid>, spared: &HashSet<Pid>, signal: Signal) {
+fn signal_all(tree: &mut HashSet<Pid>, spared: &Spared, signal: Signal) {
     let send = |tree: &HashSet<Pid>, signal| {
         for pid in tree {
             // Ignore errors. They mean that the process has already ended or belongs to another user, and we can do
@@ -67,16 +79,20 @@ fn signal_all(tree: &mut HashSet<Pid>, spared: &HashSet<Pid>, signal: Signal) {
 
 /// Updates `tree` by removing the processes that have ended, and adding our own children and those of the others.
 /// Returns whether any children were added. Does nothing if `/proc` is unavailable.
-fn refresh(tree: &mut HashSet<Pid>, spared: &HashSet<Pid>) -> bool {
+fn refresh(tree: &mut HashSet<Pid>, spared: &Spared) -> bool {
     let running = running_processes();
     if running.is_empty() {
         return false;
     }
     tree.retain(|pid| running.iter().any(|(other, _)| other == pid));
     let known = tree.len();
+    let own = getpid();
+    let watchdog = spared.watchdog.filter(|pid| running.contains(&(*pid, Some(own))));
     for (pid, parent) in running {
-        if parent.is_some_and(|parent| parent == getpid() && !spared.contains(&pid) || tree.contains(&parent))
-        {
+        let is_spared = spared.bystanders.contains(&pid) || Some(pid) == watchdog;
+        if parent.is_some_and(|parent| {
+            parent == own && !is_spared || Some(parent) == watchdog || tree.contains(&parent)
+        }) {
             tree.insert(pid);
         }
     }

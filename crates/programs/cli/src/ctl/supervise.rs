@@ -1,35 +1,31 @@
 //! `mainstay lock` and `mainstay elect`, which supervise a command for as long as they hold the lock or lead.
 //!
 //! They use the same queue as etcdctl's commands, so the two exclude each other. What they add is that the command
-//! doesn't outlive the lock: it is told to stop before the lease can expire, and is killed at the moment it could have.
+//! doesn't outlive the lock: it is told to stop before the lease can expire, and is killed just before it does.
+//! A `watchdog` process sees to that even if this one is killed or stopped.
 //! Only a fencing token protects against a machine that freezes as a whole, so the command gets one.
 
-use std::cell::Cell;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
-use std::process::{Command as Process, ExitCode, ExitStatus};
+use std::process::{Command as Process, ExitStatus};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use prost::Message;
-use rustix::io::retry_on_intr;
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpid, getppid, set_child_subreaper, set_parent_process_death_signal, wait,
-};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use types::Revision;
 
 use super::connection::Connection;
 use super::lock::{self, STOP_MAX};
 use super::queue::{QueueEntry, Session};
+use super::watchdog::Watchdog;
 use super::{Context, lease, process_tree};
+use crate::Failure;
 use crate::flags::{Flag, Kind, flag};
-use crate::text::of_system;
-use crate::{EXIT_ERROR, Failure, OWN_NAME};
 
 pub(super) const TTL: Flag = flag(
     "ttl",
@@ -40,9 +36,6 @@ pub(super) const TTL: Flag = flag(
 
 /// The exit code after the lock or the leadership was lost (`EX_TEMPFAIL` in sysexits.h).
 const EXIT_LOST: u8 = 75;
-
-/// The hidden subcommand through which we start the user's command.
-pub const LAUNCH: &str = "run-supervised";
 
 pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
     let Some((name, command)) = context.args().split_first() else {
@@ -81,9 +74,9 @@ async fn hold(
     let entry = QueueEntry::join(&*connection.client().await, &session, name, value).await?;
     // The earliest time at which the lease can expire. The TTL counts from when we sent the request, because the
     // response may have been under way for long.
-    let safe_until = Cell::new(began + session.ttl);
+    let (renewed, safe_until) = watch::channel(began + session.ttl);
     let renewals = lease::keep(&connection, session.lease, session.ttl, |_, sent| {
-        safe_until.set(sent + session.ttl);
+        renewed.send_replace(sent + session.ttl);
         Ok(())
     });
     let mut renewals = Box::pin(renewals.fuse());
@@ -101,9 +94,10 @@ async fn hold(
         ));
     };
     let margin = (session.ttl / 5).min(STOP_MAX);
+    let end = || *safe_until.borrow();
     let overdue = async {
-        while Instant::now() + margin < safe_until.get() {
-            sleep_until(safe_until.get() - margin).await;
+        while Instant::now() + margin < end() {
+            sleep_until(end() - margin).await;
         }
     };
     // Resolves to the reason for the loss, and the time that the command then has to exit.
@@ -111,7 +105,7 @@ async fn hold(
         tokio::select! {
             biased;
             () = overdue => {
-                let left = safe_until.get().saturating_duration_since(Instant::now());
+                let left = end().saturating_duration_since(Instant::now());
                 ("its lease could not be renewed in time. A longer --ttl outlasts longer outages", left)
             }
             _ = &mut renewals => ("its lease has ended", margin),
@@ -126,7 +120,11 @@ async fn hold(
                 _ = &mut signal => Ok(ExitStatus::default()),
             }
         }
-        _ => run(context, command, &entry, revision, &mut signal, loss).await?,
+        _ => {
+            let configure = |process: &mut Process| set_environment(process, context, &entry, revision);
+            let start = Watchdog::start(command, &safe_until, margin, configure);
+            run(start, safe_until.clone(), &mut signal, loss).await?
+        }
     };
     // A renewal that is no longer polled could hold the connection's mutex.
     drop(renewals);
@@ -141,27 +139,9 @@ async fn hold(
     }
 }
 
-/// Runs the command until it exits, and returns its status. If `loss` resolves first, stops the command and returns the
-/// reason for the loss.
-async fn run(
-    context: &Context,
-    command: &[String],
-    entry: &QueueEntry,
-    revision: Revision,
-    signal: &mut oneshot::Receiver<()>,
-    loss: impl Future<Output = (&'static str, Duration)>,
-) -> Result<Result<ExitStatus, &'static str>, Failure> {
-    let mut loss = pin!(loss);
-    if let Some((why, _)) = (&mut loss).now_or_never() {
-        return Ok(Err(why));
-    }
-    // Adopt the processes whose parents exit, so that none of them escapes us.
-    set_child_subreaper(Some(getpid())).map_err(std::io::Error::from)?;
-    let mut process = Process::new("/proc/self/exe");
+/// Tells the command about its lock.
+fn set_environment(process: &mut Process, context: &Context, entry: &QueueEntry, revision: Revision) {
     process
-        .arg0(OWN_NAME)
-        .args([LAUNCH, &std::process::id().to_string()])
-        .args(command)
         .env("ETCD_LOCK_KEY", &*String::from_utf8_lossy(&entry.key))
         .env("ETCD_LOCK_REV", revision.to_string())
         // Holders take their turns in the order in which their keys were created.
@@ -176,55 +156,64 @@ async fn run(
             .env("ETCDCTL_ENDPOINTS", context.endpoints.join(","))
             .env_remove("ETCDCTL_CONTEXT");
     }
-    let is_interrupted = Arc::<AtomicBool>::default();
-    signal_hook::flag::register(SIGINT, is_interrupted.clone())?;
-    let spared = process_tree::children();
-    let mut exited = reap(Pid::from_child(&process.spawn()?))?;
+}
+
+/// Runs the command until it exits, and returns its status. If `loss` resolves first, stops the command and returns the
+/// reason for the loss.
+async fn run(
+    start: impl Future<Output = std::io::Result<Watchdog>>,
+    safe_until: watch::Receiver<Instant>,
+    signal: &mut oneshot::Receiver<()>,
+    loss: impl Future<Output = (&'static str, Duration)>,
+) -> Result<Result<ExitStatus, &'static str>, Failure> {
+    let (mut loss, mut spared) = (pin!(loss), process_tree::children());
+    let last_signal = Arc::<AtomicUsize>::default();
+    for signal in stop_signals() {
+        signal_hook::flag::register_usize(signal, last_signal.clone(), signal as usize)?;
+    }
+    let watchdog = tokio::select! {
+        biased;
+        (why, _) = &mut loss => return Ok(Err(why)),
+        started = start => started?,
+    };
+    spared.watchdog = Some(watchdog.pid);
     // We keep the lock until the command and its children have shut down.
     let ended = async {
         let status = tokio::select! {
-            status = &mut exited => Some(status),
+            status = watchdog.status() => Some(status),
             _ = signal => None,
         };
-        let is_interrupted = is_interrupted.load(Ordering::SeqCst);
-        let status = match status {
+        let status = match (status, last_signal.load(Ordering::SeqCst) as i32) {
             // Only a command that ends by itself may leave processes behind, since it may be meant to start a daemon.
-            Some(Ok(status)) if !is_interrupted && status.code().is_some_and(|code| code <= 128) => {
-                return Ok(status);
-            }
+            (Some(status), 0) if status.code().is_some_and(|code| code <= 128) => return status,
             // Ctrl-C at a terminal has reached the command too, and a second signal would cut its clean-up short.
-            None if is_interrupted && std::fs::File::open("/dev/tty").is_ok() => {
-                timeout(SHUTDOWN_MAX, &mut exited).await.ok()
+            (None, SIGINT) if std::fs::File::open("/dev/tty").is_ok() => {
+                timeout(SHUTDOWN_MAX, watchdog.status()).await.ok()
             }
-            status => status,
+            (status, _) => status,
         };
         process_tree::stop(None, &spared, SHUTDOWN_MAX).await;
         match status {
             Some(status) => status,
-            None => exited.await,
+            None => watchdog.status().await,
         }
     };
-    let (why, grace) = tokio::select! {
+    let outcome = tokio::select! {
         biased;
-        loss = loss => loss,
-        status = ended => return status.map(Ok).map_err(|_| Failure::new(EXIT_ERROR, "the command's exit code is unknown")),
+        loss = loss => Err(loss),
+        never = watchdog.feed(safe_until) => never,
+        status = ended => Ok(status),
     };
-    if !process_tree::stop(None, &spared, grace).await {
-        note!("Warning: the command is still running, probably because it belongs to another user.");
-    }
-    Ok(Err(why))
-}
-
-/// Starts a thread that reaps all our children, and returns a receiver for the exit status of `command`.
-fn reap(command: Pid) -> Result<oneshot::Receiver<ExitStatus>, Failure> {
-    let (tell, told) = oneshot::channel();
-    std::thread::Builder::new().name("reaper".into()).spawn(move || {
-        let mut exits = std::iter::from_fn(|| retry_on_intr(|| wait(WaitOptions::empty())).ok()?);
-        if let Some((_, status)) = exits.find(|(pid, _)| *pid == command) {
-            let _ = tell.send(ExitStatus::from_raw(status.as_raw()));
+    match outcome {
+        Ok(_) => watchdog.dismiss().await,
+        Err((_, grace)) => {
+            watchdog.stop(grace).await;
+            if !process_tree::stop(None, &spared, Duration::ZERO).await {
+                note!("Warning: the command is still running, probably because it belongs to another user.");
+            }
         }
-    })?;
-    Ok(told)
+    }
+    Ok(outcome.map_err(|(why, _)| why))
 }
 
 /// The signals that make us stop the command. SIGHUP isn't among them if we were started with it ignored, as by nohup.
@@ -239,22 +228,3 @@ fn stop_signals() -> Vec<i32> {
 
 /// How long a command may take to exit after we were told to stop.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(30);
-
-/// Runs `mainstay run-supervised PARENT COMMAND...`, which becomes the command after asking the kernel to kill it when
-/// its parent dies. Otherwise a supervisor that is killed would leave the command running without the lock.
-pub fn launch(args: &[String]) -> ExitCode {
-    let [parent, program, args @ ..] = args else {
-        return ExitCode::FAILURE;
-    };
-    let _ = set_parent_process_death_signal(Some(Signal::KILL));
-    if Pid::as_raw(getppid()).to_string() != *parent {
-        return ExitCode::from(EXIT_LOST);
-    }
-    let error = Process::new(program).args(args).exec();
-    note!("Error: can't run {program:?}: {}", of_system(&error));
-    ExitCode::from(if error.kind() == std::io::ErrorKind::NotFound {
-        127
-    } else {
-        126
-    })
-}

@@ -1,0 +1,233 @@
+//! The process between `mainstay lock` and its command, which stops the command if the supervisor can't.
+//!
+//! ```text
+//! supervisor ──▶ watchdog ──▶ command ──▶ its descendants
+//! ```
+//!
+//! No process can react to SIGKILL or SIGSTOP, so the supervisor keeps telling the watchdog over a socket how long the
+//! lock will last. When that time runs out or the socket closes, the watchdog stops all its descendants, including the
+//! orphans that it has adopted. It has a session of its own, out of reach of signals to the supervisor's process group.
+//! The command stays in that group, so it keeps the terminal and gets Ctrl-C.
+
+use std::io;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command as Process, ExitCode, ExitStatus};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, getppid, set_child_subreaper,
+    set_parent_process_death_signal, setsid, test_kill_process_group, wait, waitid,
+};
+use signal_hook::consts::{FORBIDDEN, SIGBUS};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::process_tree::{self, Spared};
+use crate::text::of_system;
+
+/// The hidden subcommand that runs the watchdog, and through which the watchdog starts the user's command.
+pub const LAUNCH: &str = "run-supervised";
+
+/// Each message to the watchdog is the lock's remaining time in milliseconds, or this value to make it exit.
+const DISMISSED: u64 = u64::MAX;
+/// How long before the lock's end we send SIGKILL, since finding and killing processes takes time too.
+const KILL_AHEAD: Duration = Duration::from_millis(100);
+/// The time between SIGTERM and SIGKILL after the supervisor has died. It lets `sudo` and the like pass the signal on.
+const ORPHAN_GRACE: Duration = Duration::from_millis(100);
+/// How often we search for descendants that keep escaping.
+const SEARCHES_MAX: usize = 1000;
+/// The number of the last real-time signal.
+const SIGNAL_MAX: i32 = 64;
+
+/// The supervisor's handle for its watchdog. Dropping it kills the command.
+pub(super) struct Watchdog {
+    pub(super) pid: Pid,
+    socket: UnixStream,
+    exited: oneshot::Receiver<ExitStatus>,
+}
+
+impl Watchdog {
+    /// Starts `command` under a lock that lasts until `end`. The command gets SIGTERM `margin` before the lock ends.
+    /// `configure` sets its environment.
+    pub(super) async fn start(
+        command: &[String],
+        end: &watch::Receiver<Instant>,
+        margin: Duration,
+        configure: impl FnOnce(&mut Process),
+    ) -> io::Result<Watchdog> {
+        // If the watchdog is killed, the command's processes pass to us.
+        set_child_subreaper(Some(getpid()))?;
+        // A socket with an abstract name needs no file, and no descriptor that the command would inherit.
+        let name = format!("watchdog-{:x}", fastrand::u128(..));
+        let listener = UnixListener::bind(format!("\0{name}"))?;
+        let mut process = own_program("watch", &name, command);
+        configure(&mut process);
+        let pid = Pid::from_child(&process.spawn()?);
+        let mut exited = reap(pid)?;
+        let mut socket = loop {
+            let (socket, _) = tokio::select! {
+                accepted = listener.accept() => accepted?,
+                _ = &mut exited => return Err(io::Error::other("the watchdog for the command has failed to start")),
+            };
+            if socket.peer_cred()?.pid() == Some(Pid::as_raw(Some(pid))) {
+                break socket;
+            }
+        };
+        socket.write_u64(margin.as_millis() as u64).await?;
+        let mut watchdog = Watchdog { pid, socket, exited };
+        watchdog.set_end(*end.borrow());
+        // Wait until the command's process exists, so that an attempt to stop it finds it.
+        watchdog.socket.read_u8().await?;
+        Ok(watchdog)
+    }
+
+    fn set_end(&self, end: Instant) {
+        self.send(end.saturating_duration_since(Instant::now()).as_millis() as u64);
+    }
+
+    fn send(&self, message: u64) {
+        // This only fails if the watchdog is dead or frozen, and we then stop the command ourselves.
+        let _ = self.socket.try_write(&message.to_be_bytes());
+    }
+
+    /// Passes on each change of the lock's `end`. Never returns.
+    pub(super) async fn feed<T>(&self, mut end: watch::Receiver<Instant>) -> T {
+        while end.changed().await.is_ok() {
+            self.set_end(*end.borrow());
+        }
+        std::future::pending().await
+    }
+
+    /// Waits for the command's exit status. If the watchdog dies instead, the kernel kills the command.
+    pub(super) async fn status(&self) -> ExitStatus {
+        let mut raw = [0; 4];
+        while self.socket.readable().await.is_ok() {
+            match self.socket.try_read(&mut raw) {
+                Ok(4) => return ExitStatus::from_raw(i32::from_be_bytes(raw)),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                _ => break,
+            }
+        }
+        ExitStatus::from_raw(Signal::KILL.as_raw())
+    }
+
+    /// Has the watchdog stop the command within `grace`, and waits no longer than that.
+    pub(super) async fn stop(self, grace: Duration) {
+        self.set_end(Instant::now() + grace);
+        let _ = timeout(grace, self.exited).await;
+    }
+
+    /// Has the watchdog exit, and leave any remaining processes alone.
+    pub(super) async fn dismiss(self) {
+        self.send(DISMISSED);
+        let _ = timeout(Duration::from_secs(1), self.exited).await;
+    }
+}
+
+/// This program under another name, so that `killall mainstay` doesn't kill the watchdog along with the supervisor.
+fn own_program(role: &str, argument: &str, command: &[String]) -> Process {
+    let mut process = Process::new("/proc/self/exe");
+    process
+        .arg0("watchdog")
+        .args([LAUNCH, role, argument])
+        .args(command);
+    process
+}
+
+/// Starts a thread that reaps all our children, and returns a receiver for the exit status of `child`.
+fn reap(child: Pid) -> io::Result<oneshot::Receiver<ExitStatus>> {
+    let (tell, told) = oneshot::channel();
+    std::thread::Builder::new().name("reaper".into()).spawn(move || {
+        let mut exits = std::iter::from_fn(|| retry_on_intr(|| wait(WaitOptions::empty())).ok()?);
+        if let Some((_, status)) = exits.find(|(pid, _)| *pid == child) {
+            let _ = tell.send(ExitStatus::from_raw(status.as_raw()));
+        }
+        exits.for_each(drop);
+    })?;
+    Ok(told)
+}
+
+/// Runs `run-supervised watch SOCKET COMMAND...` or `run-supervised exec PARENT COMMAND...`.
+pub fn launch(args: &[String]) -> ExitCode {
+    let [role, argument, command @ ..] = args else {
+        return ExitCode::FAILURE;
+    };
+    let result = match (role.as_str(), command) {
+        ("watch", _) => (tokio::runtime::Builder::new_current_thread().enable_all().build())
+            .and_then(|runtime| runtime.block_on(keep_watch(argument, command))),
+        ("exec", [program, args @ ..]) => Err(exec(argument, program, args)),
+        _ => return ExitCode::FAILURE,
+    };
+    let Err(error) = result else {
+        return ExitCode::SUCCESS;
+    };
+    note!(
+        "Error: can't run {:?}: {}",
+        command.first().unwrap_or(role),
+        of_system(&error)
+    );
+    ExitCode::from(if error.kind() == io::ErrorKind::NotFound {
+        127
+    } else {
+        126
+    })
+}
+
+async fn keep_watch(name: &str, command: &[String]) -> io::Result<()> {
+    let (mut orders, mut reports) = UnixStream::connect(format!("\0{name}")).await?.into_split();
+    let after = |ms| Instant::now() + Duration::from_millis(ms);
+    let margin = Duration::from_millis(orders.read_u64().await?);
+    let mut end = after(orders.read_u64().await?);
+    if end <= Instant::now() + margin {
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    set_child_subreaper(Some(getpid()))?;
+    let child = own_program("exec", &std::process::id().to_string(), command).spawn()?;
+    // systemd signals all processes of a service. The handlers come after the start of the child, which has to inherit
+    // any signals that were ignored, as by nohup. The C library refuses the few signals that it uses itself.
+    for signal in (1..=SIGNAL_MAX).filter(|signal| !FORBIDDEN.contains(signal) && *signal != SIGBUS) {
+        let _ = signal_hook::flag::register(signal, Arc::default());
+    }
+    let exited = reap(Pid::from_child(&child))?;
+    setsid()?;
+    tokio::spawn(async move {
+        reports.write_u8(0).await.ok()?;
+        reports.write_i32(exited.await.ok()?.into_raw()).await.ok()
+    });
+    let grace_max = loop {
+        match timeout_at(end - margin, orders.read_u64()).await {
+            Ok(Ok(DISMISSED)) => return Ok(()),
+            Ok(Ok(ms)) => end = after(ms),
+            Ok(Err(_)) => break ORPHAN_GRACE,
+            Err(_) => break margin,
+        }
+    };
+    let left = end.saturating_duration_since(Instant::now() + KILL_AHEAD);
+    let mut grace = left.min(grace_max);
+    // A search can miss a process that forks and exits just then, but the kernel knows whether we have children left.
+    let just_look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    for _ in 0..SEARCHES_MAX {
+        let seems_done = process_tree::stop(None, &Spared::default(), std::mem::take(&mut grace)).await;
+        if !seems_done || waitid(WaitId::All, just_look).is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Becomes the command, after asking the kernel to kill it when the watchdog dies. Only returns if that fails.
+fn exec(parent: &str, program: &str, args: &[String]) -> io::Error {
+    let _ = set_parent_process_death_signal(Some(Signal::KILL));
+    let Some(watchdog) = getppid().filter(|pid| pid.as_raw_nonzero().to_string() == parent) else {
+        return io::Error::other("its watchdog has ended");
+    };
+    // Until the watchdog has left our process group, one signal could kill both it and the supervisor.
+    while test_kill_process_group(watchdog) == Err(Errno::SRCH) {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Process::new(program).args(args).exec()
+}

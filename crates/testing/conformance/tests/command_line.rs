@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -508,7 +509,7 @@ fn an_export_can_be_imported_again_and_a_malformed_file_changes_nothing() {
     assert!(
         shell
             .ok("export app/t --format=yaml")
-            .ends_with("value: |-\n      two\n      lines\n")
+            .ends_with("value: |-\n      two\n      lines\n# End of export.\n")
     );
 
     shell.put("app/zip=10115 app/extra=x");
@@ -554,11 +555,12 @@ impl Holder {
     /// Starts `mainstay LINE -- COMMAND` without waiting. The command first runs `prelude`.
     fn start(shell: &Shell, line: &str, prelude: &str) -> Child {
         let script = format!(
-            "{prelude} (sleep 600 & echo $MAINSTAY_FENCING_TOKEN $ETCD_LOCK_KEY $$ $!); while :; do sleep 1; done"
+            "{prelude} (setsid sleep 600 & echo $MAINSTAY_FENCING_TOKEN $ETCD_LOCK_KEY $$ $!); while :; do sleep 1; done"
         );
         let mut command = shell.command(&format!("{line} -- sh -c"));
         command
             .arg(script)
+            .process_group(0)
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
@@ -646,15 +648,105 @@ fn a_supervisor_passes_on_signals_and_exit_codes_and_is_never_outlived() {
     conformance::run(Path::new("sh"), &["-c", &format!("kill {}", holder.processes[0])]);
     holder.ends_with(143);
     assert_eq!(shell.pairs("job"), "");
+}
 
-    let mut holder = Holder::once_running(Holder::start(&shell, "lock job", ""));
-    holder
-        .supervisor
-        .kill()
-        .and_then(|()| holder.supervisor.wait())
-        .expect("it dies");
-    eventually("the command dies too", || {
-        (!is_running(&holder.processes[0])).then_some(())
-    });
-    conformance::run(Path::new("sh"), &["-c", &format!("kill {}", holder.processes[1])]);
+#[test]
+fn no_signal_to_a_supervisor_or_its_group_leaves_a_descendant_running() {
+    let (shell, _server, _member) = alone("supervise-signals", &[]);
+    let mut holders = Vec::new();
+    for name in ["STOP", "TSTP", "KILL", "HUP", "USR1", "40"] {
+        for (verb, group) in [("lock", ""), ("elect", "-")] {
+            let (ttl, prelude) = match name {
+                "STOP" | "TSTP" => ("3s", "trap '' TERM;"),
+                "HUP" => ("1h", "trap 'exit 0' HUP;"),
+                _ => ("1h", "trap '' TERM;"),
+            };
+            let holder = Holder::once_running(Holder::start(
+                &shell,
+                &format!("{verb} {verb}{name} --ttl={ttl}"),
+                prelude,
+            ));
+            let kill = format!("kill -{name} {group}{}", holder.supervisor.id());
+            assert!(conformance::run(Path::new("sh"), &["-c", &kill]).0);
+            holders.push((kill, holder));
+        }
+    }
+    for (kill, mut holder) in holders {
+        eventually(&format!("{kill} ends the command"), || {
+            (!holder.processes.iter().any(|id| is_running(id))).then_some(())
+        });
+        signal(&holder.supervisor, "CONT");
+        let code = holder.supervisor.wait().expect("a status").code();
+        assert_eq!(code == Some(75), kill.contains("ST"), "{kill}: {code:?}");
+    }
+}
+
+#[test]
+fn a_supervised_command_has_the_terminal() {
+    let (shell, _server, _member) = alone("supervise-terminal", &[]);
+    let script = "trap 'exit 7' INT; printf '[y/N] '; read code < /dev/tty; exit $code";
+    for (typed, code) in [("5", 5), ("\x03", 7)] {
+        let mut command = Command::new("setsid");
+        command
+            .args(["--ctty", "--wait"])
+            .arg(&shell.program)
+            .args(["lock", "job", "--", "sh", "-c", script]);
+        command.env("ETCDCTL_ENDPOINTS", &shell.endpoints);
+        Terminal::start(command).asks().finish(typed, code);
+    }
+}
+
+#[test]
+fn an_unset_variable_changes_nothing() {
+    let (shell, _server, _member) = alone("unset", &[]);
+    let revision = shell.put("app/a=1 other=old");
+    for line in [
+        "export app/ app.yaml",
+        "export '' all.json",
+        "export typo/ none.json",
+    ] {
+        shell.ok(line);
+    }
+    shell.put("new=x other=new");
+    for (line, code, text) in [
+        ("import app.yaml --to= --prune --yes", 128, "--allow-empty"),
+        ("import app.yaml --to= --yes", 128, "--allow-empty"),
+        ("import app.yaml --to --prune --yes", 128, "seems to be missing"),
+        ("import all.json --prune --yes", 128, "--allow-empty"),
+        ("import none.json --to=app/ --prune --yes", 128, "has no keys"),
+        ("import - --to=app/ --prune --yes", 3, "is empty"),
+        ("import all.json --endpoints= --yes", 128, "--endpoints is empty"),
+        ("export typo/ app.yaml", 1, "--allow-empty"),
+        (
+            &format!("undo '' --revision={revision} --yes"),
+            128,
+            "--allow-empty",
+        ),
+        ("undo other --cluster-id= --yes", 128, "--cluster-id is empty"),
+        ("backup prune --backup-target=", 128, "--backup-target is empty"),
+        ("member replace ''", 128, "an argument is empty"),
+    ] {
+        shell.expect(line, code, &[text]);
+    }
+    assert_eq!(shell.pairs("''"), "app/a=1 new=x other=new");
+    shell.ok("import all.json --prune --yes --allow-empty");
+    assert_eq!(shell.pairs("''"), "app/a=1 other=old");
+}
+
+#[test]
+fn an_export_to_an_open_file_keeps_the_rest_of_that_file() {
+    let (shell, _server, _member) = alone("export-stream", &[]);
+    shell.put("a=1");
+    let script = "{ echo first; $0 export a /dev/stdout; echo second; } > log
+        $0 export a /dev/stdout >> log; $0 export a /dev/fd/3 3>> log; cat log";
+    let mut sh = Command::new("sh");
+    sh.args(["-c", script])
+        .arg(&shell.program)
+        .current_dir(&shell.dir)
+        .env("ETCDCTL_ENDPOINTS", &shell.endpoints);
+    let (log, export) = (sh.output().expect("it runs").stdout, shell.ok("export a"));
+    assert_eq!(
+        String::from_utf8_lossy(&log),
+        format!("first\n{export}second\n{export}{export}")
+    );
 }

@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use conformance::cluster::Cluster;
 use conformance::{Harness, Member, Program, Server, Stop, eventually};
 
 use crate::backup::{ONCE, OURS, json};
@@ -178,6 +179,33 @@ fn a_member_knows_the_revision_at_a_time_since_it_started() {
         128,
         &["no member knows the revision at that time"],
     );
+}
+
+#[test]
+fn a_member_does_not_answer_for_a_time_at_which_it_lagged() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "undo-lag", 3);
+    cluster.start_all();
+    let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
+    let [shell, mut lagging] = [leader, follower].map(|at| Shell::new(&harness, &cluster.members[at]));
+    let known_time = |shell: &Shell| {
+        let mut last = next_second();
+        eventually("the member knows a time", || {
+            let time = std::mem::replace(&mut last, next_second());
+            (shell.attempt(&format!("undo k --at={time}")).0 == Some(0)).then_some(time)
+        })
+    };
+    shell.put("k=ancient");
+    known_time(&lagging);
+    cluster.server(follower).signal("STOP");
+    shell.put("k=good");
+    let line = format!("undo k --yes --at={}", known_time(&shell));
+    cluster.server(follower).signal("CONT");
+    cluster.ctl_until_success(follower, &["put", "k", "mistake"]);
+    lagging.expect(&line, 128, &["no member knows", "--endpoints"]);
+    lagging.endpoints += &format!(",{}", shell.endpoints);
+    lagging.ok(&line);
+    assert_eq!(shell.pairs("k"), "k=good");
 }
 
 /// Starts a member with backups, about which the shell knows nothing.

@@ -59,6 +59,9 @@ pub struct Restored {
     /// Whether the restore stopped short because later data in the target is damaged. This only happens with
     /// [`Moment::Latest`].
     pub is_partial: bool,
+    /// Whether later changes may be from before the requested [`Moment::Time`], because the member that archived them
+    /// had been lagging.
+    pub may_be_stale: bool,
 }
 
 /// Whether to stop at the first or the last state with a given revision. The two states can differ, because leases,
@@ -191,7 +194,12 @@ impl Restorer<'_> {
     fn at_time(&self, spans: &[Span<'_>], time: i64, notes: &mut Vec<String>) -> Result<Restored, Error> {
         let span = spans.iter().rfind(|span| span.from.time <= time);
         if let Some(span) = span.filter(|span| time <= span.to.time) {
-            return self.of_span(span, Goal::index(self.index_at(span, time, notes)?), notes);
+            let (index, may_be_stale) = self.index_at(span, time, notes)?;
+            let restored = self.of_span(span, Goal::index(index), notes)?;
+            return Ok(Restored {
+                may_be_stale,
+                ..restored
+            });
         }
         let end = span.map(|span| span.to);
         let backup = self.inventory.backup_after(end, time);
@@ -256,8 +264,13 @@ impl Restorer<'_> {
         )))
     }
 
-    /// The highest index that any member had applied before a time.
-    fn index_at(&self, span: &Span<'_>, time: i64, notes: &mut Vec<String>) -> Result<LogIndex, Error> {
+    /// The highest index that any member had applied before a time, and whether the next entries were applied late.
+    fn index_at(
+        &self,
+        span: &Span<'_>,
+        time: i64,
+        notes: &mut Vec<String>,
+    ) -> Result<(LogIndex, bool), Error> {
         let ends = span
             .files
             .iter()
@@ -284,7 +297,8 @@ impl Restorer<'_> {
                 Err(error) => return Err(error),
             }
         }
-        match (next_marks.iter().min_by_key(|mark| mark.is_late), damage) {
+        let next = next_marks.iter().min_by_key(|mark| mark.is_late);
+        match (next, damage) {
             (None, Some(error)) if known.time < time => {
                 return Err(Error::Unreachable(format!("{error}; the closest earlier moment is --revision={}", known.revision)));
             }
@@ -294,7 +308,7 @@ impl Restorer<'_> {
             )),
             _ => {}
         }
-        Ok(index)
+        Ok((index, next.is_some_and(|mark| mark.is_late)))
     }
 
     fn at_revision(
@@ -437,6 +451,7 @@ impl Restorer<'_> {
             base: entry.id,
             notes: Vec::new(),
             is_partial: false,
+            may_be_stale: false,
         })
     }
 

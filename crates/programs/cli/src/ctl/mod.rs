@@ -250,6 +250,7 @@ pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
     if program == OWN_NAME {
         tool.check_values(&parsed)?;
     }
+    own::check_empty_values(&parsed)?;
     if let ["context", command] = parsed.command.path {
         return contexts::run(&parsed, command);
     }
@@ -518,6 +519,15 @@ impl Context {
             Ok(stream.next().await?)
         };
         serde_json::from_slice(&within(self.timeout(), call).await.ok()??).ok()
+    }
+
+    /// This context with only the endpoint that `client` is connected to. A command that connects several times needs
+    /// that, because the other endpoints may belong to another cluster, in which the same revisions mean something else.
+    pub(crate) fn pinned_to(&self, client: &Client) -> Context {
+        Context {
+            endpoints: vec![client.endpoint().to_owned()],
+            ..self.clone()
+        }
     }
 
     pub(crate) fn endpoints(&self) -> Vec<String> {

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use api::etcdserverpb as pb;
 
 use super::{Context, TOOL, decode, examples, kv, lock, supervise};
-use crate::flags::{Command, Flag, Kind, Tool, ValueForm, flag, parse_radix, switch};
+use crate::flags::{Command, Flag, Kind, Parsed, Tool, ValueForm, flag, parse_radix, switch};
 use crate::ops::{contexts, doctor, list, transfer, undo};
 use crate::terminal::{confirm, count};
 use crate::{Failure, moment};
@@ -118,7 +118,9 @@ const VALUES: &[ValueForm] = &[
     form(&["namespace"], "NAME", "shop"),
     form(&["discovery-srv"], "DOMAIN", "example.com"),
     form(&["before-change"], "KEY", "app/config"),
-    form(&["to"], "PREFIX", "staging/"),
+    checked(&["to"], "PREFIX", "staging/", |value| {
+        (value.starts_with("--") || value == "-y").then(|| "that is a flag, so the prefix seems to be missing".to_owned())
+    }),
     form(&["depth"], "NUMBER", "2"),
     form(&["rev", "min-create-rev", "max-create-rev", "min-mod-rev", "max-mod-rev"], "REVISION", "42"),
     checked(&["revision", "before"], "REVISION", "42", |value| {
@@ -143,6 +145,31 @@ const VALUES: &[ValueForm] = &[
     checked(&["fail-on"], "SEVERITY", "error", |value| one_of(&["note", "warning", "error"], value)),
     checked(&["by"], "GROUP", "namespace", |value| one_of(&["prefix", "kind", "namespace"], value)),
 ];
+
+/// The flags that say what a command acts on, and for which an empty value would fall back on something else.
+#[rustfmt::skip]
+const SELECTORS: &[&str] = &[
+    "endpoints", "from-endpoints", "context", "backup-target", "cluster-id", "backup-retention", "backup-keep",
+    "before-change", "from", "snapshot", "journal", "journal-schema",
+];
+
+/// Refuses an empty value, which is most likely an unset shell variable, for our own commands that change or delete data.
+pub(super) fn check_empty_values(parsed: &Parsed) -> Result<(), Failure> {
+    let takes_name = match parsed.command.path {
+        ["import"] | ["backup", "delete"] | ["member", "replace"] | ["journal", "import"] => true,
+        ["undo" | "recover"] | ["backup", "prune"] | ["journal", "create" | "export"] => false,
+        ["backup", "get"] if parsed.is("put") => false,
+        _ => return Ok(()),
+    };
+    let is_empty =
+        |flag: &&&str| parsed.is_on_command_line(flag) && parsed.list(flag).concat().trim().is_empty();
+    let what = match SELECTORS.iter().find(is_empty) {
+        Some(flag) => format!("--{flag}"),
+        None if takes_name && parsed.args.iter().any(String::is_empty) => "an argument".to_owned(),
+        None => return Ok(()),
+    };
+    Err(Failure::bad_args(format!("{what} is empty")).with_tip("check for a shell variable that isn't set"))
+}
 
 /// Writes a key with a new lease of its own, which nobody renews.
 pub(super) async fn put_with_ttl(context: &Context) -> Result<(), Failure> {

@@ -3,7 +3,8 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -101,39 +102,23 @@ pub(crate) struct Output {
 
 impl Output {
     pub(crate) fn open(given: &Path) -> Result<Output, Failure> {
-        let mut is_stream = given.metadata().is_ok_and(|found| !found.is_file());
-        // Follow symbolic links, so that we replace the file that a link points to and leave the link itself in place.
-        let mut resolved = given.to_owned();
-        for _ in 0..LINKS_MAX {
-            let Ok(target) = resolved.read_link() else { break };
-            // Stop at a link that the kernel refuses to follow, such as one that another user planted in `/tmp`.
-            if resolved
-                .metadata()
-                .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
-            {
-                break;
-            }
-            // A link through `/proc`, such as `/dev/stdout`, leads to an open file that may not have a name, so treat
-            // it as a stream.
-            is_stream |= disk::parent(&resolved)
-                .canonicalize()
-                .is_ok_and(|dir| dir.starts_with("/proc"));
-            resolved.set_file_name("");
-            resolved.push(target);
-        }
+        let destination = file_to_replace(given);
         let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
-        if !is_stream && resolved.ends_with("db") && File::open(&resolved).is_ok_and(is_locked) {
+        if destination
+            .as_ref()
+            .is_some_and(|path| path.ends_with("db") && File::open(path).is_ok_and(is_locked))
+        {
             let text = format!("{} is the data file of a running member", given.display());
             return Err(Failure::new(EXIT_INTERRUPTED, text).with_tip("choose another file name"));
         }
-        let path = match is_stream {
-            true => given.to_owned(),
-            false => PathBuf::from(format!("{}.part", resolved.display())),
+        let path = match &destination {
+            None => given.to_owned(),
+            Some(resolved) => PathBuf::from(format!("{}.part", resolved.display())),
         };
         let name = path.display();
-        let file = match is_stream {
-            true => OpenOptions::new().write(true).append(given.is_file()).open(&path),
-            false => create_private(&path),
+        let file = match destination {
+            None => open_stream(&path),
+            Some(_) => create_private(&path),
         };
         let file = file.map_err(|error| {
             let text = format!("could not open {name} (open {name}: {})", of_system(&error));
@@ -142,7 +127,7 @@ impl Output {
         Ok(Output {
             file,
             path,
-            destination: (!is_stream).then_some(resolved),
+            destination,
         })
     }
 
@@ -203,6 +188,47 @@ impl Drop for Output {
             let _ = std::fs::remove_file(&self.path);
         }
     }
+}
+
+/// The file that output to `given` replaces, or `None` for a stream: a pipe, a device, or a file that is already open.
+pub(crate) fn file_to_replace(given: &Path) -> Option<PathBuf> {
+    let mut is_stream = given.metadata().is_ok_and(|found| !found.is_file());
+    // Follow symbolic links, so that we replace the file that a link points to and leave the link itself in place.
+    let mut resolved = given.to_owned();
+    for _ in 0..LINKS_MAX {
+        let Ok(target) = resolved.read_link() else { break };
+        // Stop at a link that the kernel refuses to follow, such as one that another user planted in `/tmp`.
+        if resolved
+            .metadata()
+            .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+        {
+            break;
+        }
+        // A link through `/proc`, such as `/dev/stdout`, leads to an open file that may not have a name, so treat
+        // it as a stream.
+        is_stream |= disk::parent(&resolved)
+            .canonicalize()
+            .is_ok_and(|dir| dir.starts_with("/proc"));
+        resolved.set_file_name("");
+        resolved.push(target);
+    }
+    (!is_stream).then_some(resolved)
+}
+
+/// Opens a stream without losing what has been written to it.
+pub(crate) fn open_stream(path: &Path) -> std::io::Result<File> {
+    let wanted = path.metadata()?;
+    // Share the position of our standard streams. Otherwise, later output to them would overwrite ours.
+    for standard in [std::io::stdout().as_fd(), std::io::stderr().as_fd()] {
+        let file = File::from(standard.try_clone_to_owned()?);
+        if file
+            .metadata()
+            .is_ok_and(|found| (found.dev(), found.ino()) == (wanted.dev(), wanted.ino()))
+        {
+            return Ok(file);
+        }
+    }
+    OpenOptions::new().write(true).append(wanted.is_file()).open(path)
 }
 
 /// Creates and locks a new file that only its owner can read. An existing file at `path` is removed first, because it

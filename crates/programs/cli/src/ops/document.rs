@@ -10,6 +10,9 @@
 //! ```
 //!
 //! In YAML, every scalar is taken as the text that it spells, so `value: 010` stores three bytes and `value: no` two.
+//!
+//! YAML that is cut off is often still valid. An export therefore begins with a comment that announces another one at its
+//! end. Being comments, they bother neither older releases nor other tools, and a file that is written by hand needs none.
 
 use std::io::{self, Write};
 
@@ -22,6 +25,9 @@ use yaml_rust2::parser::{Event, Parser};
 use crate::json::insert_bytes;
 use crate::terminal::shown;
 
+const HEADER: &str = "# Exported by Mainstay. Keep the last line, which shows that the file is complete.";
+const TRAILER: &str = "# End of export.";
+
 /// A key and its value.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
 
@@ -31,6 +37,8 @@ pub(super) struct Document {
     pub(super) prefix: Option<String>,
     /// Sorted by key, without duplicates.
     pub(super) pairs: Vec<Pair>,
+    /// Whether the file shows that it is complete, as JSON and the YAML of an export do.
+    pub(super) has_end: bool,
 }
 
 #[derive(Deserialize)]
@@ -57,6 +65,7 @@ impl Document {
     pub(super) fn parse(bytes: &[u8]) -> Result<Document, String> {
         let text = str::from_utf8(bytes).map_err(|_| "the file is not UTF-8 text")?;
         let text = text.trim_start_matches('\u{feff}');
+        let has_end = text.trim_start().starts_with('{') || find_end(text)?;
         let fields: Result<Fields, _> = match text.trim_start().chars().next() {
             None => return Err("the file is empty".to_owned()),
             Some('{') => serde_json::from_str(text),
@@ -90,7 +99,11 @@ impl Document {
         pairs.sort();
         match pairs.windows(2).find(|two| two[0].0 == two[1].0) {
             Some(two) => Err(format!("the key {} appears twice", shown(&two[0].0))),
-            None => Ok(Document { prefix, pairs }),
+            None => Ok(Document {
+                prefix,
+                pairs,
+                has_end,
+            }),
         }
     }
 
@@ -117,6 +130,7 @@ impl Document {
     }
 
     pub(super) fn write_yaml(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(out, "{HEADER}")?;
         if let Some(prefix) = &self.prefix {
             writeln!(out, "prefix: {}", quoted(prefix))?;
         }
@@ -131,7 +145,30 @@ impl Document {
                 )?;
             }
         }
-        Ok(())
+        writeln!(out, "{TRAILER}")
+    }
+}
+
+/// Whether YAML has the end marker of an export. Fails if the text was evidently cut off.
+fn find_end(text: &str) -> Result<bool, String> {
+    let has = |marker| text.lines().any(|line| line.trim_end() == marker);
+    if has(TRAILER) {
+        return Ok(true);
+    }
+    // Version 1.1.0 wrote no markers, but none of its exports ends before a value or within a line of a block.
+    let is_old_export = text.starts_with("prefix: \"") && text.contains("\"\nkeys:\n  - key");
+    let last = text.lines().next_back().unwrap_or_default();
+    let is_cut = match last.trim() {
+        "value: |" | "value: |-" => true,
+        _ if text.ends_with('\n') => false,
+        "" | "value:" | "value_base64:" => true,
+        _ => last.starts_with("      "),
+    };
+    match has(HEADER) || is_old_export && is_cut {
+        true => Err(format!(
+            "the export was cut off, so copy or export it again. If you know that it is complete, add the line \"{TRAILER}\""
+        )),
+        false => Ok(false),
     }
 }
 
@@ -261,6 +298,7 @@ mod tests {
             let document = Document {
                 prefix: Some("p".to_owned()),
                 pairs: pairs.to_vec(),
+                has_end: true,
             };
             for write in [Document::write_json, Document::write_yaml] {
                 let mut file = Vec::new();
@@ -312,6 +350,31 @@ mod tests {
                 error.contains(expected) && !error.contains("hunter2"),
                 "{file}: {error}"
             );
+        }
+    }
+
+    #[test]
+    fn an_export_that_is_cut_at_any_byte_is_refused() {
+        let nested = format!("{HEADER}\n\né\n{TRAILER}\n");
+        let pairs = [(b"pa", nested.as_bytes()), (b"pb", b"\xff"), (b"pc", b"x")];
+        let document = Document {
+            prefix: Some("p".to_owned()),
+            pairs: pairs.map(|(key, value)| (key.to_vec(), value.to_vec())).to_vec(),
+            has_end: true,
+        };
+        let mut file = Vec::new();
+        for write in [Document::write_json, Document::write_yaml] {
+            file.clear();
+            write(&document, &mut file).unwrap();
+            // Only the last line break can go.
+            let shortest = (0..).find(|length| Document::parse(&file[..*length]).is_ok());
+            assert_eq!(shortest, Some(file.len() - 1));
+        }
+        // In an export of version 1.1.0, a cut between two lines leaves no trace.
+        let old = &file[HEADER.len() + 1..file.len() - TRAILER.len() - 1];
+        assert_eq!(Document::parse(old).unwrap().pairs, document.pairs);
+        for length in (1..old.len()).filter(|length| !b"\n\"".contains(&old[length - 1])) {
+            assert!(Document::parse(&old[..length]).is_err(), "{length}");
         }
     }
 }

@@ -15,16 +15,19 @@ use bytes::Bytes;
 use console_values::{Mask, Value};
 use serde_json::{Map, json};
 
-use super::backup::failed;
 use crate::ctl::print::Format;
 use crate::ctl::{Context, decode};
 use crate::flags::{Flag, switch};
 use crate::progress::Progress;
 use crate::terminal::{self, BAD, FAINT, GOOD, WARNING, brief, confirm, count, fit, paint, shown};
-use crate::{Failure, json};
+use crate::{EXIT_ERROR, Failure, json};
 
 pub(super) const YES: Flag = switch("yes", "Make the changes without asking").short('y');
 pub(super) const DRY_RUN: Flag = switch("dry-run", "List every change, and make none");
+pub(super) const ALLOW_EMPTY: Flag = switch(
+    "allow-empty",
+    "Go ahead although the prefix is empty, or there are no keys to copy",
+);
 
 /// How many keys of each kind the preview lists, unless it is a dry run.
 const PREVIEW_KEYS: usize = 15;
@@ -94,6 +97,14 @@ pub(super) fn check_flags(context: &Context) -> Result<(), Failure> {
     }
 }
 
+/// Refuses to act on something empty, which `problem` describes, unless the user has allowed it or will see a preview.
+pub(super) fn check_empty(context: &Context, problem: &str) -> Result<(), Failure> {
+    match context.parsed.is(YES.name) && !context.parsed.is(ALLOW_EMPTY.name) {
+        true => Err(Failure::bad_args(problem).with_tip("nothing was changed. Check for a shell variable that isn't set, or add --allow-empty if you mean it")),
+        false => Ok(()),
+    }
+}
+
 impl Plan {
     /// Plans to write `wanted`, unless the key, which is now `present`, already has that value.
     pub(super) fn put(&mut self, wanted: KeyValue, present: Option<KeyValue>) {
@@ -155,10 +166,13 @@ impl Plan {
             false => failure,
         })?;
         match self.having(Outcome::Skipped(CHANGED)).count() {
-            changed @ 1.. if !self.expects_conflicts => Err(failed(format!(
-                "left {} alone that changed after the preview",
-                count(changed, "key")
-            ))
+            changed @ 1.. if !self.expects_conflicts => Err(Failure::new(
+                EXIT_ERROR,
+                format!(
+                    "left {} alone that changed after the preview",
+                    count(changed, "key")
+                ),
+            )
             .with_tip(format!(
                 "to see the new values, run the command again{}",
                 self.to_repeat

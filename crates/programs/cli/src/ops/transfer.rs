@@ -9,21 +9,25 @@ use api::mvccpb::KeyValue;
 use super::contexts::replace_file;
 use super::document::Document;
 use super::keys;
-use super::plan::{self, DRY_RUN, Plan, YES};
+use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Plan, YES};
 use crate::ctl::Context;
+use crate::ctl::snapshot::{file_to_replace, open_stream};
 use crate::flags::{Command, command, switch, text_flag};
 use crate::terminal::{count, shown};
-use crate::{EXIT_INVALID_INPUT, Failure, write_stdout};
+use crate::{EXIT_ERROR, EXIT_INVALID_INPUT, Failure, write_stdout};
 
 pub(crate) const EXPORT: Command = command(
     &["export"],
     "[options] <prefix> [file]",
     "Writes the keys under a prefix to a JSON or YAML file, or to standard output",
 )
-.flags(&[text_flag(
-    "format",
-    "json or yaml (default: yaml if the file's name ends in .yaml or .yml, otherwise json)",
-)]);
+.flags(&[
+    text_flag(
+        "format",
+        "json or yaml (default: yaml if the file's name ends in .yaml or .yml, otherwise json)",
+    ),
+    ALLOW_EMPTY,
+]);
 
 pub(crate) const IMPORT: Command = command(
     &["import"],
@@ -41,6 +45,7 @@ pub(crate) const IMPORT: Command = command(
     ),
     DRY_RUN,
     YES,
+    ALLOW_EMPTY,
 ]);
 
 pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
@@ -69,6 +74,7 @@ pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
     let document = Document {
         prefix: Some(prefix.clone()),
         pairs,
+        has_end: true,
     };
     let write = |out: &mut dyn Write| {
         let mut out = BufWriter::new(out);
@@ -78,12 +84,21 @@ pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
     if file == "-" {
         write_stdout(|stdout| write(stdout));
     } else {
-        let written = match path.metadata() {
-            // A pipe or a device must not be replaced.
-            Ok(metadata) if !metadata.is_file() => {
-                std::fs::File::create(path).and_then(|mut file| write(&mut file))
+        let has_keys = || {
+            std::fs::read(path).is_ok_and(|old| Document::parse(&old).is_ok_and(|old| !old.pairs.is_empty()))
+        };
+        let written = match file_to_replace(path) {
+            None => open_stream(path).and_then(|mut stream| write(&mut stream)),
+            // After a deletion, the earlier export may be the last copy.
+            Some(_) if document.pairs.is_empty() && !context.parsed.is(ALLOW_EMPTY.name) && has_keys() => {
+                let text = format!(
+                    "there are no keys to export under {}, but {file} has some",
+                    shown(prefix.as_bytes())
+                );
+                return Err(Failure::new(EXIT_ERROR, text)
+                    .with_tip("check the prefix, or add --allow-empty to replace the file anyway"));
             }
-            _ => replace_file(path, |file| write(file)),
+            Some(_) => replace_file(path, |file| write(file)),
         };
         written.map_err(|error| Failure::of_file(path, &error))?;
         note!(
@@ -125,10 +140,13 @@ pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
         Failure::new(EXIT_INVALID_INPUT, format!("{file}: {problem}"))
             .with_tip("nothing was changed. 'mainstay import --help' shows the format")
     };
+    let document = Document::parse(&text).map_err(invalid)?;
+    check_prefixes(context, &document)?;
     let Document {
         mut prefix,
         mut pairs,
-    } = Document::parse(&text).map_err(invalid)?;
+        has_end,
+    } = document;
     if parsed.given("to") {
         let (old, new) = (prefix.unwrap_or_default(), parsed.text("to"));
         for (key, _) in &mut pairs {
@@ -163,6 +181,17 @@ pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
     }
     let mut plan = Plan::default();
     plan.heading = format!("Importing {} from {file}.", count(pairs.len(), "key"));
+    let is_after_end = |kv: &KeyValue| kv.lease == 0 && pairs.last().is_none_or(|(last, _)| kv.key > *last);
+    if present.values().any(is_after_end) {
+        if pairs.is_empty() {
+            plan::check_empty(
+                context,
+                "the file has no keys, so --prune would delete everything under the prefix",
+            )?;
+        } else if !has_end {
+            plan.warnings.push(format!("This deletes keys that come after the last one in {file}, which has no end marker. Make sure that it wasn't cut off."));
+        }
+    }
     for (key, value) in pairs {
         let present = present.remove(key.as_slice());
         let wanted = KeyValue {
@@ -178,5 +207,23 @@ pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
         .into_values()
         .filter(|kv| kv.lease == 0)
         .for_each(|kv| plan.delete(kv));
-    plan.run(context).await
+    plan.run(&context.pinned_to(&client)).await
+}
+
+/// Guards against a variable that wasn't set, be it in this command or in the export.
+fn check_prefixes(context: &Context, document: &Document) -> Result<(), Failure> {
+    let parsed = &context.parsed;
+    if parsed.given("to") && parsed.text("to").is_empty() {
+        plan::check_empty(
+            context,
+            "--to is empty, so this could change keys anywhere in the cluster",
+        )?;
+    }
+    if parsed.is("prune") && document.prefix.as_deref() == Some("") {
+        plan::check_empty(
+            context,
+            "the file's prefix is empty, so --prune would delete every key that it lacks",
+        )?;
+    }
+    Ok(())
 }

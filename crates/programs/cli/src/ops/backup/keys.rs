@@ -18,6 +18,7 @@ use crate::ctl::kv::key_range;
 use crate::ctl::{Context, decode};
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
+use crate::ops::plan::{ALLOW_EMPTY, check_empty};
 use crate::progress::Progress;
 use crate::terminal::{count, shown};
 
@@ -80,6 +81,7 @@ pub(crate) const GET: Command = command(
         "With --put, create the missing keys, without their leases. Existing keys are never changed",
     )
     .hidden(),
+    ALLOW_EMPTY.hidden(),
 ]);
 
 pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
@@ -174,6 +176,12 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
     let (context, parsed) = (backups.context, &backups.context.parsed);
     if parsed.is("yes") && !parsed.is("put") {
         return Err(Failure::bad_args("--yes needs --put"));
+    }
+    if key.is_empty() {
+        check_empty(
+            context,
+            "the key is empty, so this could bring back keys anywhere in the cluster",
+        )?;
     }
     let (start, end) = key_range(parsed, key)?;
     if let (true, Some(Moment::BeforeChange(changed))) = (parsed.is("put"), backups.moment()?) {

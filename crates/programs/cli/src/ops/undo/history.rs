@@ -59,6 +59,8 @@ pub(super) fn is_lock(key: &[u8], lease: i64) -> bool {
 
 pub(super) struct History<'a> {
     pub(super) context: &'a Context,
+    /// The one endpoint through which we read and write keys.
+    pub(super) member: Context,
     runtime: &'a Runtime,
     cluster_id: u64,
     /// What all the keys that we read begin with.
@@ -83,10 +85,16 @@ impl<'a> History<'a> {
             count_only: true,
             ..keys::under(prefix, 0)
         };
-        let response =
-            runtime.block_on(async { keys::range(context, &context.connect().await?, &request).await })?;
+        let (response, member) = runtime.block_on(async {
+            let client = context.connect().await?;
+            Ok::<_, Failure>((
+                keys::range(context, &client, &request).await?,
+                context.pinned_to(&client),
+            ))
+        })?;
         Ok(History {
             context,
+            member,
             runtime,
             cluster_id: response.header.unwrap_or_default().cluster_id,
             prefix: prefix.to_vec(),
@@ -112,7 +120,7 @@ impl<'a> History<'a> {
 
     fn ask<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Failure>) -> Result<T, Failure> {
         self.runtime
-            .block_on(async { work(&self.context.connect().await?).await })
+            .block_on(async { work(&self.member.connect().await?).await })
     }
 
     fn backups(&mut self) -> Result<&Backups<'a>, Failure> {
@@ -272,10 +280,13 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    /// The revision at a time. A Mainstay member remembers when it applied each revision since it started.
+    /// The revision at a time. A Mainstay member knows it if it was running and up to date. Version 1.1.0 also answers
+    /// for a time at which it lagged, so the highest answer counts.
     pub(super) fn revision_at(&mut self, moment: &Moment) -> Result<i64, Failure> {
         if let (Moment::Time(time), false) = (moment, self.is_foreign())
-            && let Some(revision) = self.times("at", *time, |response| response["revision"].as_i64())
+            && let Some(revision) = self
+                .times("at", *time, |response| response["revision"].as_i64())
+                .max()
         {
             return Ok(revision);
         }
@@ -283,11 +294,16 @@ impl<'a> History<'a> {
         let restored = restored.map_err(|failure| match moment {
             Moment::Time(_) => failure
                 .wrapped("no member knows the revision at that time, and the backups can't tell: ", "")
-                .with_tip("members only know the times since they started, and etcd knows none. Leave out --at to undo the last deletion, or give --revision"),
+                .with_tip("a member only knows the times at which it was running and up to date, and etcd knows none. List all members in --endpoints, and give a whole minute if the time is hours ago. Or give --revision, or leave out --at to undo the last deletion"),
             _ => failure,
         })?;
         note!("The backups have the state of {}.", restored.point());
         self.check_timeline(&restored.snapshot)?;
+        if restored.may_be_stale {
+            let revision = restored.point().revision;
+            let tip = format!("to use that state anyway, give --revision={revision} in place of --at");
+            return Err(failed("the backups may not show the keys as they were at that time").with_tip(tip));
+        }
         Ok(self.snapshot.insert(restored.snapshot).content.revision.0)
     }
 
@@ -295,25 +311,50 @@ impl<'a> History<'a> {
     pub(super) fn time_of(&self, deletion: &Deletion) -> Option<i64> {
         match self.backups {
             Some(_) => deletion.time,
-            None => self.times("revisions", deletion.before + 1, |response| {
-                response["times"][0].as_i64()
-            }),
+            None => self
+                .times("revisions", deletion.before + 1, |response| {
+                    response["times"][0].as_i64()
+                })
+                .next(),
         }
     }
 
-    /// Calls [`doctor::TIMES_METHOD`] at each endpoint until `pick` finds its answer in a response.
-    fn times(&self, name: &str, number: i64, pick: fn(&serde_json::Value) -> Option<i64>) -> Option<i64> {
+    /// Calls [`doctor::TIMES_METHOD`] at each endpoint in our member's cluster, and yields what `pick` finds in the
+    /// responses.
+    fn times(
+        &self,
+        name: &str,
+        number: i64,
+        pick: fn(&serde_json::Value) -> Option<i64>,
+    ) -> impl Iterator<Item = i64> {
         let number = number.to_string();
-        self.context.endpoints.iter().find_map(|endpoint| {
+        self.context.endpoints.iter().filter_map(move |endpoint| {
             let metadata = [(name, number.as_str())];
-            pick(
-                &(self.runtime).block_on(self.context.call_extension(
-                    endpoint,
-                    doctor::TIMES_METHOD,
-                    &metadata,
-                ))?,
-            )
+            let call = self
+                .context
+                .call_extension(endpoint, doctor::TIMES_METHOD, &metadata);
+            pick(&self.runtime.block_on(call)?).filter(|_| self.shares_history(endpoint))
         })
+    }
+
+    /// Whether `endpoint` is known to be our member, or another one under the same leader. The cluster ID alone would
+    /// also match a restored or forced copy.
+    fn shares_history(&self, endpoint: &str) -> bool {
+        let identify = |endpoint| {
+            let call = self
+                .context
+                .ask_at(endpoint, "Maintenance/Status", &pb::StatusRequest {});
+            let status: pb::StatusResponse = decode(&self.runtime.block_on(call).ok()?).ok()?;
+            let header = status.header.filter(|_| status.leader != 0)?;
+            Some((
+                header.member_id,
+                (header.cluster_id, status.leader, status.raft_term),
+            ))
+        };
+        let own = self.member.endpoints[0].as_str();
+        endpoint == own
+            || (identify(own).zip(identify(endpoint)))
+                .is_some_and(|((id, reign), (other, theirs))| id != other && reign == theirs)
     }
 
     /// Finds out which of these leases still exist, for [`History::is_alive`].
@@ -452,7 +493,13 @@ impl<'a> History<'a> {
                 }
             })
         })?;
-        damage.iter().for_each(|text| note!("Warning: {text}"));
+        if !damage.is_empty() {
+            let text = format!(
+                "the last deletion may be in a part of the backups that we can't read. {}",
+                damage.join(" ")
+            );
+            return Err(failed(text).with_tip("give --at or --revision. 'mainstay backup find --help' shows how to list the deletions that are readable"));
+        }
         Ok(deletions)
     }
 }

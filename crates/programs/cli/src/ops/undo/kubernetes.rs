@@ -13,11 +13,11 @@ use serde_json::Value;
 
 use super::history::History;
 use super::{add_steps, by_key};
-use crate::Failure;
 use crate::ops::backup::failed;
 use crate::ops::keys;
 use crate::ops::plan::Plan;
 use crate::terminal::{ago, count};
+use crate::{Cause, Failure};
 
 const TERMINATING: &str = "it was already being deleted";
 
@@ -240,7 +240,7 @@ pub(super) fn plan(
             let earlier =
                 is_encrypted.then(|| before_encrypted_termination(history, &root, name, found.clone()));
             earlier
-                .and_then(Result::ok)
+                .map_or(Ok(None), if_recorded)?
                 .filter(|earlier| earlier.1 < revision)
                 .unwrap_or(found)
         }
@@ -266,7 +266,7 @@ pub(super) fn plan(
     };
     let past = history.read(keys::under(root.as_bytes(), revision), Some(&is_inside))?;
     if decode(&namespace).is_null() {
-        namespace = surely_active(history, namespace, &past, &mut plan);
+        namespace = surely_active(history, namespace, &past, &mut plan)?;
     }
     let source = if history.has_read_backups() {
         ", from the backups"
@@ -350,7 +350,7 @@ fn surely_active(
     mut namespace: KeyValue,
     objects: &[KeyValue],
     plan: &mut Plan,
-) -> KeyValue {
+) -> Result<KeyValue, Failure> {
     let newest = objects
         .iter()
         .map(|kv| kv.create_revision)
@@ -360,7 +360,7 @@ fn surely_active(
     while namespace.mod_revision > newest {
         // If the earlier version is beyond the history, this one is the best that there is.
         let earlier = history.read(keys::only(&namespace.key, namespace.mod_revision - 1), None);
-        let Some(earlier) = earlier.unwrap_or_default().pop() else {
+        let Some(earlier) = if_recorded(earlier)?.unwrap_or_default().pop() else {
             break;
         };
         namespace = earlier;
@@ -371,7 +371,22 @@ fn surely_active(
             namespace.mod_revision
         ));
     }
-    namespace
+    Ok(namespace)
+}
+
+/// Turns a failure to find something in the history into `None`, unless the member just didn't answer.
+fn if_recorded<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(failure)
+            if matches!(
+                failure.cause,
+                Cause::TimedOut | Cause::LoginTimedOut | Cause::NoConnection(_)
+            ) =>
+        {
+            Err(failure)
+        }
+        result => Ok(result.ok()),
+    }
 }
 
 /// Returns the objects that should be restored, and tells `plan` about the others.

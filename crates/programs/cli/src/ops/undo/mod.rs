@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 
 use super::backup::{CLUSTER_ID, IDENTITY, TARGET, WORK_DIR, failed};
 use super::keys;
-use super::plan::{self, DRY_RUN, LEASE_ENDED, Plan, YES};
+use super::plan::{self, ALLOW_EMPTY, DRY_RUN, LEASE_ENDED, Plan, YES};
 use crate::ctl::Context;
 use crate::flags::{Command, command, switch, text_flag};
 use crate::terminal::{ago, count, shown};
@@ -44,6 +44,7 @@ pub(crate) const UNDO: Command = command(
     ),
     DRY_RUN,
     YES,
+    ALLOW_EMPTY,
     TARGET,
     CLUSTER_ID,
     IDENTITY,
@@ -65,6 +66,12 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
                 .with_tip("for example, 'mainstay undo app/' undoes the last deletion under app/, and 'mainstay undo \"\"' the last one anywhere"));
         }
     };
+    if prefix.is_empty() {
+        plan::check_empty(
+            context,
+            "the prefix is empty, so this could change keys anywhere in the cluster",
+        )?;
+    }
     let context = &super::doctor::installed::daily_connection(context).0;
     let mut history = History::open(context, runtime, prefix.as_bytes())?;
     let revision = moment.map(|moment| resolve(&mut history, moment)).transpose()?;
@@ -85,7 +92,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         "history"
     };
     plan.facts.insert("source".into(), source.into());
-    runtime.block_on(plan.run(context))
+    runtime.block_on(plan.run(&history.member))
 }
 
 /// The revision that a moment stands for.
@@ -129,6 +136,12 @@ fn of_prefix(history: &mut History<'_>, prefix: &[u8], revision: Option<i64>) ->
                     .map_or(String::new(), |time| format!(" {}", ago(time))),
                 last.before
             );
+            if history.limits().contains("no backups") {
+                plan.warnings.push(format!(
+                    "We found no deletion that can be undone{}.",
+                    history.limits()
+                ));
+            }
             last.before
         }
     };

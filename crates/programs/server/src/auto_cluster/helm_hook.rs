@@ -12,12 +12,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use auto_cluster::{Answer, Empty, List, Report, Running, State};
+use auto_cluster::{Answer, List, Report, Running, State};
 use rafthttp::Dialer;
 use types::{Lookup, MemberId};
 
 use super::wire;
-use crate::bootstrap;
 
 /// The most replicas that the chart's schema allows.
 const PODS_MAX: usize = 9;
@@ -122,11 +121,9 @@ impl HelmHook {
 
     fn ask(&self, at: usize) -> Answer {
         let url = self.url(at);
-        let question = wire::question(&Report::of_onlooker(&url));
-        wire::answer(
-            self.dialer()
-                .and_then(|dialer| bootstrap::send(&dialer, &url, question)),
-        )
+        self.dialer().map_or_else(Answer::Silent, |dialer| {
+            wire::ask(&dialer, &url, &Report::of_onlooker(&url))
+        })
     }
 
     fn dialer(&self) -> Result<Dialer, String> {
@@ -234,12 +231,13 @@ fn obstacle(list: &List, pods: &[Pod]) -> Option<String> {
         .or_else(|| first_gap(staying, Pod::is_unmanaged))
 }
 
-/// Names two pods that don't follow the same leader. A restored or forced cluster can have the original's ID.
+/// Names two pods that have different histories, or don't follow the same leader.
 fn split(pods: &[Pod]) -> Option<String> {
     let members = || pods.iter().filter_map(|pod| Some((&pod.name, pod.running()?)));
     let (name, one) = members().max_by_key(|(_, own)| own.leader)?;
     let (other, _) = members().find(|(_, own)| {
-        own.cluster_id != one.cluster_id || ![one.leader, MemberId::NONE].contains(&own.leader)
+        own.position().difference(&one.position()).is_some()
+            || ![one.leader, MemberId::NONE].contains(&own.leader)
     })?;
     Some(format!(
         "{other} and {name} seem to be in separate clusters, which 'mainstay doctor' can confirm"
@@ -279,7 +277,7 @@ fn first_gap(pods: &[Pod], is_up: impl Fn(&Pod) -> bool) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use auto_cluster::{Member, Reply};
+    use auto_cluster::{Empty, Member, Reply};
 
     use super::*;
 

@@ -35,7 +35,7 @@ pub fn ask_all<'a>(
     });
 }
 
-pub fn question(report: &Report) -> Call {
+fn question(report: &Report) -> Call {
     Call {
         method: "POST",
         body: serde_json::json!(report).to_string().into(),
@@ -58,7 +58,7 @@ pub fn respond(question: &[u8], reply: impl FnOnce(&Report) -> Option<Reply>) ->
     }
 }
 
-pub fn answer(response: Result<HttpResponse, String>) -> Answer {
+fn answer(response: Result<HttpResponse, String>) -> Answer {
     match response {
         Err(reason) => Answer::Silent(reason),
         Ok(response) if response.status == 404 => Answer::Unmanaged,

@@ -30,17 +30,34 @@ impl Sides {
         let is_listed = |url: &String| survey.own.list.values().any(|listed| listed == url);
         let was_apart = std::mem::take(&mut self.apart_since);
         let before = fence.rivals.clone();
-        // A rival that has fallen silent may merely be cut off from us, so we only forget it when we know better.
+        // A rival that has fallen silent may merely be cut off from us, so we only forget it when we know better. And
+        // if even our own name leads to another machine, the answers say nothing about the machines that we knew.
+        let report_at = |url: &String| survey.answers.get(url).and_then(Answer::report);
+        let have_names_moved = report_at(&survey.own.url)
+            .is_some_and(|report| report.running().is_none_or(|other| other.process != own.process));
         fence
             .rivals
-            .retain(|url, _| is_listed(url) && survey.answers.get(url).and_then(Answer::report).is_none());
+            .retain(|url, _| is_listed(url) && (have_names_moved || report_at(url).is_none()));
         fence
             .rivals
             .values_mut()
             .for_each(|rival| rival.is_serving = false);
+        // A member ID alone doesn't identify a peer, since a copy at another address has it too.
+        let is_peer = |url: &String, other: &Running| {
+            survey.connected.contains(&other.id)
+                && own
+                    .members
+                    .iter()
+                    .any(|member| member.id == other.id && member.peer_urls.contains(url))
+        };
+        let is_copy_of_peer = |other: &Running| {
+            survey.running().any(|(url, _, peer)| {
+                is_peer(url, peer) && peer.position().difference(&other.position()) == Some(Difference::Twin)
+            })
+        };
         let mut strangers = BTreeSet::new();
         for (url, report, other) in survey.running() {
-            let is_connected = survey.connected.contains(&other.id);
+            let is_connected = is_peer(url, other);
             let is_apart = own.has_quorum && other.has_quorum && own.leader != other.leader && !is_connected;
             let since = was_apart.get(url).copied().unwrap_or(now);
             if is_apart {
@@ -52,8 +69,10 @@ impl Sides {
                 _ if is_connected || other.id == own.id => false,
                 Some(Difference::Diverged) => true,
                 None => {
-                    is_apart && now >= since + TWO_LEADERS_MAX
+                    is_copy_of_peer(other)
+                        || is_apart && now >= since + TWO_LEADERS_MAX
                         || before.get(url).is_some_and(|rival| rival.id == other.id)
+                            && !survey.connected.contains(&other.id)
                 }
             };
             if !is_stranger {

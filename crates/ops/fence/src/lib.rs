@@ -184,7 +184,7 @@ impl std::fmt::Display for Reason {
         match self {
             Reason::Replaced(id) => write!(
                 f,
-                "a recovery, a restore or an operator has replaced its cluster with another one, {id:x}"
+                "a recovery, a restore or an operator has replaced its cluster with a separate one (cluster ID {id:x})"
             ),
             Reason::Split => write!(
                 f,

@@ -847,7 +847,7 @@ impl World {
         for history in 0..self.clusters.len() {
             let mut candidates = self.clusters[history].leader.into_iter().chain([candidate]);
             self.clusters[history].leader = candidates.find(|at| self.can_lead(history, *at));
-            self.replicate(history);
+            self.replicate(history, self.followers(history));
         }
         if self.cluster().leader.is_some() && self.has_target && !self.target_is_down {
             self.has_backup |= self.rng.u8(..10) == 0;
@@ -855,11 +855,18 @@ impl World {
         }
     }
 
-    fn replicate(&mut self, history: usize) {
-        let Some(leader) = self.clusters[history].leader else {
+    /// The machines that a cluster's leader can talk to, including its own.
+    fn followers(&self, history: usize) -> Vec<usize> {
+        let leader = self.clusters[history].leader;
+        (0..MACHINES)
+            .filter(|at| leader.is_some_and(|leader| self.can_talk(leader, *at)))
+            .collect()
+    }
+
+    fn replicate(&mut self, history: usize, reached: Vec<usize>) {
+        if reached.is_empty() {
             return;
-        };
-        let reached: Vec<usize> = (0..MACHINES).filter(|at| self.can_talk(leader, *at)).collect();
+        }
         let committed = &mut self.clusters[history].log;
         committed.index += 1;
         for at in reached {
@@ -936,8 +943,11 @@ impl World {
             }
         };
         self.note(counter, format!("committed {change:?}"));
+        // A member is disconnected before it hears of its own removal.
+        let mut reached = self.followers(history);
+        reached.retain(|at| self.id_of(*at).is_some_and(|id| !log.removed.contains(&id)));
         self.clusters[history].log = log;
-        self.replicate(history);
+        self.replicate(history, reached);
         Ok(())
     }
 

@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use fence::Fence;
 use types::{Lookup, MemberId};
 
 use crate::report::{Answer, Backups, Empty, List, Member, Reply, Report, Running, State, Target};
@@ -98,6 +99,20 @@ pub enum Start {
     },
     /// With an empty log, in the cluster that this member describes.
     Join(Running),
+}
+
+impl Start {
+    /// The fence to store before the member starts. From its first reply on, a member has to know whom its cluster has
+    /// evicted, or it would tell them that they were removed in an orderly way.
+    pub fn fence(&self) -> Fence {
+        match self {
+            Start::Found { .. } => Fence::default(),
+            Start::Join(cluster) => Fence {
+                standing: cluster.standing.clone(),
+                ..Fence::default()
+            },
+        }
+    }
 }
 
 impl Newcomer {

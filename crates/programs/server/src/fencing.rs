@@ -16,8 +16,6 @@ use mutex::lock;
 use recovery::state_file;
 use types::{Lookup, MemberId};
 
-use crate::bootstrap::StartError;
-
 /// How long a starting member keeps its clients waiting for its first look at the backup target and at its peers.
 pub const FIRST_LOOK_MAX: Duration = Duration::from_millis(2500);
 
@@ -46,15 +44,15 @@ impl Fencing {
         disk: &Arc<dyn Disk>,
         shared: &Arc<Shared>,
         log: &Log,
-    ) -> Result<Arc<Fencing>, StartError> {
+    ) -> Result<Arc<Fencing>, String> {
         let path = state_file::of_fence(&config.data_dir, shared.member_id);
         let stored: Fence = match state_file::read(&**disk, &path) {
             Lookup::Found(fence) => fence,
             Lookup::Absent => Fence::default(),
             Lookup::Unknown(reason) => {
-                return Err(StartError::Settings(format!(
+                return Err(format!(
                     "{reason}. This file says whether another cluster has replaced this member's. If none has, delete it"
-                )));
+                ));
             }
         };
         let mut fence = stored.clone();

@@ -214,7 +214,7 @@ impl Server {
         let shared = opened.shared.clone();
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
-        let fencing = Fencing::open(&config, &disk, &shared, &log)?;
+        let fencing = Fencing::open(&config, &disk, &shared, &log).map_err(StartError::Settings)?;
         let auto_cluster = config
             .auto_cluster
             .as_ref()

@@ -633,6 +633,10 @@ impl World {
         };
         let id = newcomer.ticket();
         let log_of = Log::of_founders;
+        machine.disk.fence = match &action {
+            Action::Start(start) => start.fence(),
+            _ => Fence::default(),
+        };
         let (log, counter) = match action {
             Action::Wait => {
                 self.after(250, self.task(at, Task::BeginRound));
@@ -747,7 +751,6 @@ impl World {
         }
         let disk = &mut self.machines[at].disk;
         (disk.data, disk.ticket, disk.must_join) = (Some((id, log)), None, false);
-        disk.fence = Fence::default();
         for other in (0..MACHINES).filter(|_| self.kind != Kind::Mistakes) {
             if self
                 .history_of(other)

@@ -28,6 +28,7 @@ use logging::Log;
 use member::Join;
 use mutex::lock;
 use rafthttp::{Dialer, HttpResponse};
+use recovery::state_file;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{LocalSet, spawn_local};
@@ -141,9 +142,15 @@ impl Lobby<'_> {
         let start = self.wait(&waiting, config);
         drop(stop);
         let _ = stand_in.join();
-        config.assigned_id = Some(lock(&waiting.newcomer).ticket());
+        let id = lock(&waiting.newcomer).ticket();
+        config.assigned_id = Some(id);
         match start? {
-            Some(start) => self.configure(start, config),
+            Some(start) => {
+                let path = state_file::of_fence(&config.data_dir, id);
+                state_file::write(&**self.disk, &path, &start.fence())
+                    .map_err(|error| StartError::Settings(error.to_string()))?;
+                self.configure(start, config);
+            }
             None if self.given.emulated_is_given => {}
             None => config.line = member::release_line(self.disk, &config.data_dir)?.unwrap_or(config.line),
         }

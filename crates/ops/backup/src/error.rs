@@ -66,9 +66,11 @@ pub enum Error {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the backup target has been used before, but its mark is missing. Check that its volume is mounted. Only if you \
-     emptied or replaced the target on purpose, run 'mainstay backup mark' on this machine"
+     emptied or replaced the target on purpose, run '{command}' on this machine"
 )]
-pub(crate) struct Unmarked;
+pub(crate) struct Unmarked {
+    pub(crate) command: String,
+}
 
 impl From<mvcc::Error> for Error {
     fn from(error: mvcc::Error) -> Error {

@@ -175,7 +175,9 @@ impl Guard {
         };
         match is_right {
             true => Ok(()),
-            false => Err(io::Error::other(Unmarked)),
+            false => Err(io::Error::other(Unmarked {
+                command: location.command("mark"),
+            })),
         }
     }
 

@@ -67,6 +67,19 @@ impl Location {
             .map_err(self.failed("write", ""))
     }
 
+    /// A `backup` command for this target, for use in advice. It leaves out a URL that needs quotes, and that of a
+    /// bucket, whose options we no longer have. The command then finds the members' target by itself.
+    pub(crate) fn command(&self, words: &str) -> String {
+        let is_plain = self
+            .url
+            .chars()
+            .all(|c| c.is_alphanumeric() || ":/._-".contains(c));
+        match is_plain && !self.is_bucket() {
+            true => format!("mainstay backup {words} --backup-target={}", self.url),
+            false => format!("mainstay backup {words}"),
+        }
+    }
+
     fn directory(&self) -> Option<&Path> {
         self.url
             .strip_prefix("file://")

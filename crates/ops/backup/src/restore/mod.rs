@@ -116,10 +116,14 @@ impl Restorer<'_> {
     fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
         let (inventory, mut spans) = (self.inventory, spans);
         if let Some((rival, newest)) = inventory.rival().zip(inventory.newest()) {
+            let (accept, cluster_id) = (
+                self.archive.location.command("accept-loss"),
+                self.archive.cluster_id,
+            );
             return Err(Error::Settings(format!(
                 "the target has two histories of this cluster, because a member went on without the data of {rival}. \
                  --at={} selects that data, and --at={} the later history, at revision {}. To always use the later \
-                 one, run 'mainstay backup accept-loss'",
+                 one, run '{accept} --cluster-id={cluster_id:x}'",
                 format_time(rival.time),
                 format_time(newest.time),
                 newest.revision

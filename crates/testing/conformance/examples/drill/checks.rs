@@ -122,14 +122,8 @@ fn shares_list(world: &World, one: usize, other: usize) -> bool {
 /// Whether the old cluster can read in the target that the new one has replaced it. A restore at another address is only
 /// a copy, and etcd doesn't look at the target.
 fn is_replaced(world: &World, [old, new]: [usize; 2], [old_id, new_id]: [u64; 2]) -> bool {
-    let folders = fs::read_dir(target().join(format!("{old_id:016x}")))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut files = folders
-        .flat_map(|folder| fs::read_dir(folder.path()))
-        .flatten()
-        .flatten();
+    let records = target().join(format!("{old_id:016x}/successors"));
+    let mut files = fs::read_dir(records).into_iter().flatten().flatten();
     world.machines[old].has_target
         && world.machines[new].name.starts_with(['m', 'n'])
         && !(world.story.has("etcd") && world.machines[old].name == "m3")

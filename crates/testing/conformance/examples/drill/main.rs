@@ -256,7 +256,7 @@ impl Drill {
             self.run(&failure.story.without(parts)?)
                 .filter(|found| found.check == failure.check)
         };
-        let size = |failure: &Failure| failure.story.setup.len() + failure.story.steps.len();
+        let size = |failure: &Failure| failure.story.size();
         let singles = self.side_by_side(0..size(&failure), |part| Some((part, attempt(&[part])?)));
         let (parts, mut found): (Vec<_>, Vec<_>) = singles.into_iter().unzip();
         found.extend(self.side_by_side(2..=parts.len(), |count| attempt(&parts[..count])));

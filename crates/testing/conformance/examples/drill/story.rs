@@ -221,9 +221,23 @@ impl Story {
     /// makes no sense.
     pub fn without(&self, parts: &[usize]) -> Option<Story> {
         let (mut story, mut stays) = (self.clone(), (0..).map(|part| !parts.contains(&part)));
+        story.steps.truncate(self.size() - self.setup.len());
         story.setup.retain(|_| stays.next() == Some(true));
         story.steps.retain(|_| stays.next() == Some(true));
+        // The harm may have needed the time that the missing steps took.
+        story.wait(if story.has("auto-restore") { 30 } else { 12 });
         story.to_string().parse().ok()
+    }
+
+    /// The number of parts, not counting the waits at the end.
+    pub fn size(&self) -> usize {
+        self.setup.len()
+            + self
+                .steps
+                .iter()
+                .rev()
+                .skip_while(|step| step.verb == "wait")
+                .count()
     }
 
     fn random_machines(&self, rng: &mut Rng, takes: Takes) -> Vec<String> {

@@ -142,7 +142,7 @@ fn act(world: &mut World, verb: &str, at: usize) {
             let import = "mainstay journal import --replace --bump-revision=1000000000";
             operator::follow(world, at, &format!("$ {import} {data}/member/snap/db"));
         }
-        "follow-doctor" => operator::follow(world, at, "$ mainstay doctor --window=0s"),
+        "follow-doctor" => operator::follow(world, at, "$ mainstay doctor --window=0s --command-timeout=5s"),
         "follow-log" => operator::follow_log(world, at),
         _ => unreachable!("{verb} has no action"),
     }

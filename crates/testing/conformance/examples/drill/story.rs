@@ -186,10 +186,10 @@ impl Story {
     }
 
     /// Whether a step does this to the machine.
-    pub fn does(&self, verb: &str, machine: &String) -> bool {
+    pub fn does(&self, verb: &str, machine: &str) -> bool {
         self.steps
             .iter()
-            .any(|step| step.verb == verb && step.args.contains(machine))
+            .any(|step| step.verb == verb && step.args.iter().any(|arg| arg == machine))
     }
 
     pub fn voters(&self) -> Vec<String> {

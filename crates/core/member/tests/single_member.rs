@@ -251,6 +251,11 @@ fn compactions_lease_expiry_and_snapshots_need_no_client() {
             .log_texts()
             .contains(&"finished scheduled compaction".to_owned())
     );
+    // Leases stand still while the member is fenced, and then start afresh.
+    for (is_fenced, seconds) in [(true, 10), (false, 2)] {
+        driver.member.shared.set_fenced(is_fenced);
+        driver.advance(Duration::from_secs(seconds));
+    }
     assert_eq!(values(&driver, "leased"), ["x"]);
     driver.advance(Duration::from_secs(6));
     assert_eq!(values(&driver, "leased"), Vec::<String>::new());

@@ -20,6 +20,7 @@ use crate::router::Router;
 impl ApplyStage {
     pub(super) fn renew(&mut self, pending: PendingRequest, lease: LeaseId, router: &dyn Router) {
         let id = pending.id;
+        self.follow_fence();
         let result = match self.replica.lessor.renew(lease, self.now) {
             Renewal::Renewed(ttl) => {
                 self.shared.counters.leases_renewed.add(1);
@@ -101,8 +102,23 @@ impl ApplyStage {
         }
     }
 
+    /// A fenced member refuses renewals, so its leases stand still, and start afresh afterwards as they do after an
+    /// election.
+    fn follow_fence(&mut self) {
+        let was_fenced = std::mem::replace(&mut self.is_fenced, self.shared.is_fenced());
+        if was_fenced && !self.is_fenced && self.replica.lessor.is_timing() {
+            self.replica
+                .lessor
+                .restart_timers(self.now, self.config.election_timeout());
+        }
+    }
+
     /// Proposes the revocations and checkpoints that are due.
     pub(super) fn step_leases(&mut self, router: &dyn Router) {
+        self.follow_fence();
+        if self.is_fenced {
+            return;
+        }
         let proposals = self.replica.lessor.poll(self.now);
         // When authentication is enabled, revoking a lease requires write permission on its keys, so we propose
         // revocations as root (etcd: server/auth/store.go, WithRoot).
@@ -135,7 +151,7 @@ impl ApplyStage {
         let Some(target) = compactor.poll(revision, self.now) else {
             return;
         };
-        if self.yields_to_kubernetes(router) {
+        if self.is_fenced || self.yields_to_kubernetes(router) {
             if let Some(compactor) = &mut self.compactor {
                 compactor.finished(false, revision, self.now);
             }

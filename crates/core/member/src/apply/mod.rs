@@ -86,6 +86,8 @@ const LEASE_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The apply stage.
 pub struct ApplyStage {
+    /// [`Shared::is_fenced`], as of the last look at the leases.
+    is_fenced: bool,
     /// The time of the latest input.
     now: Instant,
     shared: Arc<Shared>,
@@ -154,6 +156,7 @@ impl ApplyStage {
             VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);
         versions.must_repeat = parts.is_restored;
         ApplyStage {
+            is_fenced: false,
             now,
             replica: Replica::new(
                 parts.machine,
@@ -270,7 +273,7 @@ impl ApplyStage {
                 .filter(|_| matches!(self.installing, Installing::Idle)),
             self.corruption.next_wake(),
             self.leader_requests.next_wake(),
-            self.replica.lessor.next_wake(),
+            self.replica.lessor.next_wake().filter(|_| !self.is_fenced),
             // A member with lease timers wakes up regularly even when idle. A long gap between calls of `handle` then always
             // means that the stage was stalled.
             (self.replica.lessor.is_timing() && !self.replica.lessor.is_empty())

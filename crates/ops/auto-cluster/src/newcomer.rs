@@ -419,7 +419,7 @@ impl Newcomer {
             )),
             Some(empty) if empty.must_join => Err(format!(
                 "{name} has set aside the data of an earlier member, and waits to rejoin that cluster; if the cluster \
-                 is gone and you don't need that data, empty the data directory of {name}"
+                 is gone, that may be its last copy, which 'mainstay doctor --offline' lists on {name}"
             )),
             Some(_) if report.list != self.list => Err(format!(
                 "{name} has a different list of members; give all members the same list"

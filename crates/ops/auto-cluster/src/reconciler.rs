@@ -285,7 +285,11 @@ impl<'a> Cluster<'a> {
         {
             match &self.survey.answers[url] {
                 Answer::Reply(reply) if reply.asker_was_removed => {
-                    is_claimed |= !other.is_fenced && other.applied >= self.own.applied;
+                    // Version 1.1.0 doesn't say whether it was forced, which would have left it as the only member.
+                    let may_be_forced = other.process.is_none()
+                        && other.members.len() == 1
+                        && self.survey.own.list.contains_key(&self.survey.own.name);
+                    is_claimed |= !may_be_forced && !other.is_fenced && other.applied >= self.own.applied;
                 }
                 _ => drop(supporters.insert(other.id)),
             }

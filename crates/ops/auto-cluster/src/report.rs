@@ -101,9 +101,6 @@ pub struct Running {
     /// Whether it refuses writes for any [`fence::Reason`].
     #[serde(default)]
     pub is_fenced: bool,
-    /// Whether it has yet to confirm that no restore has replaced its cluster.
-    #[serde(default)]
-    pub is_unconfirmed: bool,
     /// The decisions between its cluster and others.
     #[serde(default)]
     pub standing: Standing,
@@ -210,7 +207,8 @@ impl Report {
         }
     }
 
-    pub(crate) fn running(&self) -> Option<&Running> {
+    /// Its state, if it has data.
+    pub fn running(&self) -> Option<&Running> {
         match &self.state {
             State::Empty(_) => None,
             State::Running(running) => Some(running),
@@ -224,7 +222,8 @@ impl Answer {
         *self == Answer::Unmanaged || self.report().and_then(Report::running).is_some()
     }
 
-    pub(crate) fn report(&self) -> Option<&Report> {
+    /// The report, if there was a reply.
+    pub fn report(&self) -> Option<&Report> {
         match self {
             Answer::Reply(reply) => Some(&reply.report),
             Answer::Unmanaged | Answer::Silent(_) => None,

@@ -78,14 +78,19 @@ impl Sides {
             if !is_stranger {
                 if is_connected {
                     fence.standing.merge(&other.standing);
-                    fence.unconfirmed.take_if(|_| !other.is_unconfirmed);
                 }
+                fence.unconfirmed.take_if(|_| !other.is_fenced);
                 continue;
             }
             strangers.insert(url);
-            // A typing error in an unrelated cluster's list must not affect us.
+            // A stray disk that we don't list can't affect us, unless it is a fork of ours or is serving in our name.
             let lists_us = report.list.get(&survey.own.name) == Some(&survey.own.url);
-            if is_listed(url) || lists_us && other.cluster_id == own.cluster_id {
+            if is_listed(url)
+                || lists_us
+                    && (other.cluster_id == own.cluster_id
+                        || before.contains_key(url)
+                        || other.has_quorum && !other.is_fenced)
+            {
                 if let Some(decision) = other.standing.replaces.get(&own.cluster_id) {
                     fence.standing.note_replaced_by(other.cluster_id, *decision);
                 }
@@ -100,7 +105,14 @@ impl Sides {
         fence
             .unconfirmed
             .take_if(|_| connected.any(|member| survey.is_unmanaged(member)));
-        fence.lacks_majority = !fence.rivals.is_empty() && !has_majority(survey, own, fence);
+        // A cluster that has won must stay available while the operator repairs it, for example by listing a new member.
+        let has_majority = has_majority(survey, own, fence);
+        for (url, rival) in &mut fence.rivals {
+            let had_lost = before
+                .get(url)
+                .is_some_and(|old| old.is_outvoted && old.id == rival.id);
+            rival.is_outvoted = has_majority || had_lost && !rival.is_serving;
+        }
         strangers
     }
 }
@@ -114,6 +126,7 @@ fn rival(report: &Report, state: &Running, lists_us: bool) -> Rival {
         client_url: state.client_url.clone(),
         listed: report.list.keys().filter(|_| lists_us).cloned().collect(),
         is_replaced: state.standing.is_replaced(),
+        is_outvoted: false,
         is_serving: state.has_quorum && !state.is_fenced,
     }
 }

@@ -2,14 +2,14 @@
 //! writes its own file before listing the folder, so if two recoveries run at once, at least one notices the other.
 //!
 //! A restore drill and a real disaster both create a *successor*, but only the second replaces the cluster. That takes a
-//! further record, `<successor ID>.<number>.replaces`, which is only written once the successor's files are in place, and
-//! which fences the old cluster. A successor that is meant as a copy says so. Version 1.1.0 recorded neither.
+//! *decision*, an empty file that is only written once the successor's files are in place, and which fences the old
+//! cluster. Decisions are kept in a folder of their own, so that they outlast the old cluster's backups. A successor that
+//! is meant as a copy says so. Version 1.1.0 recorded neither.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
-use fence::Standing;
-use serde::de::DeserializeOwned;
+use fence::{Decision, Standing};
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision};
 
@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::location::Location;
 
 const RECORD_BYTES_MAX: u64 = 16 << 10;
-const REPLACES: &str = ".replaces";
+const DECISIONS: &str = "decisions/";
 const SUCCESSORS_MAX: usize = 1000;
 
 /// A cluster that `recover` created from another cluster.
@@ -39,7 +39,10 @@ pub struct Successor {
 /// The circumstances in which a copy was made.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CopyOf {
-    /// The peer URLs of all members that the copy was meant to have.
+    /// The peer URLs of the original's members.
+    pub original_urls: BTreeSet<String>,
+    /// The peer URLs of all members that the copy was meant to have. Empty if the operator has asked for a copy. Otherwise
+    /// it may really be a recovery at new addresses.
     pub listed_urls: BTreeSet<String>,
     /// The original's [`Archive::last_active`] at the time.
     pub last_active: LastActive,
@@ -52,25 +55,9 @@ pub struct LastActive {
     index: Option<LogIndex>,
 }
 
-/// The record of a decision that one cluster replaces another. It repeats what its path says, so that a file that was
-/// copied or created by accident has no effect.
-#[derive(PartialEq, Serialize, Deserialize)]
-struct Replacement {
-    replaced: u64,
-    by: u64,
-    /// See [`Standing`].
-    decision: u64,
-}
-
-impl Replacement {
-    fn name(&self) -> String {
-        format!("{:016x}.{}{REPLACES}", self.by, self.decision)
-    }
-}
-
 impl Location {
-    /// The IDs of the clusters that have backups and haven't been superseded. Every recovery creates a new cluster ID,
-    /// so a target may hold a whole line of clusters, of which this returns the last one that has made a backup.
+    /// The IDs of the clusters that haven't been superseded. Every recovery creates a new cluster ID,
+    /// so a target may hold a whole line of clusters, of which this returns the last one, even if it lacks a backup.
     ///
     /// `here` has the peer URLs of the members that want to restore, if they are known. A copy only supersedes its
     /// original for the copy's own members, and only if the original hasn't run since. In case of doubt, both are returned.
@@ -78,37 +65,48 @@ impl Location {
         let archive = |cluster_id| self.archive(cluster_id);
         // The times of each cluster's first backup and of its newest state.
         let mut lives = BTreeMap::new();
-        for id in self.clusters()? {
+        let (clusters, (decisions, _)) = (self.clusters()?, self.decisions()?);
+        for &id in &clusters {
             // A damaged backup counts, because skipping its cluster would silently select older data.
             let inventory = archive(id).inventory()?;
             let mut entries = inventory.catalog.entries.iter();
             if let Some(first) = entries.find(|entry| !matches!(entry.state, State::Unfinished)) {
-                lives.insert(
-                    id,
-                    (first.id.time, inventory.newest().map_or(0, |newest| newest.time)),
-                );
+                let idle = inventory.heartbeat.as_ref().and_then(|heartbeat| heartbeat.idle);
+                let end = inventory
+                    .newest()
+                    .iter()
+                    .chain(&idle)
+                    .map(|point| point.time)
+                    .max();
+                lives.insert(id, (first.id.time, end.unwrap_or(0)));
             }
         }
         let is_here = |url: &String| here.is_none_or(|here| here.contains(url));
-        let mut excluded = BTreeSet::new();
+        let (mut candidates, mut excluded) = (BTreeSet::from_iter(lives.keys().copied()), BTreeSet::new());
         for (&id, &(_, end)) in &lives {
-            let (standing, _) = archive(id).standing(&Standing::default())?;
-            let mut is_superseded = standing.successors().any(|other| lives.contains_key(&other));
             for other in archive(id).heirs()? {
                 // Without a decision, we only trust a successor at our own address. And if the cluster went on after
                 // its successor had begun, each of them has writes that the other lacks.
-                is_superseded |= !standing.replaced_by.contains_key(&other.cluster_id)
+                let is_superseded = fence::unreplaced(id, &decisions)
+                    != fence::unreplaced(other.cluster_id, &decisions)
                     && other.peer_urls.iter().any(is_here)
                     && lives
                         .get(&other.cluster_id)
                         .is_some_and(|(begin, _)| end <= *begin);
+                excluded.extend(is_superseded.then_some(id));
             }
+        }
+        for id in clusters {
             for other in archive(id).direct_successors()? {
                 let Some(copy) = &other.copy else { continue };
-                let has_run = archive(id).last_active()? != copy.last_active;
+                candidates.insert(id);
+                let has_run = archive(id).last_active()? != copy.last_active
+                    || decisions.iter().any(|it| it.replaced == id);
+                let is_for_original =
+                    copy.original_urls.iter().any(is_here) && !copy.listed_urls.iter().any(is_here);
                 if here == Some(&copy.listed_urls) {
-                    is_superseded |= !has_run && lives.contains_key(&other.cluster_id);
-                } else if has_run || !copy.listed_urls.iter().any(is_here) {
+                    excluded.extend((!has_run && lives.contains_key(&other.cluster_id)).then_some(id));
+                } else if has_run || is_for_original || copy.listed_urls.is_empty() {
                     excluded.insert(other.cluster_id);
                     excluded.extend(
                         archive(other.cluster_id)
@@ -118,9 +116,27 @@ impl Location {
                     );
                 }
             }
-            excluded.extend(is_superseded.then_some(id));
         }
-        Ok(lives.into_keys().filter(|id| !excluded.contains(id)).collect())
+        let latest = candidates
+            .difference(&excluded)
+            .flat_map(|id| fence::unreplaced(*id, &decisions));
+        Ok(BTreeSet::from_iter(latest)
+            .difference(&excluded)
+            .copied()
+            .collect())
+    }
+
+    /// The decisions between the clusters in this target, and the URLs of the files in their folder that aren't valid.
+    fn decisions(&self) -> Result<(BTreeSet<Decision>, Vec<String>), Error> {
+        let (mut valid, mut invalid) = (BTreeSet::new(), Vec::new());
+        for (name, _) in self.list(DECISIONS)?.files {
+            match parse_decision(&name) {
+                Some(decision) => drop(valid.insert(decision)),
+                None if name.ends_with(crate::name::PART) => {}
+                None => invalid.push(format!("{}/{DECISIONS}{name}", self.url)),
+            }
+        }
+        Ok((valid, invalid))
     }
 
     /// The files of one cluster.
@@ -171,18 +187,21 @@ impl Archive {
     }
 
     fn direct_successors(&self) -> Result<Vec<Successor>, Error> {
+        let listing = self
+            .location
+            .list(&format!("{:016x}/successors/", self.cluster_id))?;
+        let id = |(name, _): &(String, u64)| crate::location::cluster_id(name.strip_suffix(".json")?);
         let read = |cluster_id| {
-            let content = self.read_record(&successor_name(cluster_id))?.unwrap_or_default();
+            let (path, mut text) = (self.successor_path(cluster_id), Vec::new());
+            let file = self.location.target.read(&path);
+            let read = file.and_then(|file| file.take(RECORD_BYTES_MAX).read_to_end(&mut text));
+            read.map_err(self.location.failed("read", &path))?;
             Ok(Successor {
                 cluster_id,
-                ..content
+                ..serde_json::from_slice(&text).unwrap_or_default()
             })
         };
-        self.record_names()?
-            .iter()
-            .filter_map(|name| successor_id(name))
-            .map(read)
-            .collect()
+        listing.files.iter().filter_map(id).map(read).collect()
     }
 
     /// The number of the cluster's last heartbeat and the index of its newest state. They stay the same for as long as
@@ -194,111 +213,77 @@ impl Archive {
         })
     }
 
-    /// Adds to `known` the recorded decisions that another cluster replaces this one, and those that have reversed them.
-    /// Also returns the URLs of the records that are unreadable, or leave open whether a successor is a replacement.
-    pub fn standing(&self, known: &Standing) -> Result<(Standing, Vec<String>), Error> {
-        let (mut standing, mut unclear) = (known.clone(), Vec::new());
-        let names = self.record_names()?;
-        for name in names.iter().filter(|name| name.ends_with(REPLACES)) {
-            match self.read_replacement(name)? {
-                Some(record) => standing.note_replaced_by(record.by, record.decision),
-                None => unclear.push(name),
+    /// Adds the target's decisions to `standing`, and records those in our favour that the target lacks. Also returns the
+    /// URLs of the records that are invalid and, if `is_thorough`, of the successors whose purpose isn't recorded.
+    pub fn exchange_decisions(
+        &self,
+        mut standing: Standing,
+        is_thorough: bool,
+    ) -> Result<(Standing, Vec<String>), Error> {
+        let (recorded, mut unclear) = self.location.decisions()?;
+        standing.learn(self.cluster_id, &recorded);
+        for decision in standing
+            .decisions(self.cluster_id)
+            .filter(|it| !recorded.contains(it))
+        {
+            let written = self.write_file(&format!("{DECISIONS}{}", decision_name(&decision)), "");
+            // A failure must not hide that we have been replaced.
+            if !standing.is_replaced() {
+                written?;
             }
         }
-        for other in Vec::from_iter(standing.successors()) {
-            let (other, own) = (self.location.archive(other), format!("{:016x}.", self.cluster_id));
-            for name in other.record_names()?.iter().filter(|name| name.starts_with(&own)) {
-                if let Some(record) = other.read_replacement(name)? {
-                    standing.note_replaces(record.replaced, record.decision);
-                }
+        // These only lead to a warning, so an unreadable one must not keep the cluster waiting.
+        let successors = is_thorough.then(|| self.direct_successors().ok()).flatten();
+        for other in successors.unwrap_or_default() {
+            if other.copy.is_none() && !standing.replaced_by.contains_key(&other.cluster_id) {
+                unclear.push(format!(
+                    "{}/{}",
+                    self.location.url,
+                    self.successor_path(other.cluster_id)
+                ));
             }
         }
-        for name in &names {
-            if successor_id(name).is_some_and(|id| !standing.replaced_by.contains_key(&id))
-                && self
-                    .read_record::<Successor>(name)?
-                    .is_none_or(|record| record.copy.is_none())
-            {
-                unclear.push(name);
-            }
-        }
-        let url = |name: &String| format!("{}/{}", self.location.url, self.record_path(name));
-        Ok((standing, unclear.into_iter().map(url).collect()))
-    }
-
-    /// Records that this cluster replaces the cluster `replaced`, which will then refuse writes. Does nothing if that
-    /// cluster has our own ID, or has never used this target and isn't being overruled.
-    pub fn record_replacement_of(&self, replaced: u64, decision: u64) -> Result<(), Error> {
-        let (other, record) = (
-            self.location.archive(replaced),
-            Replacement {
-                replaced,
-                by: self.cluster_id,
-                decision,
-            },
-        );
-        let is_needed = replaced != self.cluster_id
-            && (decision > 1 || self.location.clusters()?.contains(&replaced))
-            && !other.record_names()?.contains(&record.name());
-        if is_needed {
-            other.write_record(&record.name(), &record)
-        } else {
-            Ok(())
-        }
+        Ok((standing, unclear))
     }
 
     /// Records a successor.
     pub fn add_successor(&self, successor: &Successor) -> Result<(), Error> {
-        self.write_record(&successor_name(successor.cluster_id), successor)
+        self.write_file(
+            &self.successor_path(successor.cluster_id),
+            &serde_json::json!(successor).to_string(),
+        )
     }
 
     /// Deletes the record of a recovery that was given up.
     pub fn remove_successor(&self, cluster_id: u64) -> Result<(), Error> {
-        let path = self.record_path(&successor_name(cluster_id));
+        let path = self.successor_path(cluster_id);
         self.location
             .target
             .delete(&path)
             .map_err(self.location.failed("delete", &path))
     }
 
-    fn record_names(&self) -> Result<Vec<String>, Error> {
-        let files = self.location.list(&self.record_path(""))?.files;
-        Ok(files.into_iter().map(|(name, _)| name).collect())
+    fn write_file(&self, path: &str, text: &str) -> Result<(), Error> {
+        let written = self.location.target.write(path, &mut text.as_bytes());
+        written.map_err(self.location.failed("write", path))
     }
 
-    fn read_replacement(&self, name: &str) -> Result<Option<Replacement>, Error> {
-        let record = self.read_record::<Replacement>(name)?;
-        Ok(record.filter(|record| {
-            record.replaced == self.cluster_id && record.by != self.cluster_id && record.name() == name
-        }))
-    }
-
-    /// Returns `None` if the content is invalid.
-    fn read_record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
-        let (path, mut text) = (self.record_path(name), Vec::new());
-        let file = self.location.target.read(&path);
-        let read = file.and_then(|file| file.take(RECORD_BYTES_MAX).read_to_end(&mut text));
-        read.map_err(self.location.failed("read", &path))?;
-        Ok(serde_json::from_slice(&text).ok())
-    }
-
-    fn write_record(&self, name: &str, record: &impl Serialize) -> Result<(), Error> {
-        let (path, text) = (self.record_path(name), serde_json::json!(record).to_string());
-        let written = self.location.target.write(&path, &mut text.as_bytes());
-        written.map_err(self.location.failed("write", &path))
-    }
-
-    fn record_path(&self, name: &str) -> String {
-        format!("{:016x}/successors/{name}", self.cluster_id)
+    fn successor_path(&self, cluster_id: u64) -> String {
+        format!("{:016x}/successors/{cluster_id:016x}.json", self.cluster_id)
     }
 }
 
-fn successor_name(cluster_id: u64) -> String {
-    format!("{cluster_id:016x}.json")
+fn decision_name(Decision { replaced, by, number }: &Decision) -> String {
+    format!("{by:016x}-replaces-{replaced:016x}.{number}")
 }
 
-fn successor_id(name: &str) -> Option<u64> {
-    u64::from_str_radix(name.strip_suffix(".json")?, 16)
-        .ok()
-        .filter(|id| successor_name(*id) == name)
+fn parse_decision(name: &str) -> Option<Decision> {
+    let (by, rest) = name.split_once("-replaces-")?;
+    let (replaced, number) = rest.split_once('.')?;
+    let decision = Decision {
+        replaced: crate::location::cluster_id(replaced)?,
+        by: crate::location::cluster_id(by)?,
+        number: number.parse().ok()?,
+    };
+    (by != replaced && decision_name(&decision) == name).then_some(decision)
 }

@@ -412,12 +412,13 @@ fn backups_of_a_cluster_that_lost_its_data_do_not_replace_the_last_good_one() {
 fn a_restore_follows_replacements_and_never_adopts_a_drill() {
     // The cluster 8 at the URL `b` was made from the cluster 7 at `a`, which may have gone on running afterwards.
     #[rustfmt::skip]
-    let table: [(_, _, _, &[u64]); 12] = [
+    let table: [(_, _, _, &[u64]); 15] = [
         ("copy", false, "a", &[7]), ("copy", false, "b", &[8]), ("copy", false, "ab", &[7, 8]),
         ("copy", true, "a", &[7]), ("copy", true, "b", &[7, 8]), ("copy", true, "ab", &[7]),
         ("of 1.1.0", false, "a", &[7, 8]), ("of 1.1.0", false, "b", &[8]), ("of 1.1.0", true, "b", &[7, 8]),
         ("replacement", false, "a", &[8]), ("replacement", true, "b", &[8]),
-        ("reversed", false, "b", &[7]),
+        ("reversed", false, "b", &[7]), ("unsaved", false, "b", &[8]),
+        ("drill", false, "b", &[7]), ("copy", false, "c", &[7, 8]),
     ];
     for (kind, goes_on, here, wanted) in table {
         let mut fixture = Fixture::new(&["a=1"]);
@@ -426,8 +427,9 @@ fn a_restore_follows_replacements_and_never_adopts_a_drill() {
             fixture.archive.location.archive(8),
         );
         fixture.back_up(DAY, &[]);
-        let copy = (kind == "copy").then(|| CopyOf {
-            listed_urls: ["b".to_owned()].into(),
+        let copy = ["copy", "drill"].contains(&kind).then(|| CopyOf {
+            original_urls: ["a".to_owned()].into(),
+            listed_urls: (kind == "copy").then(|| "b".to_owned()).into_iter().collect(),
             last_active: old.last_active().unwrap(),
         });
         old.add_successor(&Successor {
@@ -442,21 +444,32 @@ fn a_restore_follows_replacements_and_never_adopts_a_drill() {
             fixture.back_up(3 * DAY, &[]);
         }
         fixture.archive.cluster_id = 8;
-        fixture.back_up(2 * DAY, &[]);
-        if ["replacement", "reversed"].contains(&kind) {
-            new.record_replacement_of(7, 1).unwrap();
+        if kind != "unsaved" {
+            fixture.back_up(2 * DAY, &[]);
+        }
+        let is_replaced = ["replacement", "unsaved"].contains(&kind);
+        if is_replaced || kind == "reversed" {
+            new.exchange_decisions(fence::Standing::replacing([7]), false)
+                .unwrap();
         }
         if kind == "reversed" {
-            old.record_replacement_of(8, 2).unwrap();
+            old.exchange_decisions(
+                fence::Standing {
+                    replaces: [(8, 2)].into(),
+                    ..Default::default()
+                },
+                false,
+            )
+            .unwrap();
         }
         let latest = old
             .location
             .latest_clusters(Some(&here.chars().map(String::from).collect()));
         assert_eq!(latest.unwrap(), wanted, "{kind} {goes_on} {here}");
-        let (standing, unclear) = old.standing(&Default::default()).unwrap();
+        let (standing, unclear) = old.exchange_decisions(Default::default(), true).unwrap();
         assert_eq!(
             (standing.is_replaced(), !unclear.is_empty()),
-            (kind == "replacement", kind == "of 1.1.0")
+            (is_replaced, kind == "of 1.1.0")
         );
     }
 }

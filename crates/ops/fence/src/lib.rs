@@ -7,6 +7,7 @@
 //!
 //! The crate has no I/O. docs/decisions/fencing.md explains the design.
 
+mod decisions;
 mod history;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use types::{MemberId, Revision};
 
+pub use decisions::{Decision, unreplaced};
 pub use history::{Difference, Position};
 
 /// The limit for each collection in a [`Standing`], which peers and the backup target can add to.
@@ -27,8 +29,6 @@ pub struct Fence {
     pub standing: Standing,
     /// The listed members that belong to a separate cluster, by peer URL.
     pub rivals: BTreeMap<String, Rival>,
-    /// Whether there are rivals, and our cluster lacks a majority of the listed members.
-    pub lacks_majority: bool,
     /// Why the member hasn't been able to confirm, since it started, that `--auto-restore` hasn't replaced its cluster.
     #[serde(skip)]
     pub unconfirmed: Option<String>,
@@ -71,6 +71,8 @@ pub struct Rival {
     pub is_replaced: bool,
     /// Whether it has a quorum and accepts writes.
     pub is_serving: bool,
+    /// Whether our cluster has had a majority of the listed members since this rival last accepted writes.
+    pub is_outvoted: bool,
 }
 
 /// Why a member is fenced.
@@ -87,11 +89,12 @@ pub enum Reason {
 impl Fence {
     /// Why the member must refuse writes, if it must.
     pub fn reason(&self) -> Option<Reason> {
-        let is_undecided =
-            |rival: &Rival| !rival.is_replaced && self.standing.against(rival.cluster_id).is_le();
+        let is_undecided = |rival: &Rival| {
+            !rival.is_outvoted && !rival.is_replaced && self.standing.against(rival.cluster_id).is_le()
+        };
         match self.standing.successors().next() {
             Some(id) => Some(Reason::Replaced(id)),
-            None if self.lacks_majority && self.rivals.values().any(is_undecided) => Some(Reason::Split),
+            None if self.rivals.values().any(is_undecided) => Some(Reason::Split),
             None => self.unconfirmed.clone().map(Reason::Unconfirmed),
         }
     }
@@ -216,11 +219,11 @@ mod tests {
         ] {
             let rival = Rival {
                 cluster_id: 7,
+                is_outvoted: !lacks_majority,
                 ..Rival::default()
             };
             let mut fence = Fence {
                 rivals: [(String::new(), rival)].into(),
-                lacks_majority,
                 ..Fence::default()
             };
             fence.standing.note_replaces(7, replaces);

@@ -19,6 +19,11 @@ pub struct Members {
 }
 
 impl Members {
+    /// The peer URLs of all members.
+    pub fn peer_urls(&self) -> BTreeSet<String> {
+        self.iter().flat_map(|member| member.peer_urls.clone()).collect()
+    }
+
     /// The members in the order of their IDs.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
         self.named.values().filter(|member| !self.is_removed(member.id))

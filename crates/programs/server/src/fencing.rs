@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use config::Config;
 use disk::Disk;
-use fence::{Fence, Reason};
+use fence::{Fence, Reason, Standing};
 use logging::Log;
 use member::Shared;
 use mutex::lock;
@@ -18,6 +18,9 @@ use types::{Lookup, MemberId};
 
 /// How long a starting member keeps its clients waiting for its first look at the backup target and at its peers.
 pub const FIRST_LOOK_MAX: Duration = Duration::from_millis(2500);
+
+/// The header of the peer endpoint `/version` through which a leader learns what its followers have read in the target.
+pub const STANDING_HEADER: &str = "x-mainstay-standing";
 
 pub struct Fencing {
     /// See [`fence::Position::process`].
@@ -153,6 +156,33 @@ impl Fencing {
             fence.keep();
             Some(reason)
         }))
+    }
+
+    /// The value of [`STANDING_HEADER`].
+    pub fn header(&self) -> String {
+        serde_json::json!([
+            self.shared.cluster_id,
+            self.shared.member_id,
+            self.current().standing
+        ])
+        .to_string()
+    }
+
+    /// Takes the [`STANDING_HEADER`] from the address of the member `id`. This never waits for the disk.
+    pub fn hear_from(self: &Arc<Self>, id: MemberId, header: &str) {
+        let Ok((cluster_id, sender, theirs)) = serde_json::from_str::<(u64, MemberId, Standing)>(header)
+        else {
+            return;
+        };
+        let is_peer =
+            (cluster_id, sender) == (self.shared.cluster_id, id) && self.shared.active_since(id).is_some();
+        let mut merged = self.current().standing;
+        merged.merge(&theirs);
+        if is_peer && merged != self.current().standing {
+            let this = self.clone();
+            let _ =
+                std::thread::Builder::new().spawn(move || this.update(|fence| fence.standing.merge(&theirs)));
+        }
     }
 
     /// Updates the explanation of an unconfirmed start. This never waits for the disk.

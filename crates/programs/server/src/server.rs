@@ -152,6 +152,9 @@ impl Server {
                 .for_dialing(server_name, &log)
                 .map_err(StartError::Settings)?,
         );
+        if config.force_new_cluster {
+            auto_cluster::may_force(&config, &*disk, &dialer)?;
+        }
         if let Some(settings) = &config.auto_cluster {
             let lobby = Lobby {
                 given: &config,
@@ -215,10 +218,9 @@ impl Server {
         let views = front_parts.first().map(|parts| parts.views.clone());
         let views = views.expect("the member was opened with at least one front");
         let fencing = Fencing::open(&config, &disk, &shared, &log).map_err(StartError::Settings)?;
-        let auto_cluster = config
-            .auto_cluster
-            .as_ref()
-            .map(|settings| auto_cluster::Running::open(&config, settings, &disk, &shared, &views, &fencing));
+        let auto_cluster = config.auto_cluster.as_ref().map(|settings| {
+            auto_cluster::Running::open(&config, settings, &disk, &shared, &views, &fencing, &dialer)
+        });
         let auto_cluster = auto_cluster.transpose()?;
         let (first_look, first_looks) = mpsc::channel();
         if let Some((settings, backups)) = config
@@ -285,6 +287,7 @@ impl Server {
             clock,
             calls_in_flight_max: limits.forwarded,
             auto_cluster: auto_cluster.clone(),
+            fencing: fencing.clone(),
         };
         let usage = driver.timeline().map(|timeline| {
             usage_host::start(

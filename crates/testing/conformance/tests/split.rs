@@ -91,7 +91,19 @@ fn a_forced_or_copied_member_gives_way_to_the_majority() {
     wait_for_voters(&cluster, &[0, 1, 2]);
     assert_eq!(get(&cluster, 0, "acknowledged")["count"], 1);
 
-    lose_disk(&mut cluster, 0);
+    // A staging cluster made from copied volumes would talk to the original.
+    cluster.stop(0, Stop::Term);
+    let staging = cluster.members[0].with_other_ports();
+    let (own, flags) = (
+        std::mem::replace(&mut cluster.members[0], staging),
+        std::mem::take(&mut cluster.flags),
+    );
+    let list = format!("--auto-cluster=m0={}", cluster.peer(0));
+    assert_exits_with(&mut cluster, 0, &[&list], "still running at");
+    let _staging = std::mem::replace(&mut cluster.members[0], own);
+    cluster.flags = flags;
+
+    fs::remove_dir_all(cluster.members[0].data()).expect("the test's own files");
     cluster.stop(1, Stop::Term);
     conformance::copy(&cluster.members[1].data(), &cluster.members[0].data());
     assert_exits_with(&mut cluster, 0, &[], "its data directory belongs to m1");
@@ -157,11 +169,12 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
         .find_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
         .expect("JSON");
     assert_eq!(copy["is_copy"], true);
-    let records = target.join(format!("{old:016x}/successors"));
-    fs::write(records.join("0000000000000007.1.replaces"), "{}").expect("the test's own files");
+    let records = target.join("decisions");
+    fs::create_dir_all(&records).expect("the test's own files");
+    fs::write(records.join(format!("7-replaces-{old:016x}.1")), "{}").expect("the test's own files");
     cluster.spawn(0, &[]);
     eventually("the unreadable record is noticed", || {
-        cluster.server(0).log().contains("7.1.replaces").then_some(())
+        cluster.server(0).log().contains("7-replaces").then_some(())
     });
     cluster.put(0, "after the drill");
     let flags = std::mem::take(&mut cluster.flags);

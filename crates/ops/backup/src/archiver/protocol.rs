@@ -211,10 +211,9 @@ pub enum Action {
     BackUp(Format),
     /// Deletes the files that have expired by the given Unix time, in seconds. Yields [`Outcome::Pruned`].
     Prune(i64),
-    /// Reads which clusters replace ours. If none does and `has_news` is set, records which clusters ours replaces. Yields
-    /// [`Outcome::Decisions`].
+    /// Runs [`crate::Archive::exchange_decisions`]. Yields [`Outcome::Decisions`].
     #[allow(missing_docs)]
-    ExchangeDecisions { known: Standing, has_news: bool },
+    ExchangeDecisions { known: Standing, is_thorough: bool },
     /// Records that the cluster lacks data that the target has. Yields [`Outcome::LossRecorded`].
     RecordLoss(Loss),
     /// Yields [`Outcome::LastHeartbeat`].
@@ -249,7 +248,7 @@ pub enum Outcome {
     },
     /// The backups that were deleted.
     Pruned(Vec<BackupId>),
-    /// The results of [`crate::Archive::standing`].
+    /// The results of [`crate::Archive::exchange_decisions`].
     #[allow(missing_docs)]
     Decisions {
         standing: Standing,

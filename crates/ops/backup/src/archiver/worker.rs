@@ -63,15 +63,8 @@ impl Worker<'_> {
             Action::ListAll => self.archive.inventory().map(Outcome::Inventory),
             Action::BackUp(format) => self.back_up(format),
             Action::Prune(now) => self.prune(now),
-            Action::ExchangeDecisions { known, has_news } => {
-                let (standing, unclear) = self.archive.standing(&known)?;
-                for (id, decision) in standing
-                    .replaces
-                    .iter()
-                    .filter(|_| has_news && !standing.is_replaced())
-                {
-                    self.archive.record_replacement_of(*id, *decision)?;
-                }
+            Action::ExchangeDecisions { known, is_thorough } => {
+                let (standing, unclear) = self.archive.exchange_decisions(known, is_thorough)?;
                 Ok(Outcome::Decisions { standing, unclear })
             }
             Action::RecordLoss(loss) => self

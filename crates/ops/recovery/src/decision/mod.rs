@@ -47,6 +47,11 @@ pub struct Situation {
     pub is_preview: bool,
     /// Whether the operator has asked for a copy or for a replacement, if they have said so.
     pub is_copy: Option<bool>,
+    /// Whether there is a backup target that the member on this machine has never used.
+    pub is_new_to_target: bool,
+    /// Whether `cluster_id` comes from the backup target and `members` from a snapshot file, and nothing shows that they
+    /// describe the same cluster.
+    pub is_unconnected: bool,
 }
 
 /// The result of a request to one URL.
@@ -308,16 +313,12 @@ impl Situation {
         // A snapshot file has no cluster ID, so derive it from the member IDs. That gives the right ID unless the
         // membership has changed since the cluster was founded.
         let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
-        // Every machine has the default URL, so that URL proves nothing unless the member's files are here too.
+        // Every machine has the default URL, so that URL proves nothing unless the data is this member's own.
         let is_ours = |url: &String| {
             self.peer_urls.contains(url)
-                && (url != "http://localhost:2380" || self.local.files != Files::Empty)
+                && (url != "http://localhost:2380" || source == Source::Survivor || !self.is_new_to_target)
         };
-        let is_elsewhere = !self
-            .members
-            .iter()
-            .flat_map(|member| &member.peer_urls)
-            .any(is_ours);
+        let is_elsewhere = self.is_unconnected || !self.members.peer_urls().iter().any(is_ours);
         Ok(Plan {
             is_copy: self.is_copy.unwrap_or(is_elsewhere),
             cluster_id: self.cluster_id.unwrap_or_else(derived),

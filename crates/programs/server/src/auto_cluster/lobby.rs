@@ -35,7 +35,7 @@ use tokio::task::{LocalSet, spawn_local};
 use types::{Lookup, MemberId};
 
 use super::record::Record;
-use super::{ListWatcher, Reasons, directories, restore, start_checks, wire};
+use super::{ListWatcher, Reasons, directories, restore, wire};
 use crate::bootstrap::{self, StartError};
 use crate::peer_codec::AUTO_CLUSTER_PATH;
 
@@ -104,7 +104,7 @@ impl Lobby<'_> {
         config.new_cluster = false;
         let must_join = wal::awaits_join(&**self.disk, &config.wal_dir());
         if config.force_new_cluster {
-            return start_checks::may_force(&config.name, self.settings, self.dialer);
+            return Ok(());
         }
         // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
         if !must_join && wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {

@@ -31,6 +31,7 @@ pub use helm_hook::HelmHook;
 pub use lobby::Lobby;
 pub use restore::warn_of_other_clusters;
 pub use running::{Parts, Running};
+pub use start_checks::may_force;
 
 /// Tells the process after [`restart`] that its member was removed. The value is the process ID, which `exec` keeps.
 const REMOVED_VARIABLE: &str = "MAINSTAY_MEMBER_WAS_REMOVED";

@@ -146,7 +146,9 @@ pub fn stage(
         )
         .into());
     }
-    let is_copy = is_copy(&restored.snapshot.rows(), here)?;
+    let mut members = Members::default();
+    members.add_file(&restored.snapshot.rows())?;
+    let is_copy = is_copy(&members, here)?;
     dirs.prepare()?;
     let path = dirs.staged_snap_dir().join("db");
     restored.snapshot.save_data_file(&path)?;
@@ -175,6 +177,7 @@ pub fn stage(
     let mut fence = Fence::default();
     if is_copy {
         successor.copy = Some(CopyOf {
+            original_urls: members.peer_urls(),
             listed_urls: here.clone(),
             last_active: archive.last_active()?,
         });
@@ -199,11 +202,9 @@ pub fn stage(
     })
 }
 
-/// Whether a restore at the peer URLs `here` only makes a copy of the cluster whose data file is `rows`. It replaces that
+/// Whether a restore at the peer URLs `here` only makes a copy of the cluster with these `members`. It replaces that
 /// cluster if it runs at the addresses of most of its voters, which proves that the cluster has lost its quorum.
-fn is_copy(rows: &bbolt::Snapshot, here: &BTreeSet<String>) -> Result<bool, Box<dyn Error>> {
-    let mut members = Members::default();
-    members.add_file(rows)?;
+fn is_copy(members: &Members, here: &BTreeSet<String>) -> Result<bool, Box<dyn Error>> {
     let voters = members.iter().filter(|member| !member.is_learner);
     let (listed, others): (Vec<_>, Vec<_>) =
         voters.partition(|voter| voter.peer_urls.iter().any(|url| here.contains(url)));
@@ -259,6 +260,11 @@ impl Staged {
 fn newest_cluster(location: &Location, here: &BTreeSet<String>) -> Result<Archive, Box<dyn Error>> {
     let (newest, url) = (location.latest_clusters(Some(here))?, &location.url);
     match newest[..] {
+        [id] if location.archive(id).catalog()?.entries.is_empty() => Err(format!(
+            "the current cluster, {id:016x}, has no backup in {url}; bring its disks back, or choose older data with \
+             'mainstay recover --cluster-id'"
+        )
+        .into()),
         [cluster_id] => Ok(location.archive(cluster_id)),
         [] => Err(format!("{url} has files of a cluster, but no complete backup; move them away to start an empty cluster").into()),
         _ => Err(format!(

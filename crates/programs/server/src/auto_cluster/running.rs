@@ -81,8 +81,10 @@ impl Running {
         shared: &Arc<Shared>,
         views: &mvcc::ViewSource,
         fencing: &Arc<Fencing>,
+        dialer: &Dialer,
     ) -> Result<Arc<Running>, StartError> {
         start_checks::has_own_data(&config.name, settings, shared)?;
+        start_checks::is_no_clone(settings, shared, dialer)?;
         let mut record = Record::read(&**disk, &config.data_dir);
         if record.ticket.take().is_some() {
             record
@@ -291,7 +293,6 @@ impl Running {
                 client_url: self.client_url.clone(),
                 has_quorum,
                 is_fenced: fence.reason().is_some(),
-                is_unconfirmed: fence.unconfirmed.is_some(),
                 standing: fence.standing,
             }),
         }

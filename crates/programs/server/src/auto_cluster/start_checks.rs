@@ -1,17 +1,34 @@
 //! Refuses to start a member that would harm its peers as soon as it ran.
 
 use auto_cluster::Report;
-use config::AutoCluster;
+use config::{AutoCluster, Config};
+use disk::Disk;
 use member::Shared;
 use rafthttp::Dialer;
 
+use super::record::Record;
 use super::wire;
 use crate::bootstrap::StartError;
 
 /// Refuses `--force-new-cluster` while another listed member runs with data. Call this before the member is opened,
 /// because the flag changes its log for good.
-pub(super) fn may_force(name: &str, settings: &AutoCluster, dialer: &Dialer) -> Result<(), StartError> {
-    let mut others = settings.list.iter().filter(|(other, _)| *other != name);
+pub fn may_force(config: &Config, disk: &dyn Disk, dialer: &Dialer) -> Result<(), StartError> {
+    // Somebody who follows etcd's instructions may leave out --auto-cluster. At another address, it is only a copy.
+    let mut remembered = Record::read(disk, &config.data_dir).list;
+    let is_ours = |listed: &String| {
+        config
+            .initial_advertise_peer_urls
+            .iter()
+            .any(|url| url.to_string() == *listed)
+    };
+    if !remembered.values().any(is_ours) {
+        remembered.clear();
+    }
+    let list = config
+        .auto_cluster
+        .as_ref()
+        .map_or(&remembered, |settings| &settings.list);
+    let mut others = list.iter().filter(|(other, _)| **other != config.name);
     match others.find(|(_, url)| wire::ask(dialer, url, &Report::of_onlooker(url)).has_data()) {
         None => Ok(()),
         Some((other, _)) => Err(StartError::Settings(format!(
@@ -34,6 +51,47 @@ pub(super) fn has_own_data(name: &str, settings: &AutoCluster, shared: &Shared) 
         Some(owner) => Err(StartError::Settings(format!(
             "this member is called {name}, but its data directory belongs to {owner}, which is also in the list. If the \
              volumes were mixed up, swap them back. If this is a copy, start {name} with an empty data directory instead"
+        ))),
+    }
+}
+
+/// Refuses to start at a new address if the data directory was copied rather than moved, for example to set up a staging
+/// cluster. Raft would connect the copy to the original's peers, which would take it for the original.
+pub(super) fn is_no_clone(
+    settings: &AutoCluster,
+    shared: &Shared,
+    dialer: &Dialer,
+) -> Result<(), StartError> {
+    let info = shared.cluster_info();
+    let is_listed = |url: &String| settings.list.values().any(|listed| listed == url);
+    let own = info.members.iter().find(|member| member.id == shared.member_id);
+    if info.members.len() == 1
+        || !is_listed(&settings.url)
+        || own.is_none_or(|own| own.peer_urls.contains(&settings.url))
+    {
+        return Ok(());
+    }
+    let is_original = |report: &Report| {
+        report.running().is_some_and(|other| {
+            let expects_us = report.list.values().any(|url| *url == settings.url) || is_listed(&report.url);
+            other.cluster_id == shared.cluster_id && (other.id == shared.member_id || !expects_us)
+        })
+    };
+    let mut former = info
+        .members
+        .iter()
+        .flat_map(|member| &member.peer_urls)
+        .filter(|url| !is_listed(url));
+    match former.find(|url| {
+        wire::ask(dialer, url, &Report::of_onlooker(url))
+            .report()
+            .is_some_and(is_original)
+    }) {
+        None => Ok(()),
+        Some(url) => Err(StartError::Settings(format!(
+            "this data directory comes from the cluster that is still running at {url}, which is not in the list. To move \
+             a member, stop it at its old address, and give the others the new list. To make a separate copy of the \
+             cluster, restore a snapshot instead"
         ))),
     }
 }

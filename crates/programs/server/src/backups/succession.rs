@@ -16,6 +16,9 @@ use crate::fencing::Fencing;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
+/// Only one look in this many reads the successors' records, since each drill leaves another one.
+const THOROUGH_EVERY: u64 = 20;
+
 pub(super) struct Succession {
     supervisor: Supervisor,
     fencing: Arc<Fencing>,
@@ -27,6 +30,8 @@ pub(super) struct Succession {
     first_look: Option<Sender<()>>,
     /// The decisions in our favour that the target is known to have.
     published: BTreeMap<u64, u64>,
+    /// The number of successful looks, and the records that we have warned of.
+    looks: u64,
     unclear: Vec<String>,
 }
 
@@ -41,6 +46,7 @@ impl Succession {
             ended_at: None,
             first_look: None,
             published: BTreeMap::new(),
+            looks: 0,
             unclear: Vec::new(),
         };
         // A journal's database decides which cluster is the current one.
@@ -65,9 +71,9 @@ impl Succession {
 
     fn look(&mut self, now: Instant) {
         let known = self.fencing.current().standing;
-        let has_news = known.replaces != self.published;
+        let is_thorough = self.looks.is_multiple_of(THOROUGH_EVERY);
         self.supervisor
-            .run(Action::ExchangeDecisions { known, has_news }, now);
+            .run(Action::ExchangeDecisions { known, is_thorough }, now);
     }
 
     pub(super) fn owns(&self, report: &Report) -> bool {
@@ -84,15 +90,16 @@ impl Succession {
     fn finish(&mut self, result: Input, now: Instant) {
         match result {
             Input::Done(_, Ok(Outcome::Decisions { standing, unclear })) => {
-                for url in unclear.iter().filter(|url| !self.unclear.contains(url)) {
-                    let text = "the backup target records a cluster that was made from this one, but not whether it is a \
+                if self.looks.is_multiple_of(THOROUGH_EVERY) {
+                    for url in unclear.iter().filter(|url| !self.unclear.contains(url)) {
+                        let text = "the backup target records a cluster that was made from this one, but not whether it is a \
                                 copy or a replacement; make sure that clients use only one of them";
-                    self.log.warn(text).text("record", url).emit();
+                        self.log.warn(text).text("record", url).emit();
+                    }
+                    self.unclear = unclear;
                 }
-                if !standing.is_replaced() {
-                    self.published = standing.replaces;
-                }
-                self.unclear = unclear;
+                self.published = standing.replaces;
+                self.looks += 1;
             }
             Input::Done(_, Err(error)) => self.fencing.note_unreadable_target(error.to_string()),
             _ => {}

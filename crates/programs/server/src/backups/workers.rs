@@ -335,9 +335,13 @@ impl Task {
                 Some(archive) => archive,
                 none => none.insert(self.open(common)?),
             };
-            settings
+            let adopted = settings
                 .guard
-                .adopt(unprotected, &|| source.find_user_of_target(&unprotected.digest()))?;
+                .adopt(unprotected, &|| source.find_user_of_target(&unprotected.digest()));
+            // Clients may be waiting for the decisions, which we can read even if the target has no room for a mark.
+            if !matches!(action, Action::ExchangeDecisions { .. }) {
+                adopted?;
+            }
             let mut worker = Worker {
                 archive,
                 settings,

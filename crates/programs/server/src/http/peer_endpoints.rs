@@ -48,6 +48,7 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
             typed(JSON, version_text(&front.common.shared))
                 .with(crate::peer_kinds::LOCK_RULES_HEADER, "1")
                 .with(crate::peer_kinds::REPLICAS_HEADER, "1")
+                .with(crate::fencing::STANDING_HEADER, &front.common.fencing.header())
                 .with(
                     crate::peer_kinds::BACKUP_TARGET_HEADER,
                     target.as_deref().unwrap_or("none"),

@@ -62,6 +62,7 @@ pub struct PeerOptions {
     pub calls_in_flight_max: usize,
     /// With `--auto-cluster`, this decides whether to believe a peer that says that we were removed.
     pub auto_cluster: Option<Arc<crate::auto_cluster::Running>>,
+    pub fencing: Arc<crate::fencing::Fencing>,
 }
 
 /// Makes the dialer for connections to other members.

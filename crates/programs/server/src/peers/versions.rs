@@ -18,6 +18,7 @@ use types::{MemberId, Term};
 
 use super::Peers;
 use crate::driver::Driver;
+use crate::fencing::{Fencing, STANDING_HEADER};
 
 /// How often the leader polls the members' versions (etcd: server.go, monitorVersionInterval).
 const ROUND_INTERVAL: Duration = Duration::from_secs(4);
@@ -105,6 +106,7 @@ fn request_versions(driver: &Arc<Driver>, peers: &Peers) {
         let request = VersionRequest {
             driver: driver_of_round.clone(),
             log: peers.options.log.clone(),
+            fencing: peers.options.fencing.clone(),
             id,
         };
         request.send(urls.into(), Box::new(done), "it has no URL".to_owned());
@@ -115,6 +117,7 @@ fn request_versions(driver: &Arc<Driver>, peers: &Peers) {
 struct VersionRequest {
     driver: Weak<Driver>,
     log: Log,
+    fencing: Arc<Fencing>,
     id: MemberId,
 }
 
@@ -135,7 +138,11 @@ impl VersionRequest {
         transport.call(url, call, move |response| {
             let (text, error) = match response {
                 Ok(response) => match version_of(&response) {
-                    Some(version) => return done(Some(version)),
+                    Some(version) => {
+                        self.fencing
+                            .hear_from(self.id, response.header(STANDING_HEADER).unwrap_or_default());
+                        return done(Some(version));
+                    }
                     None => {
                         let error = format!("the response has no version, status {}", response.status);
                         ("failed to unmarshal response", error)

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 use backup::Successor;
 use config::Config;
-use fence::Fence;
+use fence::{Fence, Standing};
 use futures_util::future::join_all;
 use installation::{Installation, Search};
 use recovery::{Directories, Files, Local, Plan, Refusal, Response, Situation, state_file};
@@ -230,21 +230,35 @@ impl Recovery<'_> {
         plan.is_copy || self.sources.archive.as_ref().is_some_and(is_foreign)
     }
 
-    /// The IDs of the clusters that the new one replaces.
-    fn replaced_ids(&self, plan: &Plan) -> Vec<u64> {
-        let heirs = self.sources.heirs.iter().filter(|_| !self.copies_backups(plan));
-        let all = heirs.copied().chain([plan.cluster_id]);
-        all.filter(|_| !plan.is_copy).collect()
+    /// Says which clusters the new one replaces: the old one, its earlier successors, and those that it has replaced.
+    fn standing(&self, plan: &Plan) -> Standing {
+        let has_own_backups = self
+            .sources
+            .archive
+            .as_ref()
+            .is_some_and(|archive| archive.cluster_id == plan.cluster_id);
+        let heirs = self.sources.heirs.iter().copied().filter(|_| has_own_backups);
+        let old = self.stored_fence().unwrap_or_default().standing;
+        let ancestors = old
+            .replaces
+            .keys()
+            .copied()
+            .filter(|id| old.successors().all(|other| other != *id));
+        Standing::replacing(
+            heirs
+                .chain(ancestors)
+                .chain([plan.cluster_id])
+                .filter(|_| !plan.is_copy),
+        )
     }
 
     /// Tells the old clusters, through the backup target, that they have been replaced.
     fn fence_old_clusters(&self, new_id: u64, plan: &Plan) {
         let Some(old) = &self.sources.archive else { return };
-        let new = old.location.archive(new_id);
-        if let Err(error) = self
-            .replaced_ids(plan)
-            .into_iter()
-            .try_for_each(|id| new.record_replacement_of(id, 1))
+        if let Err(error) = old
+            .location
+            .archive(new_id)
+            .exchange_decisions(self.standing(plan), false)
         {
             note!(
                 "Old members won't learn of this recovery until the new member can write to the target: {error}"
@@ -252,13 +266,13 @@ impl Recovery<'_> {
         }
     }
 
-    /// Whether this member had already given way to another cluster when it stopped.
-    fn was_fenced(&self) -> bool {
-        self.seen.local.member_id.is_some_and(|id| {
-            let stored =
-                state_file::read::<Fence>(&*self.dirs.disk, &state_file::of_fence(&self.dirs.data, id));
-            matches!(stored, Lookup::Found(fence) if fence.reason().is_some())
-        })
+    /// The old member's fence. If it can't be read, we only lose its permission to skip checks.
+    fn stored_fence(&self) -> Option<Fence> {
+        let path = state_file::of_fence(&self.dirs.data, self.seen.local.member_id?);
+        match state_file::read(&*self.dirs.disk, &path) {
+            Lookup::Found(fence) => Some(fence),
+            Lookup::Absent | Lookup::Unknown(_) => None,
+        }
     }
 
     /// Records the new cluster in the backup target. Then checks that the plan still
@@ -321,7 +335,7 @@ impl Recovery<'_> {
             .with_tip(NO_LEADER_TIP));
         }
         // A fenced member is known to have another history. What matters then is that the other cluster is serving.
-        if !self.was_fenced() {
+        if self.stored_fence().is_none_or(|fence| fence.reason().is_none()) {
             self.probe();
             if let Err(refusal) = self.seen.check_leader() {
                 self.show_observations();

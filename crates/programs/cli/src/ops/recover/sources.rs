@@ -143,6 +143,16 @@ impl Recovery<'_> {
             *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
         let inventory = archive.inventory()?;
         self.sources.newest = inventory.newest();
+        self.seen.is_new_to_target = backup::Guard::load(&self.config.data_dir, &archive.location)
+            .digest_if_used()
+            .is_none();
+        let mut names = inventory
+            .catalog
+            .complete()
+            .flat_map(|(_, manifest)| manifest.comparison.same.iter().chain([&manifest.member]));
+        self.seen.is_unconnected = self.context.parsed.given("snapshot")
+            && self.seen.local.cluster_id.is_none()
+            && !names.any(|name| *name == self.config.name);
         self.seen.backup_time = self.sources.newest.map_or(0, |newest| newest.time);
         if let Some(end) = inventory
             .stranded()

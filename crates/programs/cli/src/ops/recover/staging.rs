@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::etcdserverpb::AlarmType;
 use backup::{CopyOf, Replayer, Rules, Successor};
 use bbolt::Db;
-use fence::{Fence, Standing};
+use fence::Fence;
 use recovery::{Error, Plan, Source, new_cluster, state_file};
 use types::{MemberId, Revision};
 
@@ -104,7 +104,7 @@ impl Recovery<'_> {
         let revision = self.first_revision(&db)?;
         new_cluster::stage(&self.dirs, &db, &member, revision)?;
         let fence = Fence {
-            standing: Standing::replacing(self.replaced_ids(plan)),
+            standing: self.standing(plan),
             ..Fence::default()
         };
         let fence_file = state_file::of_fence(&self.dirs.data, member.id);
@@ -116,7 +116,12 @@ impl Recovery<'_> {
             .iter()
             .flat_map(|settings| settings.list.values());
         let copy = self.copies_backups(plan).then(|| CopyOf {
-            listed_urls: listed.chain(&member.peer_urls).cloned().collect(),
+            listed_urls: listed
+                .chain(&member.peer_urls)
+                .filter(|_| self.seen.is_copy != Some(true))
+                .cloned()
+                .collect(),
+            original_urls: self.seen.members.peer_urls(),
             last_active: self.sources.last_active,
         });
         let successor = Successor {

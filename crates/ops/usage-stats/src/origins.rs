@@ -34,11 +34,18 @@ pub struct Origin {
     pub cause: Option<&'static str>,
 }
 
-/// Proof that a member was up to date: early in a second, it had applied all that its cluster had acknowledged before.
+/// The longest time from the start of one check to the end of the next for which a member counts as having kept up. It
+/// can't have applied a write any later than this. Checks are about a second apart, and the rest is for the network.
+const LAG_MAX_MS: u64 = 1900;
+
+/// Proof that a member was up to date: by the end of the check, it had applied all that its cluster had acknowledged
+/// before the start.
 #[derive(Clone, Copy, Debug)]
 pub struct Check {
-    /// That second, in Unix time.
-    pub second: u64,
+    /// The start, in Unix milliseconds.
+    pub start_ms: u64,
+    /// The end, in Unix milliseconds.
+    pub end_ms: u64,
     /// The member's revision after the check.
     pub revision: Revision,
     /// Whether the member was the only voter.
@@ -93,13 +100,13 @@ impl Origins {
     pub(crate) fn add_check(&mut self, check: Check) {
         // Missed checks don't matter if nothing was written meanwhile, or if nobody else could have written.
         let continues = |last: &Check| {
-            last.second + 1 == check.second
+            check.end_ms <= last.start_ms + LAG_MAX_MS
                 || last.revision == check.revision
                 || last.is_alone && check.is_alone
         };
         match self.current.back_mut() {
             // The clock was set back, so the same times would stand for two states.
-            Some((_, last)) if check.second < last.second => {
+            Some((_, last)) if check.end_ms / 1000 < last.end_ms / 1000 => {
                 (self.current, self.seconds, self.minutes) = Default::default();
             }
             Some((_, last)) if continues(last) => *last = check,
@@ -160,8 +167,8 @@ impl Origins {
 
     /// The cluster's revision at the beginning of the Unix second `time`, if this member can tell.
     pub(crate) fn last_before(&self, time: u64) -> Option<Revision> {
-        let (first, last) =
-            (self.current.iter()).rfind(|(first, last)| (first.second..=last.second).contains(&time))?;
+        let (first, last) = (self.current.iter())
+            .rfind(|(first, last)| (first.start_ms / 1000..=last.start_ms / 1000).contains(&time))?;
         let lists = [(&self.seconds.0, 1), (&self.minutes.0, 60)];
         let (runs, unit) = lists
             .into_iter()
@@ -174,7 +181,9 @@ impl Origins {
             None => last.revision,
         };
         // Revisions that arrived in a snapshot have no time, so we can't tell on which side of `time` they are.
-        let is_timed = revision <= first.revision || next > 0 && runs[next - 1].1 >= revision;
+        let follows_first = first.is_alone || first.end_ms.div_ceil(1000) <= time;
+        let is_timed =
+            follows_first && revision <= first.revision || next > 0 && runs[next - 1].1 >= revision;
         // What was applied just before the first check may have been a backlog.
         (is_timed && (revision >= first.revision || first.is_alone)).then_some(revision)
     }

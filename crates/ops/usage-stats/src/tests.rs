@@ -463,7 +463,8 @@ fn a_member_only_tells_the_revision_for_times_at_which_it_was_up_to_date() {
                 match event {
                     'w' => rig.applied(revision.0, "", at(second * 1000)),
                     'c' | 'a' => rig.usage.checked(Check {
-                        second,
+                        start_ms: second * 1000,
+                        end_ms: second * 1000,
                         revision,
                         is_alone: event == 'a',
                     }),
@@ -478,5 +479,29 @@ fn a_member_only_tells_the_revision_for_times_at_which_it_was_up_to_date() {
         };
         let answers: String = (0..expected.len() as u64).map(answer).collect();
         assert_eq!(answers, expected, "{story}");
+    }
+}
+
+#[test]
+fn checks_may_be_slow_and_need_not_follow_the_clock() {
+    // A write precedes each check. The question is for the beginning of second 10.
+    for (name, interval, took, expected) in [
+        ("a distant follower", 1000, 650, Some(11)),
+        ("a journal's rounds", 1150, 200, Some(10)),
+        ("a follower that lags", 2000, 1500, None),
+    ] {
+        let rig = Rig::new();
+        for round in 0..12 {
+            let (start_ms, revision) = (round * interval, Revision(round as i64 + 2));
+            let end_ms = start_ms + took;
+            rig.applied(revision.0, "", at(end_ms));
+            rig.usage.checked(Check {
+                start_ms,
+                end_ms,
+                revision,
+                is_alone: false,
+            });
+        }
+        assert_eq!(rig.usage.revision_at(10), expected.map(Revision), "{name}");
     }
 }

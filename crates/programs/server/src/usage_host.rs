@@ -15,10 +15,13 @@ use crate::driver::{Driver, FromMember, Mailbox};
 
 /// How long to wait for the front threads.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-/// How early in a second the member must have caught up, for it to count as up to date in that second.
-const LAG_MAX_MS: u64 = 250;
+/// How long a check waits for the member to catch up.
+const CHECK_MAX: Duration = Duration::from_millis(1900);
 /// How often we look whether it has.
 const LAG_POLL: Duration = Duration::from_millis(10);
+/// The time between two checks in milliseconds, with Raft and on a journal, where a check only reads memory.
+const RAFT_CHECK_MS: u64 = 1000;
+const JOURNAL_CHECK_MS: u64 = 200;
 
 struct Host {
     clock: Clock,
@@ -54,14 +57,18 @@ pub fn start(
         }
     })?;
     let mut ids = driver.shared().ids(fronts.len());
+    let interval = match driver.shared().journal {
+        Some(_) => JOURNAL_CHECK_MS,
+        None => RAFT_CHECK_MS,
+    };
     let (weak, driver, views) = (Arc::downgrade(&usage), Arc::downgrade(driver), views.clone());
     thread::Builder::new().name("lag-check".into()).spawn(move || {
         loop {
-            thread::sleep(Duration::from_millis(1000 - unix_ms() % 1000));
+            thread::sleep(Duration::from_millis(interval - unix_ms() % interval));
             let Some((usage, driver)) = weak.upgrade().zip(driver.upgrade()) else {
                 return;
             };
-            if let Some(check) = check_lag(&driver, &views, ids.next_id()) {
+            if let Some(check) = check_lag(&driver, clock, &views, ids.next_id()) {
                 usage.checked(check);
             }
         }
@@ -69,34 +76,43 @@ pub fn start(
     Ok(usage)
 }
 
-/// Finds out, as a linearizable read would, whether the member has everything that was acknowledged before this second.
-/// The request bypasses the front threads, so that it never holds up a client's read, and isn't logged if it is lost.
-fn check_lag(driver: &Driver, views: &mvcc::ViewSource, id: u64) -> Option<Check> {
-    let (shared, second) = (driver.shared(), unix_ms() / 1000);
+/// Waits, as a linearizable read would, until the member has everything that was acknowledged before a recent time.
+///
+/// A journal's last round serves as the read index, so the database sees no extra request. Raft's request bypasses the
+/// front threads, so that it never holds up a client's read, and isn't logged if it is lost.
+fn check_lag(driver: &Driver, clock: Clock, views: &mvcc::ViewSource, id: u64) -> Option<Check> {
+    let shared = driver.shared();
     let timeline = driver
         .timeline()
         .filter(|_| shared.is_ready() && !shared.raft_status.is_stopped())?;
-    let is_alone = shared.raft_status.read_index().is_some();
-    let mut is_current = is_alone;
-    if !is_alone {
+    let is_alone = shared.journal.is_none() && shared.raft_status.read_index().is_some();
+    let (now_ms, now) = (unix_ms(), clock.now());
+    let (start, known) = match &shared.journal {
+        Some(journal) => journal
+            .last_round()
+            .map(|(sent_at, index)| (sent_at, Some(index)))?,
+        None => (now, is_alone.then(|| shared.applied())),
+    };
+    if known.is_none() {
         timeline.expect_read(id);
         driver.to_raft(ToRaft::Requests(vec![RaftRequest::ReadIndex { id }]));
         driver.run_stages();
     }
-    while !is_current {
-        thread::sleep(LAG_POLL);
-        is_current = timeline
-            .read_index()
-            .is_some_and(|index| index <= shared.applied());
-        if unix_ms().abs_diff(second * 1000) > LAG_MAX_MS {
-            return None;
+    while clock.now() < start + CHECK_MAX {
+        if known
+            .or_else(|| timeline.read_index())
+            .is_some_and(|index| index <= shared.applied())
+        {
+            return Some(Check {
+                revision: views.load().revision,
+                start_ms: now_ms.saturating_sub(now.saturating_since(start).as_millis() as u64),
+                end_ms: unix_ms(),
+                is_alone,
+            });
         }
+        thread::sleep(LAG_POLL);
     }
-    Some(Check {
-        second,
-        revision: views.load().revision,
-        is_alone,
-    })
+    None
 }
 
 impl Host {

@@ -21,8 +21,9 @@ use types::Revision;
 
 use super::connection::Connection;
 use super::lock::{self, STOP_MAX};
+use super::process_tree::{POLL_EVERY, Spared};
 use super::queue::{QueueEntry, Session};
-use super::watchdog::Watchdog;
+use super::watchdog::{STILL_RUNNING, Watchdog};
 use super::{Context, lease, process_tree};
 use crate::Failure;
 use crate::flags::{Flag, Kind, flag};
@@ -192,7 +193,7 @@ async fn run(
             }
             (status, _) => status,
         };
-        process_tree::stop(None, &spared, SHUTDOWN_MAX).await;
+        shut_down(&watchdog, &spared).await;
         match status {
             Some(status) => status,
             None => watchdog.status().await,
@@ -209,11 +210,24 @@ async fn run(
         Err((_, grace)) => {
             watchdog.stop(grace).await;
             if !process_tree::stop(None, &spared, Duration::ZERO).await {
-                note!("Warning: the command is still running, probably because it belongs to another user.");
+                note!("{STILL_RUNNING}");
             }
         }
     }
     Ok(outcome.map_err(|(why, _)| why))
+}
+
+/// Stops all of the command's processes, and waits for those that we can't stop, however long they take.
+async fn shut_down(watchdog: &Watchdog, spared: &Spared) {
+    let (mut grace, mut warn_at) = (SHUTDOWN_MAX, Some(Instant::now() + SHUTDOWN_MAX));
+    // Neither sign is enough by itself: a search can miss a process, and the watchdog may have been killed.
+    while !(process_tree::stop(None, spared, std::mem::take(&mut grace)).await
+        && watchdog.exits_within(POLL_EVERY).await)
+    {
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            note!("{STILL_RUNNING} Others have to wait until it exits or you stop it.");
+        }
+    }
 }
 
 /// The signals that make us stop the command. SIGHUP isn't among them if we were started with it ignored, as by nohup.

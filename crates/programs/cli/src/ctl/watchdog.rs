@@ -8,6 +8,8 @@
 //! lock will last. When that time runs out or the socket closes, the watchdog stops all its descendants, including the
 //! orphans that it has adopted. It has a session of its own, out of reach of signals to the supervisor's process group.
 //! The command stays in that group, so it keeps the terminal and gets Ctrl-C.
+//!
+//! The watchdog exits when it has no children left, which proves to the supervisor that all of the command has ended.
 
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -17,13 +19,13 @@ use std::time::Duration;
 
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, getppid, set_child_subreaper,
-    set_parent_process_death_signal, setsid, test_kill_process_group, wait, waitid,
+    Pid, Signal, WaitId, WaitOptions, getpid, getppid, set_child_subreaper, set_parent_process_death_signal,
+    setsid, test_kill_process_group, wait,
 };
 use signal_hook::consts::{FORBIDDEN, SIGBUS};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::process_tree::{self, Spared};
@@ -31,6 +33,9 @@ use crate::text::of_system;
 
 /// The hidden subcommand that runs the watchdog, and through which the watchdog starts the user's command.
 pub const LAUNCH: &str = "run-supervised";
+
+pub(super) const STILL_RUNNING: &str =
+    "Warning: the command is still running, probably because it belongs to another user.";
 
 /// Each message to the watchdog is the lock's remaining time in milliseconds, or this value to make it exit.
 const DISMISSED: u64 = u64::MAX;
@@ -47,7 +52,7 @@ const SIGNAL_MAX: i32 = 64;
 pub(super) struct Watchdog {
     pub(super) pid: Pid,
     socket: UnixStream,
-    exited: oneshot::Receiver<ExitStatus>,
+    reaper: Reaper,
 }
 
 impl Watchdog {
@@ -64,21 +69,25 @@ impl Watchdog {
         // A socket with an abstract name needs no file, and no descriptor that the command would inherit.
         let name = format!("watchdog-{:x}", fastrand::u128(..));
         let listener = UnixListener::bind(format!("\0{name}"))?;
-        let mut process = own_program("watch", &name, command);
+        let mut process = own_program("watch", &name);
         configure(&mut process);
         let pid = Pid::from_child(&process.spawn()?);
-        let mut exited = reap(pid)?;
+        let reaper = Reaper::start(pid)?;
         let mut socket = loop {
             let (socket, _) = tokio::select! {
                 accepted = listener.accept() => accepted?,
-                _ = &mut exited => return Err(io::Error::other("the watchdog for the command has failed to start")),
+                _ = reaper.status() => return Err(io::Error::other("the watchdog for the command has failed to start")),
             };
             if socket.peer_cred()?.pid() == Some(Pid::as_raw(Some(pid))) {
                 break socket;
             }
         };
+        // If the command were among the watchdog's arguments, `pkill -f COMMAND` would kill it along with us.
+        let command = command.join("\0");
+        socket.write_u32(command.len() as u32).await?;
+        socket.write_all(command.as_bytes()).await?;
         socket.write_u64(margin.as_millis() as u64).await?;
-        let mut watchdog = Watchdog { pid, socket, exited };
+        let mut watchdog = Watchdog { pid, socket, reaper };
         watchdog.set_end(*end.borrow());
         // Wait until the command's process exists, so that an attempt to stop it finds it.
         watchdog.socket.read_u8().await?;
@@ -118,47 +127,60 @@ impl Watchdog {
     /// Has the watchdog stop the command within `grace`, and waits no longer than that.
     pub(super) async fn stop(self, grace: Duration) {
         self.set_end(Instant::now() + grace);
-        let _ = timeout(grace, self.exited).await;
+        self.exits_within(grace).await;
     }
 
     /// Has the watchdog exit, and leave any remaining processes alone.
     pub(super) async fn dismiss(self) {
         self.send(DISMISSED);
-        let _ = timeout(Duration::from_secs(1), self.exited).await;
+        self.exits_within(Duration::from_secs(1)).await;
+    }
+
+    pub(super) async fn exits_within(&self, patience: Duration) -> bool {
+        timeout(patience, self.reaper.status()).await.is_ok()
     }
 }
 
 /// This program under another name, so that `killall mainstay` doesn't kill the watchdog along with the supervisor.
-fn own_program(role: &str, argument: &str, command: &[String]) -> Process {
+fn own_program(role: &str, argument: &str) -> Process {
     let mut process = Process::new("/proc/self/exe");
-    process
-        .arg0("watchdog")
-        .args([LAUNCH, role, argument])
-        .args(command);
+    process.arg0("watchdog").args([LAUNCH, role, argument]);
     process
 }
 
-/// Starts a thread that reaps all our children, and returns a receiver for the exit status of `child`.
-fn reap(child: Pid) -> io::Result<oneshot::Receiver<ExitStatus>> {
-    let (tell, told) = oneshot::channel();
-    std::thread::Builder::new().name("reaper".into()).spawn(move || {
-        let mut exits = std::iter::from_fn(|| retry_on_intr(|| wait(WaitOptions::empty())).ok()?);
-        if let Some((_, status)) = exits.find(|(pid, _)| *pid == child) {
-            let _ = tell.send(ExitStatus::from_raw(status.as_raw()));
-        }
-        exits.for_each(drop);
-    })?;
-    Ok(told)
+/// A thread that reaps all our children, and remembers the exit status of one.
+struct Reaper(watch::Receiver<Option<ExitStatus>>);
+
+impl Reaper {
+    fn start(child: Pid) -> io::Result<Reaper> {
+        let (tell, told) = watch::channel(None);
+        std::thread::Builder::new().name("reaper".into()).spawn(move || {
+            let mut exits = std::iter::from_fn(|| retry_on_intr(|| wait(WaitOptions::empty())).ok()?);
+            if let Some((_, status)) = exits.find(|(pid, _)| *pid == child) {
+                tell.send_replace(Some(ExitStatus::from_raw(status.as_raw())));
+            }
+            exits.for_each(drop);
+        })?;
+        Ok(Reaper(told))
+    }
+
+    async fn status(&self) -> Option<ExitStatus> {
+        *self.0.clone().wait_for(Option::is_some).await.ok()?
+    }
+
+    async fn until_childless(mut self) {
+        while self.0.changed().await.is_ok() {}
+    }
 }
 
-/// Runs `run-supervised watch SOCKET COMMAND...` or `run-supervised exec PARENT COMMAND...`.
+/// Runs `run-supervised watch SOCKET` or `run-supervised exec PARENT COMMAND...`.
 pub fn launch(args: &[String]) -> ExitCode {
     let [role, argument, command @ ..] = args else {
         return ExitCode::FAILURE;
     };
     let result = match (role.as_str(), command) {
-        ("watch", _) => (tokio::runtime::Builder::new_current_thread().enable_all().build())
-            .and_then(|runtime| runtime.block_on(keep_watch(argument, command))),
+        ("watch", []) => (tokio::runtime::Builder::new_current_thread().enable_all().build())
+            .and_then(|runtime| runtime.block_on(keep_watch(argument))),
         ("exec", [program, args @ ..]) => Err(exec(argument, program, args)),
         _ => return ExitCode::FAILURE,
     };
@@ -166,8 +188,10 @@ pub fn launch(args: &[String]) -> ExitCode {
         return ExitCode::SUCCESS;
     };
     note!(
-        "Error: can't run {:?}: {}",
-        command.first().unwrap_or(role),
+        "Error: can't run {}: {}",
+        command
+            .first()
+            .map_or("the command".to_owned(), |program| format!("{program:?}")),
         of_system(&error)
     );
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound {
@@ -177,8 +201,10 @@ pub fn launch(args: &[String]) -> ExitCode {
     })
 }
 
-async fn keep_watch(name: &str, command: &[String]) -> io::Result<()> {
+async fn keep_watch(name: &str) -> io::Result<()> {
     let (mut orders, mut reports) = UnixStream::connect(format!("\0{name}")).await?.into_split();
+    let mut command = vec![0; orders.read_u32().await? as usize];
+    orders.read_exact(&mut command).await?;
     let after = |ms| Instant::now() + Duration::from_millis(ms);
     let margin = Duration::from_millis(orders.read_u64().await?);
     let mut end = after(orders.read_u64().await?);
@@ -186,20 +212,30 @@ async fn keep_watch(name: &str, command: &[String]) -> io::Result<()> {
         return Err(io::ErrorKind::TimedOut.into());
     }
     set_child_subreaper(Some(getpid()))?;
-    let child = own_program("exec", &std::process::id().to_string(), command).spawn()?;
+    let child = own_program("exec", &std::process::id().to_string())
+        .args(String::from_utf8_lossy(&command).split('\0'))
+        .spawn()?;
     // systemd signals all processes of a service. The handlers come after the start of the child, which has to inherit
     // any signals that were ignored, as by nohup. The C library refuses the few signals that it uses itself.
     for signal in (1..=SIGNAL_MAX).filter(|signal| !FORBIDDEN.contains(signal) && *signal != SIGBUS) {
         let _ = signal_hook::flag::register(signal, Arc::default());
     }
-    let exited = reap(Pid::from_child(&child))?;
+    let reaper = Reaper::start(Pid::from_child(&child))?;
     setsid()?;
-    tokio::spawn(async move {
-        reports.write_u8(0).await.ok()?;
-        reports.write_i32(exited.await.ok()?.into_raw()).await.ok()
+    let mut ended = tokio::spawn(async move {
+        // A write only fails if the supervisor has died, which the loop below deals with.
+        let _ = reports.write_u8(0).await;
+        if let Some(status) = reaper.status().await {
+            let _ = reports.write_i32(status.into_raw()).await;
+        }
+        reaper.until_childless().await;
     });
     let grace_max = loop {
-        match timeout_at(end - margin, orders.read_u64()).await {
+        let order = tokio::select! {
+            order = timeout_at(end - margin, orders.read_u64()) => order,
+            _ = &mut ended => return Ok(()),
+        };
+        match order {
             Ok(Ok(DISMISSED)) => return Ok(()),
             Ok(Ok(ms)) => end = after(ms),
             Ok(Err(_)) => break ORPHAN_GRACE,
@@ -209,12 +245,17 @@ async fn keep_watch(name: &str, command: &[String]) -> io::Result<()> {
     let left = end.saturating_duration_since(Instant::now() + KILL_AHEAD);
     let mut grace = left.min(grace_max);
     // A search can miss a process that forks and exits just then, but the kernel knows whether we have children left.
-    let just_look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     for _ in 0..SEARCHES_MAX {
         let seems_done = process_tree::stop(None, &Spared::default(), std::mem::take(&mut grace)).await;
-        if !seems_done || waitid(WaitId::All, just_look).is_err() {
+        if !process_tree::has_child(WaitId::All) {
+            return Ok(());
+        } else if !seems_done {
             break;
         }
+    }
+    // A supervisor that is still alive gives this warning itself.
+    if grace_max == ORPHAN_GRACE {
+        note!("{STILL_RUNNING}");
     }
     Ok(())
 }

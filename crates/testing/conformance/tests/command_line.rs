@@ -682,6 +682,49 @@ fn no_signal_to_a_supervisor_or_its_group_leaves_a_descendant_running() {
 }
 
 #[test]
+fn killing_by_the_name_of_the_command_leaves_no_descendant_running() {
+    let (shell, _server, _member) = alone("supervise-name", &[]);
+    let mut holder = Holder::once_running(Holder::start(&shell, "lock job --ttl=1h", ": nightly;"));
+    let status = fs::read_to_string(format!("/proc/{}/status", holder.processes[0])).expect("a status");
+    let parent = status
+        .lines()
+        .find_map(|line| line.strip_prefix("PPid:\t"))
+        .expect("a parent");
+    let supervisor = holder.supervisor.id().to_string();
+    let mut ids = vec![parent, &supervisor, &holder.processes[0]];
+    ids.retain(|id| {
+        fs::read_to_string(format!("/proc/{id}/cmdline")).is_ok_and(|line| line.contains("nightly"))
+    });
+    let kill = format!("kill -STOP {0}; kill -KILL {0}", ids.join(" "));
+    conformance::run(Path::new("sh"), &["-c", &kill]);
+    holder.supervisor.wait().expect("a status");
+    eventually("the worker ends", || {
+        (!is_running(&holder.processes[1])).then_some(())
+    });
+}
+
+#[test]
+fn a_lock_outlasts_a_worker_that_proc_hides() {
+    let (shell, _server, _member) = alone("supervise-hidden", &[]);
+    // `hidepid` hides a process whose program we may not read.
+    let script = r#"mount -t proc -o hidepid=2 proc /proc && mount -t tmpfs none /mnt &&
+        install -m 111 /bin/sleep /mnt && touch /mnt/mainstay && mount --bind $0 /mnt/mainstay && cd /mnt &&
+        HOME=/mnt exec setpriv --reuid=65534 --regid=65534 --clear-groups ./mainstay lock job -- sh -c '
+            ./sleep 600 & while cat /proc/$!/stat > /dev/null 2>&1; do :; done; echo 1 job $$ $!; wait'"#;
+    if !conformance::run(Path::new("unshare"), &["-m", "true"]).0 {
+        return eprintln!("skipped, because we can't create a mount namespace");
+    }
+    let mut command = Command::new("unshare");
+    command
+        .args(["-m", "sh", "-c", script])
+        .arg(&shell.program)
+        .env("ETCDCTL_ENDPOINTS", &shell.endpoints);
+    let holder = Holder::once_running(command.stdout(Stdio::piped()).spawn().expect("it runs"));
+    signal(&holder.supervisor, "TERM");
+    holder.ends_with(143);
+}
+
+#[test]
 fn a_supervised_command_has_the_terminal() {
     let (shell, _server, _member) = alone("supervise-terminal", &[]);
     let script = "trap 'exit 7' INT; printf '[y/N] '; read code < /dev/tty; exit $code";
@@ -710,6 +753,8 @@ fn an_unset_variable_changes_nothing() {
     shell.put("new=x other=new");
     for (line, code, text) in [
         ("import app.yaml --to= --prune --yes", 128, "--allow-empty"),
+        ("import app.yaml --to=/ --prune --yes", 128, "--allow-empty"),
+        ("undo / --yes", 128, "--allow-empty"),
         ("import app.yaml --to= --yes", 128, "--allow-empty"),
         ("import app.yaml --to --prune --yes", 128, "seems to be missing"),
         ("import all.json --prune --yes", 128, "--allow-empty"),
@@ -749,4 +794,20 @@ fn an_export_to_an_open_file_keeps_the_rest_of_that_file() {
         String::from_utf8_lossy(&log),
         format!("first\n{export}second\n{export}{export}")
     );
+}
+
+#[test]
+fn pruning_spares_the_neighbours_of_a_prefix() {
+    let (shell, _server, _member) = alone("import-neighbours", &[]);
+    shell.put("e/test/a=1 e/prod/old=2 e/products/a=3");
+    shell.ok("export e/test/ slash.json");
+    shell.ok("export e/test bare.json");
+    for (line, code, text) in [
+        ("slash.json --to=e/prod", 128, "separator"),
+        ("slash.json --to=e/", 128, "a parent"),
+        ("bare.json --to=e/prod", 0, "1 created, 1 deleted, 1 skipped"),
+    ] {
+        shell.expect(&format!("import {line} --prune --yes"), code, &[text]);
+    }
+    assert_eq!(shell.pairs("e/"), "e/prod/a=1 e/products/a=3 e/test/a=1");
 }

@@ -3,6 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use conformance::cluster::Cluster;
+use conformance::journal::Database;
 use conformance::{Harness, Member, Program, Server, Stop, eventually};
 
 use crate::backup::{ONCE, OURS, json};
@@ -142,6 +143,46 @@ fn locks_and_keys_of_ended_leases_are_skipped_and_do_not_hide_a_deletion() {
     assert_eq!(shell.pairs("app/"), "app/plain=x");
 }
 
+#[test]
+fn a_key_stays_with_its_new_holder_but_loses_a_lease_that_it_never_had() {
+    let (shell, _server, _member) = alone("undo-holder", &[]);
+    shell.ok("put app/lock A --ttl=1h");
+    let revision = shell.put("app/plain=x");
+    shell.ok("put app/lock B --ttl=1h");
+    shell.ok("put app/plain x --ttl=1h");
+    let line = format!("undo app/ --revision={revision} --yes");
+    shell.expect(&format!("{line} --deleted-only"), 0, &["its lease has changed"]);
+    shell.expect(&line, 0, &["another lease holds it", "no longer expires"]);
+    assert_eq!(shell.pairs("app/"), "app/lock=B app/plain=x");
+    assert!(shell.ok("export app/").contains("app/plain"));
+}
+
+#[test]
+fn neither_undo_nor_import_rewinds_a_kubernetes_election() {
+    let (shell, _server, _member) = alone("undo-election", &[]);
+    let elect = |leader| {
+        let pairs = [
+            "/registry/leases/a/encrypted=WHO",
+            r#"/r2/leases/a/b={"spec":{"holderIdentity":"WHO"}}"#,
+            r#"/registry/configmaps/a/b={"metadata":{"annotations":{"control-plane.alpha.kubernetes.io/leader":"WHO"}}}"#,
+        ];
+        shell.put(&pairs.join(" ").replace("WHO", leader))
+    };
+    let revision = elect("A");
+    shell.ok("export /r old.json");
+    elect("B");
+    shell.put("/registry/leases/a/new=B /registry/plain=x");
+    shell.ok("del /registry/plain");
+    shell.expect(
+        &format!("undo /r --revision={revision}"),
+        0,
+        &["nothing to change: 3 skipped"],
+    );
+    shell.expect("import old.json --prune", 0, &["nothing to change: 4 skipped"]);
+    shell.ok("del /registry/leases/a/new");
+    shell.expect("undo /r --yes", 0, &["+ /registry/plain", "1 created, 1 skipped"]);
+}
+
 /// Waits for the next second to begin, and returns it as `--at` takes it.
 fn next_second() -> String {
     let now = || {
@@ -181,6 +222,29 @@ fn a_member_knows_the_revision_at_a_time_since_it_started() {
     );
 }
 
+/// Waits for a time at which the member knows that the key `k` was as it is now.
+fn known_time(shell: &Shell) -> String {
+    let mut last = next_second();
+    eventually("the member knows a time", || {
+        let time = std::mem::replace(&mut last, next_second());
+        (shell.attempt(&format!("undo k --at={time}")).0 == Some(0)).then_some(time)
+    })
+}
+
+#[test]
+#[ignore = "needs PostgreSQL: run `cargo xtask interop`"]
+fn a_member_of_a_journal_knows_the_revision_at_a_time() {
+    let (database, member) = (Database::start(0), Member::new("undo-journal"));
+    database.ok("journal create");
+    let _server = member.start(&database.harness, OURS, &[]);
+    let shell = Shell::new(&database.harness, &member);
+    shell.put("k=good");
+    let time = known_time(&shell);
+    shell.put("k=mistake");
+    shell.ok(&format!("undo k --yes --at={time}"));
+    assert_eq!(shell.pairs("k"), "k=good");
+}
+
 #[test]
 fn a_member_does_not_answer_for_a_time_at_which_it_lagged() {
     let harness = Harness::find();
@@ -188,13 +252,6 @@ fn a_member_does_not_answer_for_a_time_at_which_it_lagged() {
     cluster.start_all();
     let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
     let [shell, mut lagging] = [leader, follower].map(|at| Shell::new(&harness, &cluster.members[at]));
-    let known_time = |shell: &Shell| {
-        let mut last = next_second();
-        eventually("the member knows a time", || {
-            let time = std::mem::replace(&mut last, next_second());
-            (shell.attempt(&format!("undo k --at={time}")).0 == Some(0)).then_some(time)
-        })
-    };
     shell.put("k=ancient");
     known_time(&lagging);
     cluster.server(follower).signal("STOP");

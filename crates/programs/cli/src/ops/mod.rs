@@ -10,6 +10,7 @@ mod document;
 pub(crate) mod journal;
 mod keys;
 pub(crate) mod list;
+mod locks;
 mod plan;
 pub(crate) mod recover;
 pub(crate) mod replace;

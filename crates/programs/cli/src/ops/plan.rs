@@ -97,6 +97,11 @@ pub(super) fn check_flags(context: &Context) -> Result<(), Failure> {
     }
 }
 
+/// Whether a prefix is what `$A` or `/$A/` turns into if the variable isn't set. Many clusters have all keys under `/`.
+pub(super) fn is_root(prefix: &str) -> bool {
+    prefix.bytes().all(|byte| byte == b'/')
+}
+
 /// Refuses to act on something empty, which `problem` describes, unless the user has allowed it or will see a preview.
 pub(super) fn check_empty(context: &Context, problem: &str) -> Result<(), Failure> {
     match context.parsed.is(YES.name) && !context.parsed.is(ALLOW_EMPTY.name) {
@@ -105,11 +110,17 @@ pub(super) fn check_empty(context: &Context, problem: &str) -> Result<(), Failur
     }
 }
 
+/// Whether two versions of a key have the same value, and either both expire or neither does. The lease IDs may differ,
+/// as they do after the key's owner has registered again.
+pub(super) fn is_same(one: &KeyValue, other: &KeyValue) -> bool {
+    one.value == other.value && (one.lease == 0) == (other.lease == 0)
+}
+
 impl Plan {
-    /// Plans to write `wanted`, unless the key, which is now `present`, already has that value.
+    /// Plans to write `wanted`, unless the key, which is now `present`, is already the same.
     pub(super) fn put(&mut self, wanted: KeyValue, present: Option<KeyValue>) {
         match present {
-            Some(present) if present.value == wanted.value => self.unchanged += 1,
+            Some(present) if is_same(&present, &wanted) => self.unchanged += 1,
             Some(present) => self.add(Action::Overwrite, wanted, present),
             None => self.add(Action::Create, wanted, KeyValue::default()),
         }
@@ -386,13 +397,20 @@ impl Plan {
 impl Step {
     fn describe(&self, chars_max: usize) -> String {
         let value = |kv: &KeyValue| Value::new(&Mask::default(), &kv.key, &kv.value);
-        match self.action {
-            Action::Overwrite => {
+        let expiry = match (self.seen.lease != 0, self.wanted.lease != 0) {
+            (true, false) => " (no longer expires)",
+            (false, true) => " (expires with its lease)",
+            _ => "",
+        };
+        let chars_max = chars_max.saturating_sub(expiry.len()).max(10);
+        let change = match self.action {
+            Action::Overwrite if self.seen.value != self.wanted.value => {
                 let summary = console_values::summary(&value(&self.seen), &value(&self.wanted));
                 console_values::shorten(&summary, chars_max)
             }
-            Action::Create | Action::Delete => brief(&self.wanted.key, &self.wanted.value, chars_max),
-        }
+            _ => brief(&self.wanted.key, &self.wanted.value, chars_max),
+        };
+        change + expiry
     }
 
     /// A nested transaction that makes the change if the key is still as the preview saw it.

@@ -9,6 +9,7 @@ use api::mvccpb::KeyValue;
 use super::contexts::replace_file;
 use super::document::Document;
 use super::keys;
+use super::locks::{OF_LOCK, is_held};
 use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Plan, YES};
 use crate::ctl::Context;
 use crate::ctl::snapshot::{file_to_replace, open_stream};
@@ -142,6 +143,7 @@ pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
     };
     let document = Document::parse(&text).map_err(invalid)?;
     check_prefixes(context, &document)?;
+    let separator = missing_separator(&document);
     let Document {
         mut prefix,
         mut pairs,
@@ -201,29 +203,65 @@ pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
             lease: present.as_ref().map_or(0, |kv| kv.lease),
             ..Default::default()
         };
-        plan.put(wanted, present);
+        match present {
+            Some(kv) if kv.value != wanted.value && is_held(&kv) => plan.skipped.push((kv.key, OF_LOCK)),
+            present => plan.put(wanted, present),
+        }
     }
-    present
-        .into_values()
-        .filter(|kv| kv.lease == 0)
-        .for_each(|kv| plan.delete(kv));
+    let prefix_len = prefix.map_or(0, |prefix| prefix.len());
+    for kv in present.into_values().filter(|kv| kv.lease == 0) {
+        match separator.zip(kv.key.get(prefix_len).copied()) {
+            _ if is_held(&kv) => plan.skipped.push((kv.key, OF_LOCK)),
+            Some((separator, next)) if next != separator && prefix_len > 0 => {
+                plan.skipped
+                    .push((kv.key, "its name only begins like the prefix"));
+            }
+            _ => plan.delete(kv),
+        }
+    }
     plan.run(&context.pinned_to(&client)).await
 }
 
-/// Guards against a variable that wasn't set, be it in this command or in the export.
+/// Whether a prefix ends in the middle of a name, so that `prod` also covers `products/`.
+fn is_open(prefix: &str) -> bool {
+    prefix.ends_with(char::is_alphanumeric)
+}
+
+/// The separator that the file's prefix was evidently meant to end with, because all keys go on with it.
+fn missing_separator(document: &Document) -> Option<u8> {
+    let prefix = document.prefix.as_deref().filter(|prefix| is_open(prefix))?;
+    let mut next = document
+        .pairs
+        .iter()
+        .filter_map(|(key, _)| key.get(prefix.len()).copied());
+    next.next()
+        .filter(|first| first.is_ascii_punctuation() && next.all(|other| other == *first))
+}
+
+/// Guards against a variable that wasn't set, be it in this command or in the export, and against a forgotten slash.
 fn check_prefixes(context: &Context, document: &Document) -> Result<(), Failure> {
-    let parsed = &context.parsed;
-    if parsed.given("to") && parsed.text("to").is_empty() {
-        plan::check_empty(
-            context,
-            "--to is empty, so this could change keys anywhere in the cluster",
-        )?;
-    }
-    if parsed.is("prune") && document.prefix.as_deref() == Some("") {
-        plan::check_empty(
-            context,
-            "the file's prefix is empty, so --prune would delete every key that it lacks",
-        )?;
-    }
-    Ok(())
+    let (parsed, from) = (&context.parsed, document.prefix.as_deref());
+    let problem = match (from, parsed.given("to").then(|| parsed.text("to"))) {
+        (_, Some(to)) if plan::is_root(to) => {
+            "--to is empty or only a slash, so this could change keys anywhere in the cluster"
+        }
+        _ if !parsed.is("prune") => return Ok(()),
+        (_, Some(to)) if is_open(to) && !from.is_some_and(is_open) => {
+            let text = format!(
+                "--to doesn't end with a separator, so --prune would also delete the keys of every other name that begins with {}",
+                shown(to.as_bytes())
+            );
+            return Err(Failure::bad_args(text).with_tip(
+                "nothing was changed. End --to with a separator, such as a slash, or leave out --prune",
+            ));
+        }
+        (Some(from), _) if plan::is_root(from) => {
+            "the file's prefix is empty or only a slash, so --prune would delete every key that it lacks"
+        }
+        (Some(from), Some(to)) if from != to && from.starts_with(to) && !is_open(to) => {
+            "--to is a parent of the file's prefix, so --prune would delete the original keys and their neighbours"
+        }
+        _ => return Ok(()),
+    };
+    plan::check_empty(context, problem)
 }

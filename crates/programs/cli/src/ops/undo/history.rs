@@ -21,6 +21,7 @@ use crate::Failure;
 use crate::ctl::{Context, decode};
 use crate::ops::backup::{Backups, CLUSTER_ID, failed};
 use crate::ops::keys;
+use crate::ops::locks::is_lock;
 use crate::progress::Progress;
 use crate::terminal::shown;
 
@@ -46,15 +47,6 @@ pub(super) struct Deletion {
     pub(super) written: i64,
     /// When the keys were gone, in Unix seconds, according to the backups.
     time: Option<i64>,
-}
-
-/// Whether a key is named after its lease, which is how etcd's client libraries queue for locks and elections.
-pub(super) fn is_lock(key: &[u8], lease: i64) -> bool {
-    let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    lease != 0
-        && [format!("{lease:x}"), lease.to_string()]
-            .iter()
-            .any(|id| id.as_bytes() == name)
 }
 
 pub(super) struct History<'a> {
@@ -436,7 +428,12 @@ impl<'a> History<'a> {
 
     /// Drops the deletions after the last one with a key that can be restored. Returns false if there is none.
     fn end_with_restorable(&mut self, deletions: &mut Vec<Deletion>) -> Result<bool, Failure> {
-        let is_plain = |deletion: &Deletion| deletion.keys.iter().any(|(_, lease)| *lease == 0);
+        let is_plain = |deletion: &Deletion| {
+            deletion
+                .keys
+                .iter()
+                .any(|(key, lease)| *lease == 0 && !is_lock(key, 0))
+        };
         let from = deletions.iter().rposition(is_plain).unwrap_or(0);
         let leases = |deletion: &Deletion| -> Vec<i64> {
             let keys = deletion.keys.iter().filter(|(key, lease)| !is_lock(key, *lease));

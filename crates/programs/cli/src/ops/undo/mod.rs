@@ -16,12 +16,13 @@ use tokio::runtime::Runtime;
 
 use super::backup::{CLUSTER_ID, IDENTITY, TARGET, WORK_DIR, failed};
 use super::keys;
+use super::locks::{OF_LOCK, is_held, is_lock};
 use super::plan::{self, ALLOW_EMPTY, DRY_RUN, LEASE_ENDED, Plan, YES};
 use crate::ctl::Context;
 use crate::flags::{Command, command, switch, text_flag};
 use crate::terminal::{ago, count, shown};
 use crate::{Failure, moment};
-use history::{Deletion, History, is_lock};
+use history::{Deletion, History};
 
 pub(crate) const UNDO: Command = command(
     &["undo"],
@@ -66,10 +67,10 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
                 .with_tip("for example, 'mainstay undo app/' undoes the last deletion under app/, and 'mainstay undo \"\"' the last one anywhere"));
         }
     };
-    if prefix.is_empty() {
+    if plan::is_root(prefix) {
         plan::check_empty(
             context,
-            "the prefix is empty, so this could change keys anywhere in the cluster",
+            "the prefix is empty or only a slash, so this could change keys anywhere in the cluster",
         )?;
     }
     let context = &super::doctor::installed::daily_connection(context).0;
@@ -186,9 +187,16 @@ fn add_steps(
     for old in past {
         let now = present.remove(&old.key);
         let obstacle = match &now {
-            Some(now) if now.value == old.value => None,
-            _ if is_lock(&old.key, old.lease) => Some("it belongs to a lock or an election"),
+            Some(now) if plan::is_same(&old, now) => None,
+            _ if is_lock(&old.key, old.lease) || now.as_ref().is_some_and(is_held) => Some(OF_LOCK),
+            // Many libraries use a single key as a lock, which has the lease of its current holder.
+            Some(now) if old.lease != 0 && ![0, old.lease].contains(&now.lease) => {
+                Some("another lease holds it now")
+            }
             _ if !history.is_alive(old.lease) => Some(LEASE_ENDED),
+            Some(now) if !overwrites && now.value == old.value => {
+                Some("its lease has changed (see --overwrite)")
+            }
             Some(_) if !overwrites => Some("it has a newer value (see --overwrite)"),
             _ => None,
         };
@@ -207,7 +215,9 @@ fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Vec<St
     for deletion in deletions.iter().rev() {
         // An older state lacks the last values of the keys that were deleted later, so one command can't restore both.
         let is_near = deletion.before >= written;
-        for (key, _) in (deletion.keys.iter()).filter(|(key, lease)| *lease == 0 && !known.contains(key)) {
+        for (key, _) in (deletion.keys.iter())
+            .filter(|(key, lease)| *lease == 0 && !is_lock(key, 0) && !known.contains(key))
+        {
             if is_near {
                 near.insert(key);
                 before = deletion.before;

@@ -105,6 +105,11 @@ fn main() -> ExitCode {
         counts: Mutex::default(),
     };
     let failures = drill.side_by_side(drill.stories(), |(label, story)| {
+        if story.has("journal") && !rustix::process::geteuid().is_root() {
+            // Our user namespace has no user but root, and PostgreSQL refuses to run as root.
+            drill.count("skipped", "stories with a journal, which need root");
+            return None;
+        }
         let failure = drill.run(&story);
         match &failure {
             Some(failure) => println!("FAILED {label}{}", failure.report),
@@ -180,11 +185,6 @@ impl Drill {
     fn run(&self, story: &Story) -> Option<Failure> {
         static RUNS: AtomicUsize = AtomicUsize::new(0);
         let is_root = rustix::process::geteuid().is_root();
-        if story.has("journal") && !is_root {
-            // Our user namespace has no user but root, and PostgreSQL refuses to run as root.
-            self.count("skipped", "stories with a journal, which need root");
-            return None;
-        }
         let dir = env::temp_dir().join(format!(
             "mainstay-drill-{}-{}",
             process::id(),

@@ -26,6 +26,8 @@ pub struct Machine {
     pub is_frozen: bool,
     pub is_cut: bool,
     pub has_target: bool,
+    /// Whether the operator has ever restored or copied data onto it.
+    pub got_foreign_data: bool,
     has_volume: bool,
     is_full: bool,
     /// While the target is stalled, the FUSE connection on which we never answer.
@@ -70,6 +72,7 @@ impl Machine {
             is_frozen: false,
             is_cut: false,
             has_target: true,
+            got_foreign_data: false,
             has_volume: false,
             is_full: false,
             stall: None,

@@ -97,6 +97,7 @@ fn act(world: &mut World, verb: &str, at: usize) {
     let machine = &mut world.machines[at];
     let data = machine.member.data().display().to_string();
     let restore = format!("etcdutl snapshot restore --data-dir={data}");
+    machine.got_foreign_data |= ["restore", "restore-alone", "copy"].contains(&verb);
     match verb {
         "restart" | "lose-volume" => {}
         "kill" => machine.kill(),

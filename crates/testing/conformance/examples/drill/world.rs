@@ -232,12 +232,10 @@ impl World {
     /// Whether the guarantees allow this member to form an empty cluster now.
     fn looks_like_first_start(&mut self, at: usize) -> bool {
         // With another member's data, r1 is no longer a replica that calls the voters.
-        let is_foreign = ["restore", "restore-alone", "copy"]
-            .iter()
-            .any(|verb| self.story.does(verb, "r1"));
-        let replica = self
-            .find("r1")
-            .filter(|replica| !is_foreign && self.machines[*replica].is_running());
+
+        let replica = self.find("r1").filter(|replica| {
+            !self.machines[*replica].got_foreign_data && self.machines[*replica].is_running()
+        });
         let machine = &self.machines[at];
         if machine.is_forced && machine.disk().join("member/wal").exists() && !machine.has_data() {
             // It had only begun to join, and the operator demands a cluster with what it has.

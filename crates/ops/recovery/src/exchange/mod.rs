@@ -46,6 +46,19 @@ impl Directories {
         self.data.join("member/snap/db")
     }
 
+    /// A member's data directory one level below this one, which suggests a wrong `--data-dir` or mount point. Folders
+    /// that we can't read, such as `lost+found`, can't have been ours.
+    pub fn nested_data_dir(&self) -> Option<PathBuf> {
+        let names = self
+            .names(&self.data)
+            .ok()?
+            .into_iter()
+            .filter(|name| name != STAGING);
+        names.map(|name| self.data.join(name)).find(|path| {
+            Folder::at(path, None).is_none() && self.exists(&path.join("member")).unwrap_or(false)
+        })
+    }
+
     /// The directory for the new data file and snapshot file.
     pub fn staged_snap_dir(&self) -> PathBuf {
         self.data.join(STAGING).join("snap")

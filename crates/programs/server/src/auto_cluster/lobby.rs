@@ -116,6 +116,12 @@ impl Lobby<'_> {
                 config.name
             )));
         }
+        if let Some(nested) = directories(self.given, self.disk).nested_data_dir() {
+            return Err(StartError::Settings(format!(
+                "the data directory has no data of its own, but {} has a member's data; set --data-dir to that, or move it out of the data directory",
+                nested.display()
+            )));
+        }
         member::check_empty(self.disk, config, self.log)?;
         let own = Empty {
             ticket: match Record::read(&**self.disk, &config.data_dir).ticket {

@@ -555,15 +555,13 @@ impl Recovery<'_> {
             );
             return Err(failed(text).with_tip("give the folder that contains it as --data-dir"));
         }
-        for entry in self.dirs.data.read_dir().into_iter().flatten().flatten() {
-            let path = entry.path();
-            let is_own =
-                aside::Folder::at(&path, None).is_some() || self.dirs.staged_snap_dir().starts_with(&path);
-            if !is_own && path.join("member").exists() {
-                let path = path.display();
-                return Err(failed(format!("the data of a member is in {path}; nothing was changed"))
-                    .with_tip(format!("set the data directory to {path}, or move that directory away if no member uses it")));
-            }
+        if let Some(path) = self.dirs.nested_data_dir() {
+            let path = path.display();
+            return Err(
+                failed(format!("the data of a member is in {path}; nothing was changed")).with_tip(format!(
+                    "set the data directory to {path}, or move that directory away if no member uses it"
+                )),
+            );
         }
         Ok(())
     }

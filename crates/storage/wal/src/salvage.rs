@@ -42,12 +42,12 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, found: &mut dyn FnMut(Salvaged)) -> 
     let (mut crc, mut last_index) = (Some(0), LogIndex::ZERO);
     for name in segments(disk, dir)? {
         let path: Arc<Path> = dir.join(name.to_string()).into();
-        let (bytes, mut offset) = (read_used(disk, &path)?, 0);
+        let ((bytes, used), mut offset) = (read_used(disk, &path)?, 0);
         if bytes.is_empty() {
             crc = None;
             found(Salvaged::Gap);
         }
-        while bytes[offset..].iter().any(|byte| *byte != 0) {
+        while offset < used {
             let Some((raw, next)) = frame(&bytes, offset) else {
                 if crc.take().is_some() {
                     found(Salvaged::Gap);
@@ -109,8 +109,8 @@ fn frame(bytes: &[u8], offset: usize) -> Option<(RawRecord, usize)> {
 }
 
 /// Reads a segment, leaving out most of the preallocated space at its end. Unreadable blocks are filled with 0xff,
-/// which never parses as a frame.
-fn read_used(disk: &dyn Disk, path: &Path) -> Result<Bytes, Error> {
+/// which never parses as a frame. Also returns the offset from which all bytes are zero.
+fn read_used(disk: &dyn Disk, path: &Path) -> Result<(Bytes, usize), Error> {
     let file = disk.open(path, Open::Read).at("open", path)?;
     let len = file.len().at("read the length of", path)?;
     let (mut bytes, mut offset) = (Vec::new(), 0);
@@ -132,10 +132,19 @@ fn read_used(disk: &dyn Disk, path: &Path) -> Result<Bytes, Error> {
         }
         offset += BLOCK_BYTES as u64;
     }
+    let used = bytes
+        .iter()
+        .rposition(|byte| *byte != 0)
+        .map_or(0, |last| last + 1);
     // Add back some of the trailing zeros, because they may be part of the last record, for example if a client's value
-    // ends in zeros.
+    // ends in zeros. In a debug build, `resize` would write them one at a time.
     if !bytes.is_empty() {
-        bytes.resize(len.min(bytes.len() as u64 + TRAILING_ZEROS_MAX) as usize, 0);
+        static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+        let end = len.min(bytes.len() as u64 + TRAILING_ZEROS_MAX) as usize;
+        bytes.reserve_exact(end - bytes.len());
+        while bytes.len() < end {
+            bytes.extend_from_slice(&ZEROS[..BLOCK_BYTES.min(end - bytes.len())]);
+        }
     }
-    Ok(bytes.into())
+    Ok((bytes.into(), used))
 }

@@ -85,3 +85,21 @@ fn a_copy_is_listed_saved_and_restored_even_if_the_restore_is_killed() {
     let _server = new.start(&harness, OURS, &[]);
     assert!(mainstay(&harness, &format!("ctl --endpoints={} get a", new.endpoint())).contains("precious"));
 }
+
+#[test]
+fn a_restore_deletes_neither_its_source_nor_an_operators_folder() {
+    let harness = Harness::find();
+    for (kept, source) in [
+        ("r/restore.tmp", "elsewhere"),
+        ("w.restore.tmp", "elsewhere"),
+        ("r/mainstay-unfinished-restore", "r/mainstay-unfinished-restore"),
+    ] {
+        let desk = Member::new("restore-spares");
+        let (dir, file) = (desk.dir.display(), desk.dir.join(kept).join("s.db"));
+        fs::create_dir_all(desk.dir.join(kept)).unwrap();
+        fs::write(&file, "precious").unwrap();
+        let line = format!("utl snapshot restore {dir}/{source}/s.db --data-dir={dir}/r --wal-dir={dir}/w");
+        let (_, text) = run(&harness.mainstay, &line.split(' ').collect::<Vec<_>>());
+        assert!(file.exists(), "{kept}: {text}");
+    }
+}

@@ -20,8 +20,9 @@ use wal::EXCHANGE_MARKER;
 
 use crate::error::Error;
 
-/// The directory in which `snapshot restore` builds what will become `member`.
-pub const RESTORE_STAGING: &str = "restore.tmp";
+/// The directory in which `snapshot restore` builds what will become `member`. The next restore deletes it, so its
+/// name must not be one that an operator would choose.
+pub const RESTORE_STAGING: &str = "mainstay-unfinished-restore";
 
 const STAGING: &str = "recovery.tmp";
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bbolt::{Batch, Db, Options};
 use disk::{Disk, RealDisk};
 use mvcc::schema;
-use recovery::new_cluster;
+use recovery::{RESTORE_STAGING, new_cluster};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use state_machine::{Member, Membership};
@@ -101,6 +101,7 @@ pub(super) fn restore(parsed: &Parsed) -> Result<(), Failure> {
         ));
     }
     let plan = Plan::new(parsed)?;
+    plan.check_source(Path::new(source))?;
     let snap_dir = plan.snap_dir();
     let fields = fields(source, &plan, &snap_dir, parsed.int("initial-memory-map-size"));
     log::info("restoring snapshot", &fields);
@@ -324,6 +325,27 @@ impl Plan {
         }
     }
 
+    /// Refuses a snapshot that [`remove_made`] would delete, such as the copy that a killed restore has left.
+    fn check_source(&self, source: &Path) -> Result<(), Failure> {
+        let has_source = |dir: &PathBuf| match (source.canonicalize(), dir.canonicalize()) {
+            (Ok(source), Ok(dir)) => source.starts_with(dir),
+            _ => false,
+        };
+        let removed = [
+            self.data_dir.join(RESTORE_STAGING),
+            self.staged_wal_dir(),
+            self.wal_dir.clone(),
+        ];
+        match removed.into_iter().find(has_source) {
+            Some(dir) => Err(failed(format!(
+                "the snapshot is in {}, which the restore would delete",
+                dir.display()
+            ))
+            .with_tip("move the snapshot out of that directory first")),
+            None => Ok(()),
+        }
+    }
+
     /// The WAL directory relative to `member`, if it is in there, as it is by default.
     fn wal_in_member(&self) -> Option<PathBuf> {
         let resolved = |path: &Path| {
@@ -338,7 +360,7 @@ impl Plan {
     /// Where a separate WAL is written before it is renamed to `wal_dir`.
     fn staged_wal_dir(&self) -> PathBuf {
         let mut path = self.wal_dir.components().as_path().as_os_str().to_owned();
-        path.push(".restore.tmp");
+        path.push(format!(".{RESTORE_STAGING}"));
         path.into()
     }
 

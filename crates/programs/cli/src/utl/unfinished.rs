@@ -1,6 +1,6 @@
 //! Keeps servers away from a data directory until `snapshot restore` has finished with it.
 //!
-//! While a restore runs, `member` is a plain file, and the real directory is built in `restore.tmp`. Neither etcd nor
+//! While a restore runs, `member` is a plain file, and the real directory is built next to it. Neither etcd nor
 //! any version of Mainstay can start on that, whatever its flags are, and a script that looks for the directory
 //! `member` repeats the restore. The last step swaps the two. The data directory itself is never renamed, because it
 //! may be a mount point.

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use aside::{Comparison, Folder, Reason};
+use aside::{Comparison, Folder, History, Reason};
 use disk::{Disk, File, Open};
 use gocompat::human_bytes;
 use gocompat::log::{Level, Log, LogLine};
@@ -299,7 +299,7 @@ pub(crate) fn compare(
 ) -> Result<Comparison, Error> {
     let compare = || {
         let db = open_read_only(disk, loaded)?;
-        aside::compare(own, &db.snapshot(), aside::compacted(&db.snapshot())?)
+        aside::compare(History::of(own)?, History::of(&db.snapshot())?)
     };
     compare().map_err(|error| match error.is_damage() {
         true => Error::damaged(loaded, error),

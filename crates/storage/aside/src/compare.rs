@@ -13,13 +13,14 @@ use types::Revision;
 /// What has become of an old data file's writes in a new one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// The new file has the same history, up to the old file's last write.
+    /// The new file has the last write to each of the old file's keys, users and roles.
     Included,
-    /// Compaction hides the end of the old history. All that is left of it agrees, and each key that the hidden part
+    /// Compaction hides part of the old history. All that is left of it agrees, and each key that the hidden part
     /// wrote has been written again since, or had a lease.
     Superseded,
-    /// Compaction hides whether this key was deleted later, or was never written in the new history.
-    Unknown(Vec<u8>),
+    /// The new file doesn't have this, such as `the key "a"`. Nothing shows whether it was changed later, or was never
+    /// written in the new history.
+    Unknown(String),
     /// The new file lacks writes.
     Lacks {
         /// The number of puts and deletions that are certainly missing.
@@ -29,6 +30,28 @@ pub enum Comparison {
     },
     /// The histories of the keys, users or roles differ in some other way.
     Differs,
+}
+
+/// One side of a comparison.
+#[derive(Clone, Copy)]
+pub struct History<'a> {
+    /// The data file.
+    pub rows: &'a Snapshot,
+    /// Where its history ends.
+    pub revision: Revision,
+    /// No row after this revision has been deleted.
+    pub compacted: Revision,
+}
+
+impl<'a> History<'a> {
+    /// The history as the file itself records it.
+    pub fn of(rows: &'a Snapshot) -> Result<History<'a>, Error> {
+        Ok(History {
+            rows,
+            revision: revision_of(rows)?,
+            compacted: compacted(rows)?,
+        })
+    }
 }
 
 /// The current revision of a data file. It takes compactions into account, because they may have deleted the rows of
@@ -45,25 +68,25 @@ pub fn compacted(rows: &Snapshot) -> Result<Revision, Error> {
     Ok((compactions.scheduled.max(compactions.finished)).unwrap_or(Revision::ZERO))
 }
 
-/// Reads both files once, and keeps at most their key names in memory. `new_compacted` is [`compacted`] of `new`, or a
-/// lower revision if the caller knows that no later row has been deleted yet.
-pub fn compare(old: &Snapshot, new: &Snapshot, new_compacted: Revision) -> Result<Comparison, Error> {
+/// Reads both files once, and keeps at most their key names in memory.
+pub fn compare(old: History<'_>, new: History<'_>) -> Result<Comparison, Error> {
+    let auth = compare_auth(old.rows, new.rows)?;
     let mut walk = Walk {
-        old_revision: revision_of(old)?,
-        old_compacted: compacted(old)?,
-        new_compacted,
-        differs: lacks_auth_changes(old, new)?,
+        old_revision: old.revision,
+        old_compacted: old.compacted,
+        new_compacted: new.compacted,
+        differs: auth == Comparison::Differs,
         ..Walk::default()
     };
-    let mut old = old.cursor(schema::KEY.as_bytes(), Wait::Block)?;
-    let mut new = new.cursor(schema::KEY.as_bytes(), Wait::Block)?;
+    let mut old = old.rows.cursor(schema::KEY.as_bytes(), Wait::Block)?;
+    let mut new = new.rows.cursor(schema::KEY.as_bytes(), Wait::Block)?;
     let (mut old_row, mut new_row) = (old.first()?, new.first()?);
     loop {
         let (side, (at, value)) = match (&old_row, &new_row) {
             (Some(old), Some(new)) => (old.cmp(new), old.min(new)),
             (Some(old), None) => (Ordering::Less, old),
             (None, Some(new)) => (Ordering::Greater, new),
-            (None, None) => return Ok(walk.finish()),
+            (None, None) => return Ok(walk.finish(auth)),
         };
         match (Record::decode(value), side) {
             (None, _) => walk.differs |= side.is_ne(),
@@ -88,9 +111,9 @@ struct Walk {
     old_revision: Revision,
     old_compacted: Revision,
     new_compacted: Revision,
-    /// The last row that both files have. Unless something contradicts it, their history is the same up to here.
+    /// The last row that both files have. It says nothing about other keys, since two histories can have the same write.
     shared: Revision,
-    /// The keys of the later old rows that the new file may have compacted, and whether each may have a lasting value
+    /// The keys of the old rows that the new file may have compacted, and whether each may have a lasting value
     /// that the new file has never overwritten.
     hidden: BTreeMap<Vec<u8>, bool>,
     /// The keys whose latest value is only in the new file, although the old file has passed its revision.
@@ -102,7 +125,7 @@ struct Walk {
 impl Walk {
     fn shared(&mut self, at: RevKey, record: &Record<'_>) {
         self.shared = at.rev.main;
-        self.hidden.clear();
+        self.hidden.remove(record.key);
         self.unmatched.remove(record.key);
     }
 
@@ -131,25 +154,39 @@ impl Walk {
         }
     }
 
-    fn finish(self) -> Comparison {
+    fn finish(self, auth: Comparison) -> Comparison {
         match self.lacking {
             Some((changes, key)) => Comparison::Lacks { changes, key },
             None if self.differs || !self.unmatched.is_empty() => Comparison::Differs,
-            None if self.hidden.is_empty() => Comparison::Included,
+            None if self.hidden.is_empty() || auth != Comparison::Included => auth,
             None => match self.hidden.into_iter().find(|(_, is_lasting)| *is_lasting) {
-                Some((key, _)) => Comparison::Unknown(key),
+                Some((key, _)) => unknown("key", &key),
                 None => Comparison::Superseded,
             },
         }
     }
 }
 
-/// Users and roles have no history, but they can only have changed if their revision has grown.
-fn lacks_auth_changes(old: &Snapshot, new: &Snapshot) -> Result<bool, Error> {
+/// Users and roles have no history. Every change except `auth enable` raises their revision, so without a higher
+/// revision, a difference means another history. With a higher one, it may mean either.
+fn compare_auth(old: &Snapshot, new: &Snapshot) -> Result<Comparison, Error> {
     // The number is big-endian, so its bytes compare as it does.
     let revision =
         |rows: &Snapshot| -> Result<Option<Bytes>, Error> { rows.row(schema::AUTH, b"authRevision") };
-    Ok(revision(new)? <= revision(old)?
-        && (old.rows(schema::AUTH_USERS)? != new.rows(schema::AUTH_USERS)?
-            || old.rows(schema::AUTH_ROLES)? != new.rows(schema::AUTH_ROLES)?))
+    let mut differs = schema::auth_enabled(old)? && !schema::auth_enabled(new)?;
+    let mut missing = differs.then(|| unknown("command", b"auth enable"));
+    for (kind, bucket) in [("user", schema::AUTH_USERS), ("role", schema::AUTH_ROLES)] {
+        let (old, new) = (old.rows(bucket)?, new.rows(bucket)?);
+        differs |= old != new;
+        let only_old = old.iter().find(|row| new.binary_search(row).is_err());
+        missing = missing.or(only_old.map(|(name, _)| unknown(kind, name)));
+    }
+    Ok(match differs && revision(new)? <= revision(old)? {
+        true => Comparison::Differs,
+        false => missing.unwrap_or(Comparison::Included),
+    })
+}
+
+fn unknown(kind: &str, name: &[u8]) -> Comparison {
+    Comparison::Unknown(format!("the {kind} \"{}\"", name.escape_ascii()))
 }

@@ -23,7 +23,7 @@ mod reason;
 #[cfg(test)]
 mod tests;
 
-pub use compare::{Comparison, compacted, compare, revision_of};
+pub use compare::{Comparison, History, compacted, compare, revision_of};
 pub use folder::{Extent, Folder, lacks_room};
 pub use list::{Kept, list};
 pub use reason::Reason;

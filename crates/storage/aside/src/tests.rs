@@ -12,7 +12,8 @@ use types::Revision;
 
 use super::*;
 
-/// Writes a data file. In `story`, a small letter puts that key, a capital deletes it, `|` compacts, and `+` adds a user.
+/// Writes a data file. In `story`, a small letter puts that key, a capital deletes it, `|` compacts, a digit adds
+/// that user and becomes the revision of the users, and `!` enables authentication.
 fn data_file(disk: &Arc<dyn Disk>, path: &str, story: &str) -> Db {
     let mut batch = Batch::new();
     for bucket in schema::BUCKETS {
@@ -32,9 +33,16 @@ fn data_file(disk: &Arc<dyn Disk>, path: &str, story: &str) -> Db {
                 rows.retain(|(row, _)| live.values().any(|(_, last)| last == row));
                 batch.put(schema::META.as_bytes(), "finishedCompactRev".into(), row.into());
             }
-            b'+' => {
-                batch.put(schema::AUTH_USERS.as_bytes(), "user".into(), "user".into());
-                batch.put(schema::AUTH.as_bytes(), "authRevision".into(), vec![1; 8].into());
+            b'!' => {
+                batch.put(schema::AUTH.as_bytes(), "authEnabled".into(), vec![1].into());
+            }
+            b'1'..=b'9' => {
+                batch.put(schema::AUTH_USERS.as_bytes(), vec![step].into(), "user".into());
+                batch.put(
+                    schema::AUTH.as_bytes(),
+                    "authRevision".into(),
+                    vec![step; 8].into(),
+                );
             }
             b'A'..=b'Z' => {
                 live.remove(&key);
@@ -62,27 +70,34 @@ fn a_higher_revision_does_not_prove_that_writes_are_included() {
         changes,
         key: key.into(),
     };
+    let unknown = |what: &str| Comparison::Unknown(what.into());
     for (old, new, expected) in [
         ("", "ab", Comparison::Included),
         ("ab", "ab", Comparison::Included),
-        ("ab", "abBc+", Comparison::Included),
-        ("ab", "abAc|", Comparison::Included),
+        ("ab", "abBc1", Comparison::Included),
+        ("aab", "aabc|", Comparison::Included),
+        ("tos", "ttst|", unknown("the key \"o\"")),
+        ("1", "12!", Comparison::Included),
+        ("1", "1!", Comparison::Included),
+        ("1", "23", unknown("the user \"1\"")),
+        ("1!", "1", Comparison::Differs),
+        ("1!", "12", unknown("the command \"auth enable\"")),
         ("aabB|", "aabBc", Comparison::Included),
         ("ab", "abb|", Comparison::Superseded),
         ("abB", "abBc|", Comparison::Superseded),
-        ("ab", "aaa|", Comparison::Unknown("b".into())),
+        ("ab", "aaa|", unknown("the key \"b\"")),
         ("abc", "a", lacks(2, "b")),
         ("abc", "axcdef", lacks(1, "b")),
         ("abB", "ab", lacks(1, "b")),
         ("abB|", "ab", Comparison::Differs),
         ("ab", "axb|", Comparison::Differs),
         ("ab", "axxb|", Comparison::Differs),
-        ("a+", "ab", Comparison::Differs),
+        ("a1", "ab", Comparison::Differs),
     ] {
         let disk = MemDisk::new().shared();
         let files = [data_file(&disk, "/old", old), data_file(&disk, "/new", new)];
         let [one, other] = files.each_ref().map(Db::snapshot);
-        let found = compare(&one, &other, compacted(&other).unwrap()).unwrap();
+        let found = compare(History::of(&one).unwrap(), History::of(&other).unwrap()).unwrap();
         assert_eq!(found, expected, "{old} in {new}");
     }
 }

@@ -176,13 +176,14 @@ pub(super) struct FirstSnapshot {
     pub(super) source_revision: Revision,
     /// The compacted revision before `--bump-revision`.
     pub(super) source_compacted: Revision,
-    pub(super) leases: Vec<LeaseId>,
+    /// Each lease with its TTL in seconds.
+    pub(super) leases: Vec<(LeaseId, i64)>,
 }
 
 impl FirstSnapshot {
-    /// Removes the old cluster's members and their alarms, raises the revision by `bump`, leaves out the free pages,
-    /// and checks that a member can start from the result.
-    pub(super) fn prepare(source: Scratch, bump: i64) -> Result<FirstSnapshot, Failure> {
+    /// Removes the old cluster's members and their alarms, leaves out the free pages, and checks that a member can
+    /// start from the result. A `bump` is added to the file's revision or to `floor`, whichever is higher.
+    pub(super) fn prepare(source: Scratch, bump: i64, floor: Revision) -> Result<FirstSnapshot, Failure> {
         let db = source.open()?;
         if let Some(violation) = db.check().first() {
             return Err(failed(format!("it has an invalid page: {violation}")));
@@ -207,8 +208,9 @@ impl FirstSnapshot {
         cleared.map_err(|error| source.failed(error))?;
         let mut batch = Batch::new();
         put_beginning(&mut batch, index, term);
-        let revision = restore::bumped(source_revision, bump)?;
+        let mut revision = source_revision;
         if bump > 0 {
+            revision = restore::bumped(revision.max(floor), bump)?;
             new_cluster::raise_revision(&mut batch, revision);
         }
         db.commit(&batch).map_err(|error| source.failed(error))?;
@@ -226,7 +228,7 @@ impl FirstSnapshot {
             revision,
             source_revision,
             source_compacted,
-            leases: leases.iter().map(|lease| lease.id).collect(),
+            leases: leases.iter().map(|lease| (lease.id, lease.ttl)).collect(),
         })
     }
 }

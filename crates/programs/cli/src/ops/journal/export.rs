@@ -50,6 +50,20 @@ pub(super) fn export(engine: &mut dyn Engine, seals: bool) -> Result<Exported, F
     Err(failed("the members trimmed the journal faster than it could be read").with_tip(FROM_A_MEMBER))
 }
 
+/// The journal's revision. If the log can't be replayed, each of its entries counts as one more write.
+pub(super) fn revision_bound(engine: &mut dyn Engine) -> Result<Revision, Failure> {
+    let journal = engine.describe()?;
+    let mut replay = Replay::load(engine, &journal)?.ok_or_else(|| failed("its snapshots have changed"))?;
+    let start = replay.position.index;
+    let unread = match replay.catch_up(engine) {
+        Ok(true) => 0,
+        Ok(false) | Err(_) => journal.last.index.0.saturating_sub(start.0),
+    };
+    Ok(Revision(
+        replay.finish()?.revision.0.saturating_add_unsigned(unread),
+    ))
+}
+
 fn still_sealed(failure: Failure) -> Failure {
     failure.with_tip(STILL_SEALED)
 }

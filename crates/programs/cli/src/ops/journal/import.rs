@@ -8,6 +8,7 @@ use journal_protocol::{
     Description, Download, Engine, Error, ErrorKind, Founding, Position, Snapshot, Upload,
 };
 use sha2::{Digest, Sha256};
+use types::Revision;
 
 use super::data::{FirstSnapshot, Scratch};
 use crate::ops::backup::failed;
@@ -43,7 +44,7 @@ pub(super) fn create(engine: &mut dyn Engine) -> Result<Outcome, Failure> {
             return keep(engine, &description);
         }
         attempt += 1;
-        let data = FirstSnapshot::prepare(Scratch::empty_cluster()?, 0)?;
+        let data = FirstSnapshot::prepare(Scratch::empty_cluster()?, 0, Revision::ZERO)?;
         let (cluster_id, upload) = begin(engine, &data)?;
         let failure = match stage(engine, &data, cluster_id, upload, None) {
             Ok(founding) if engine.found(&founding)? => return Ok(founded(engine, &founding)),

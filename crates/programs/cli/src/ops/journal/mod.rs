@@ -81,7 +81,7 @@ pub(crate) const IMPORT: Command = command(
     ),
     text_flag(
         "save-old",
-        "Where --replace saves the journal's data if the import lacks some of it (default: journal-CLUSTER-TIME.db)",
+        "Where --replace saves the journal's old data (default: journal-CLUSTER-TIME.db)",
     ),
     switch(
         "discard-writes",
@@ -226,6 +226,7 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
     }
     let settings = settings(context)?;
     let (mut engine, existing) = open_for_founding(&settings)?;
+    let replaced = existing.as_ref().filter(|_| replaces);
     let (scratch, source) = match file {
         Some(file) => (Scratch::copy_of(Path::new(file))?, None),
         None => {
@@ -234,10 +235,10 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
             (scratch, Some(source))
         }
     };
-    let data = FirstSnapshot::prepare(scratch, bump).map_err(|failure| {
+    let floor = replace::revision_floor(&mut engine, replaced, bump);
+    let data = FirstSnapshot::prepare(scratch, bump, floor).map_err(|failure| {
         failure.wrapped(&format!("cannot import {}: ", file.unwrap_or("the snapshot")), "")
     })?;
-    let replaced = existing.as_ref().filter(|_| replaces);
     let check_source = || match &source {
         Some(source) => runtime.block_on(source.check_unchanged(context, &data)),
         None => Ok(()),

@@ -1,10 +1,14 @@
 //! Guards `journal import --replace`. It compares the import with what the journal and its members have, names the
-//! writes that would be discarded, and saves the journal's data to a file unless the import includes all of it.
+//! writes that would be discarded, and saves the journal's data to a file. Compaction can hide a difference, so the
+//! comparison only decides what we say and whether we refuse.
 
+use std::cmp::Ordering;
 use std::path::PathBuf;
 
-use aside::Comparison;
+use aside::{Comparison, History};
 use journal_protocol::{Description, Engine, Halt};
+use mvcc::schema;
+use types::Revision;
 
 use super::data::FirstSnapshot;
 use super::export::{self, Exported};
@@ -15,6 +19,39 @@ use crate::text::quote;
 
 /// The value of `--save-old` with which the operator gives up the journal's data.
 const NOWHERE: &str = "/dev/null";
+
+/// The lowest revision to which `bump` may be added. After an earlier bump, the journal is far ahead of its old backups,
+/// and its revisions may have been handed out as fencing tokens.
+pub(super) fn revision_floor(engine: &mut dyn Engine, replaced: Option<&Description>, bump: i64) -> Revision {
+    let Some(journal) = replaced.filter(|_| bump > 0) else {
+        return Revision::ZERO;
+    };
+    match export::revision_bound(engine) {
+        // No member has used this journal, so it is enough to reach its revision. A repeated import then changes nothing.
+        Ok(revision) if journal.last.row == 0 && journal.halt.is_none() => {
+            Revision(revision.0.saturating_sub(bump))
+        }
+        Ok(revision) => revision,
+        Err(failure) => {
+            note!(
+                "Warning: the journal's revision is unknown, so the bump is added to the file's: {}.",
+                failure.text
+            );
+            Revision::ZERO
+        }
+    }
+}
+
+/// What an import would cost.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    /// The journal's writes that the import lacks.
+    in_journal: Option<String>,
+    /// The writes that the journal has lost, and the import doesn't bring back.
+    on_member: Option<String>,
+    /// Losses that we can neither show nor rule out, and other surprises. They are no reason to refuse a rescue.
+    pub(super) warnings: Vec<String>,
+}
 
 /// What the operator has asked for.
 pub(super) struct Replacement<'a> {
@@ -54,21 +91,22 @@ impl Replacement<'_> {
                 .with_tip("if the journal is damaged, keep a pg_dump of its schema, and add --save-old=/dev/null"));
             }
         };
-        let loss = old
-            .as_ref()
-            .map(|old| self.loss_in_journal(old))
-            .transpose()?
-            .flatten();
         let now = engine.describe()?;
-        let of_member = self.loss_on_member(&now, old.as_ref())?;
-        let losses: Vec<&str> = loss.iter().chain(&of_member).map(String::as_str).collect();
-        if !losses.is_empty() {
-            let text = format!("this import would discard {}", losses.join(", and "));
+        let losses = self.losses(&now, old.as_ref())?;
+        let certain: Vec<&str> = losses
+            .in_journal
+            .iter()
+            .chain(&losses.on_member)
+            .map(String::as_str)
+            .collect();
+        if !certain.is_empty() {
+            let text = format!("this import would discard {}", certain.join(", and "));
             // Going back to a backup is meant to discard writes, but a rescue is meant to keep them.
             if export::lost_writes(&now).is_some() && !self.may_discard {
-                return Err(failed(format!("{text}. Nothing was changed")).with_tip(match of_member {
+                return Err(failed(format!("{text}. Nothing was changed")).with_tip(match losses.on_member {
                     Some(_) => "start that member if it has stopped, and import its data as 'mainstay journal status' explains. \
-                                To go on without those writes, add --discard-writes",
+                                To go on without those writes, or if this file does come from that member, \
+                                add --discard-writes",
                     None => "only one history can go on. To choose this file's, add --discard-writes, which first saves \
                              the journal's data to a file. To choose the journal's, run 'mainstay journal export \
                              journal.db', and import that file with --discard-writes. See docs/runbooks/journal.md",
@@ -76,26 +114,30 @@ impl Replacement<'_> {
             }
             note!("Warning: {text}.");
         }
+        for warning in &losses.warnings {
+            note!("Warning: {warning}.");
+        }
         confirm()?;
         let now = engine.describe()?;
         let is_in_use = now.last != journal.last || (now.halt.is_none() && !now.members.is_empty());
-        match old {
-            Some(old) if saves && (is_in_use || loss.is_some()) => self.save(engine, old, is_in_use),
-            _ => Ok(false),
-        }
-    }
-
-    fn save(&self, engine: &mut dyn Engine, mut old: Exported, is_in_use: bool) -> Result<bool, Failure> {
+        let Some(mut old) = old.filter(|_| saves) else {
+            return Ok(false);
+        };
         let elsewhere = "choose another place for the journal's old data with --save-old=FILE";
-        let mut output = Output::open_new(&self.save_to).map_err(|failure| failure.with_tip(elsewhere))?;
+        let mut output = match Output::open_new(&self.save_to) {
+            Ok(output) => output,
+            // A read-only working directory shouldn't hold up an import that has everything.
+            Err(failure) if !is_in_use && certain.is_empty() && losses.warnings.is_empty() => {
+                note!("Warning: the journal's old data is not saved: {}.", failure.text);
+                return Ok(false);
+            }
+            Err(failure) => return Err(failure.with_tip(elsewhere)),
+        };
         if is_in_use {
             // Otherwise, a write that is acknowledged from now on would be in no file.
             note!("Sealing the old journal. If this command fails now, run it again.");
             drop(old);
             old = export::export(engine, true)?;
-            if self.loss_in_journal(&old)?.is_none() {
-                return Ok(false);
-            }
         }
         let saved = old.scratch.save(&mut output).and_then(|_| output.finish());
         saved.map_err(|failure| failure.with_tip(elsewhere))?;
@@ -107,55 +149,100 @@ impl Replacement<'_> {
             && (self.data.index, self.data.term) == (journal.last.index, journal.last.term)
     }
 
-    /// Describes the journal's writes that the import lacks, or can't be shown to have.
-    fn loss_in_journal(&self, old: &Exported) -> Result<Option<String>, Failure> {
-        let (db, data) = (old.scratch.open()?, self.data);
-        let what = match aside::compare(&db.snapshot(), &data.db.snapshot(), data.source_compacted)
-            .map_err(failed)?
-        {
-            Comparison::Included => return Ok(None),
-            Comparison::Lacks { changes, key } => format!(
-                "{changes} of the journal's writes, beginning with the key {}",
-                quote(&key)
-            ),
-            Comparison::Differs => "changes to keys, users or roles that only the journal has".to_owned(),
-            Comparison::Superseded | Comparison::Unknown(_) => {
-                "any writes that only the journal has, which compaction keeps us from ruling out".to_owned()
-            }
+    /// Compares the import with `old`, the journal's data, and with what the members have reported.
+    pub(super) fn losses(&self, journal: &Description, old: Option<&Exported>) -> Result<Losses, Failure> {
+        let (mut losses, data) = (Losses::default(), self.data);
+        let Some(old) = old else {
+            self.check_members(journal, None, &mut losses);
+            return Ok(losses);
         };
-        Ok(Some(format!(
-            "{what} (the journal is at revision {}, and the import at {})",
+        let db = old.scratch.open()?;
+        let (old_rows, rows) = (db.snapshot(), data.db.snapshot());
+        let current = History::of(&old_rows).map_err(failed)?;
+        let imported = History {
+            rows: &rows,
+            revision: data.source_revision,
+            compacted: data.source_compacted,
+        };
+        let revisions = format!(
+            "the journal is at revision {}, and the import at {}",
             old.revision, data.source_revision
-        )))
+        );
+        match aside::compare(current, imported).map_err(failed)? {
+            Comparison::Included => {}
+            Comparison::Lacks { changes, key } => {
+                let key = quote(&key);
+                losses.in_journal = Some(format!("{changes} of the journal's writes, beginning with the key {key} ({revisions})"));
+            }
+            Comparison::Differs => {
+                losses.in_journal = Some(format!("changes to keys or authentication that only the journal has ({revisions})"));
+            }
+            Comparison::Superseded => losses.warnings.push(
+                "the import agrees with the journal, but compaction hides part of its history".to_owned(),
+            ),
+            Comparison::Unknown(what) => losses.warnings.push(format!(
+                "this import discards the journal's version of {what}, and perhaps others. That is expected if clients \
+                 changed or deleted it later"
+            )),
+        }
+        if schema::auth_enabled(&old_rows).map_err(failed)? && !schema::auth_enabled(&rows).map_err(failed)? {
+            losses
+                .warnings
+                .push("this import turns authentication off, until you run 'etcdctl auth enable'".to_owned());
+        }
+        if data.revision < old.revision {
+            losses.warnings.push(format!(
+                "the revision goes back from {} to {}, so fencing tokens will repeat. A large --bump-revision prevents that",
+                old.revision, data.revision
+            ));
+        }
+        if export::lost_writes(journal).is_some() {
+            let found = aside::compare(imported, current).map_err(failed)?;
+            self.check_members(journal, Some(found), &mut losses);
+        }
+        Ok(losses)
     }
 
-    /// Describes the writes that the journal has lost, unless the import brings them back.
-    fn loss_on_member(
-        &self,
-        journal: &Description,
-        old: Option<&Exported>,
-    ) -> Result<Option<String>, Failure> {
+    /// Members only report an index, which another history can reach too. So we also use `found`, the result of looking
+    /// for the import's writes in the journal: a file that brings lost writes back must have some that the journal lacks.
+    fn check_members(&self, journal: &Description, found: Option<Comparison>, losses: &mut Losses) {
         let (name, index) = match (Halt::member_with_most_data(&journal.members), journal.halt) {
             (Some(member), _) => (member.profile.name.as_str(), member.applied),
             (None, Some(Halt::LostRows { member, .. })) => ("the member that halted it", member.1),
-            (None, _) => return Ok(None),
+            (None, _) => return,
         };
-        let is_lacking = match old {
-            // The journal may have passed the member's index since the loss, so a higher index proves nothing.
-            Some(old) if self.data.index > index => {
-                let db = old.scratch.open()?;
-                let compacted = aside::compacted(&db.snapshot()).map_err(failed)?;
-                let found = aside::compare(&self.data.db.snapshot(), &db.snapshot(), compacted);
-                !matches!(found.map_err(failed)?, Comparison::Lacks { .. })
-            }
-            _ => self.data.index != index,
+        let adds_writes = matches!(found, Some(Comparison::Lacks { .. } | Comparison::Differs));
+        let is_beyond_journal = adds_writes || index > journal.last.index;
+        // Lease renewals take rows but no entries. If nothing else was lost, even the right file adds nothing.
+        let may_be_renewals = matches!(
+            journal.halt,
+            Some(Halt::LostRows { member, journal }) if member.0 > journal.0 && journal.1 == index
+        );
+        let is_lacking = match self.data.index.cmp(&index) {
+            Ordering::Less => true,
+            Ordering::Equal => found == Some(Comparison::Included) && !is_beyond_journal && !may_be_renewals,
+            Ordering::Greater => !adds_writes,
         };
-        Ok(is_lacking.then(|| {
-            format!(
-                "the writes that the journal has lost and {name} still has (that member is at entry {index}, and the \
-                 import at entry {})",
-                self.data.index
-            )
-        }))
+        if is_lacking {
+            let why = match self.data.index == index {
+                true => "the import has nothing that the journal lacks".to_owned(),
+                false => format!(
+                    "that member is at entry {index}, and the import at entry {}",
+                    self.data.index
+                ),
+            };
+            losses.on_member = Some(format!(
+                "the writes that the journal has lost and {name} still has ({why})"
+            ));
+        }
+        let ahead = journal.members.iter().filter(|member| member.has_lost_rows);
+        let names: Vec<&str> = ahead.map(|member| member.profile.name.as_str()).collect();
+        if names.len() > 1 || self.data.index != index || !is_beyond_journal {
+            losses.warnings.push(format!(
+                "this import may discard lost writes on {}, whose data it can't read. A member with such writes sets its \
+                 data file aside when it restarts, so delete no data directory or pod until you have run 'mainstay doctor'",
+                if names.is_empty() { name.to_owned() } else { names.join(" or ") }
+            ));
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! is founded that no write would be left behind.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use api::mvccpb::{Event, event::EventType};
@@ -12,6 +13,12 @@ use crate::Failure;
 use crate::ctl::{Context, decode, snapshot, within};
 use crate::ops::backup::failed;
 use crate::utl::restore::DIGEST_BYTES;
+
+/// How long we watch for lease renewals. Clients are stopped meanwhile, so we can't wait for long leases.
+const WATCH_SECONDS: u8 = 4;
+/// The longest TTL for which that wait is worthwhile. It is the default for sessions in etcd's client.
+const WATCHED_TTL_MAX: i64 = 60;
+const WATCHED_LEASES_MAX: usize = 100;
 
 pub(super) struct Source {
     endpoints: Vec<String>,
@@ -48,13 +55,14 @@ impl Source {
         data: &FirstSnapshot,
     ) -> Result<(), Failure> {
         let client = context.connect_to(self.endpoints.clone()).await?;
+        check_renewals(context, &client, data).await?;
         let revision = header(context, &client).await?.revision;
         let listed = context
             .call(&client, "Lease/LeaseLeases", &pb::LeaseLeasesRequest {})
             .await?;
         let listed: pb::LeaseLeasesResponse = decode(&listed)?;
         let leases: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
-        let imported: BTreeSet<i64> = data.leases.iter().map(|lease| lease.0).collect();
+        let imported: BTreeSet<i64> = data.leases.iter().map(|(id, _)| id.0).collect();
         let mut next = data.source_revision.0 + 1;
         if next <= revision {
             let mut stream = client.stream("/etcdserverpb.Watch/Watch", &[]).await?;
@@ -89,11 +97,55 @@ impl Source {
         if !leases.is_subset(&imported) {
             return Err(changed("it has granted a lease"));
         }
-        match auth(context, &client).await? == self.auth {
-            true => Ok(()),
-            false => Err(changed("its users or roles have changed")),
+        if auth(context, &client).await? != self.auth {
+            return Err(changed("its users or roles have changed"));
+        }
+        if !leases.is_empty() {
+            note!(
+                "Warning: the source still has live leases ({}). Stop it before clients use the journal, because a \
+                 client that goes on renewing a lease there would keep a lock that the journal gives to somebody else.",
+                leases.len()
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a client renews one of the shortest leases. The holder of a lock may do nothing else that we could notice.
+async fn check_renewals(context: &Context, client: &Client, data: &FirstSnapshot) -> Result<(), Failure> {
+    let mut short: Vec<_> = data
+        .leases
+        .iter()
+        .filter(|(_, ttl)| *ttl <= WATCHED_TTL_MAX)
+        .collect();
+    short.sort_by_key(|(_, ttl)| *ttl);
+    let mut watched = Vec::new();
+    for (id, _) in short.into_iter().take(WATCHED_LEASES_MAX) {
+        watched.push((id.0, seconds_left(context, client, id.0).await?));
+    }
+    watched.retain(|(_, left)| *left >= 0);
+    if !watched.is_empty() {
+        tokio::time::sleep(Duration::from_secs(WATCH_SECONDS.into())).await;
+    }
+    for (id, before) in watched {
+        if was_renewed(before, seconds_left(context, client, id).await?) {
+            return Err(changed(&format!("the lease {id:x} has been renewed")));
         }
     }
+    Ok(())
+}
+
+/// Judges a lease by its remaining seconds before and after the wait. We allow one second for rounding and clock drift.
+pub(super) fn was_renewed(before: i64, after: i64) -> bool {
+    after > 0 && after - 1 > before - i64::from(WATCH_SECONDS)
+}
+
+/// Returns -1 for a lease that has ended.
+async fn seconds_left(context: &Context, client: &Client, id: i64) -> Result<i64, Failure> {
+    let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+    let response: pb::LeaseTimeToLiveResponse =
+        decode(&context.call(client, "Lease/LeaseTimeToLive", &request).await?)?;
+    Ok(response.ttl)
 }
 
 /// Whether a key was deleted, and its lease is no longer among `leases`.

@@ -15,8 +15,8 @@ use types::{LogIndex, MemberId, Revision};
 
 use super::data::{FirstSnapshot, Scratch};
 use super::export::{self, Exported};
-use super::replace::Replacement;
-use super::{import, kine, status};
+use super::replace::{Replacement, revision_floor};
+use super::{import, kine, source, status};
 use crate::Failure;
 use crate::ctl::snapshot::Output;
 
@@ -166,7 +166,12 @@ fn keys(exported: Result<Exported, Failure>) -> String {
 }
 
 fn data_of(tables: &mut Tables, bump: i64) -> FirstSnapshot {
-    FirstSnapshot::prepare(export::export(tables, false).unwrap().scratch, bump).unwrap()
+    FirstSnapshot::prepare(
+        export::export(tables, false).unwrap().scratch,
+        bump,
+        Revision::ZERO,
+    )
+    .unwrap()
 }
 
 #[test]
@@ -297,7 +302,7 @@ fn a_first_snapshot_has_no_members_or_alarms_and_can_have_a_higher_revision() {
         1
     );
 
-    let data = FirstSnapshot::prepare(scratch, 100).unwrap();
+    let data = FirstSnapshot::prepare(scratch, 100, Revision::ZERO).unwrap();
     assert_eq!(
         (data.index, data.source_revision, data.revision),
         (LogIndex(4), Revision(3), Revision(103))
@@ -334,7 +339,7 @@ fn only_intact_files_are_imported() {
         let member = std::fs::File::open(&path).unwrap();
         member.lock().unwrap();
         match (
-            Scratch::copy_of(&path).and_then(|copy| FirstSnapshot::prepare(copy, 0)),
+            Scratch::copy_of(&path).and_then(|copy| FirstSnapshot::prepare(copy, 0, Revision::ZERO)),
             expected,
         ) {
             (Ok(data), Ok(revision)) => assert_eq!(data.revision, revision),
@@ -352,7 +357,7 @@ fn only_intact_files_are_imported() {
         "junk".into(),
     );
     scratch.open().unwrap().commit(&batch).unwrap();
-    assert!(FirstSnapshot::prepare(scratch, 0).is_err());
+    assert!(FirstSnapshot::prepare(scratch, 0, Revision::ZERO).is_err());
 }
 
 #[test]
@@ -461,7 +466,7 @@ fn secure(engine: &mut dyn Engine, source: &Tables, may_discard: bool) -> Result
 fn a_rescue_discards_no_write_unless_it_is_told_to() {
     // The member has the lost writes `l` and `m`. Each case has the journal's writes since that loss.
     for (later, is_from_member, refusal, saved) in [
-        (&[][..], true, None, None),
+        (&[][..], true, None, Some("a")),
         (&["x"], true, Some("1 of the journal's writes"), Some("ax")),
         (
             &["x", "y", "z"],
@@ -469,8 +474,9 @@ fn a_rescue_discards_no_write_unless_it_is_told_to() {
             Some("3 of the journal's writes"),
             Some("axyz"),
         ),
-        (&[], false, Some("m2 still has"), None),
-        (&["x", "y", "z"], false, Some("m2 still has"), None),
+        (&[], false, Some("m2 still has"), Some("a")),
+        (&["x", "y"], false, Some("m2 still has"), Some("axy")),
+        (&["x", "y", "z"], false, Some("m2 still has"), Some("axyz")),
     ] {
         let mut tables = journal_with(&["a"]);
         let mut member = tables.clone();
@@ -479,11 +485,81 @@ fn a_rescue_discards_no_write_unless_it_is_told_to() {
         join(&mut tables, 2, member.describe().unwrap().last);
         let source = if is_from_member { member } else { tables.clone() };
         match (secure(&mut tables, &source, false), refusal) {
-            (Ok(None), None) => {}
+            (Ok(Some(_)), None) => {}
             (Err(text), Some(expected)) if text.contains(expected) => {}
             other => panic!("{later:?}: {other:?}"),
         }
         assert_eq!(secure(&mut tables, &source, true).unwrap().as_deref(), saved);
+    }
+}
+
+#[test]
+fn a_rescue_goes_ahead_but_names_what_it_cannot_rule_out() {
+    for (in_journal, on_other_member, expected) in [
+        (&[][..], None, "compaction hides"),
+        (&["x", "s"], None, "the key \"x\""),
+        (&[], Some("y"), "m2 or m3"),
+    ] {
+        let mut tables = journal_with(&["a"]);
+        let (mut member, mut other) = (tables.clone(), tables.clone());
+        ["a", "s", "a"].iter().for_each(|key| put(&mut member, key));
+        let mut compact = pb::InternalRaftRequest::default();
+        compact.compaction.get_or_insert_default().revision = 5;
+        append(&mut member, compact);
+        in_journal.iter().for_each(|key| put(&mut tables, key));
+        join(&mut tables, 2, member.describe().unwrap().last);
+        if let Some(key) = on_other_member {
+            put(&mut other, key);
+            join(&mut tables, 3, other.describe().unwrap().last);
+        }
+        let replacement = Replacement {
+            data: &data_of(&mut member, 1000),
+            may_discard: false,
+            save_to: "unused".into(),
+        };
+        let old = export::export(&mut tables, false).unwrap();
+        let losses = replacement
+            .losses(&tables.describe().unwrap(), Some(&old))
+            .unwrap();
+        assert!(losses.warnings.concat().contains(expected), "{losses:?}");
+        assert_eq!(secure(&mut tables, &member, false), Ok(Some(keys(Ok(old)))));
+    }
+}
+
+#[test]
+fn a_second_restore_of_a_backup_continues_above_the_journal() {
+    let (mut backup, mut tables) = (journal_with(&["a"]), journal_with(&["a", "b"]));
+    let mut restore = |tables: &mut Tables| {
+        let old = tables.describe().unwrap();
+        let floor = revision_floor(tables, Some(&old), 100);
+        let file = export::export(&mut backup, false).unwrap().scratch;
+        let data = FirstSnapshot::prepare(file, 100, floor).unwrap();
+        let outcome = import::import(tables, &data, Some(&old), &mut |_: &mut dyn Engine| Ok(()));
+        (data.revision.0, outcome.unwrap().is_new)
+    };
+    assert_eq!(restore(&mut tables), (103, true));
+    assert_eq!(restore(&mut tables), (103, false));
+    put(&mut tables, "c");
+    assert_eq!(restore(&mut tables), (204, true));
+    put(&mut tables, "d");
+    tables.damage(1, false);
+    assert_eq!(restore(&mut tables), (305, true));
+}
+
+#[test]
+fn a_lease_that_does_not_run_down_has_been_renewed() {
+    for (before, after, expected) in [
+        (2, 2, true),
+        (9, 7, true),
+        (9, 5, false),
+        (2, 0, false),
+        (2, -1, false),
+    ] {
+        assert_eq!(
+            source::was_renewed(before, after),
+            expected,
+            "{before} to {after}"
+        );
     }
 }
 
@@ -578,7 +654,7 @@ fn a_copy_of_kine_has_every_key_with_its_revisions() {
             pair("/registry/0100", 100, 100, 1, 0),
         ];
         assert_eq!(pairs[..4], expected);
-        let data = FirstSnapshot::prepare(scratch, 0).unwrap();
+        let data = FirstSnapshot::prepare(scratch, 0, Revision::ZERO).unwrap();
         let leases = schema::leases(&data.db.snapshot()).unwrap();
         assert_eq!(
             leases

@@ -75,6 +75,12 @@ impl Marks {
         }
     }
 
+    /// Makes the state of an idle member wait for an upload again.
+    pub(super) fn reopen(&mut self, seen: &Observation, now: Time) {
+        (self.archived, self.connected_at) = (LogIndex::ZERO, None);
+        self.observe(seen, now);
+    }
+
     pub(super) fn oldest(&self) -> Option<Waiting> {
         self.waiting.front().copied()
     }

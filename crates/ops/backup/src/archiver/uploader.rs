@@ -12,6 +12,9 @@
 //!
 //! After a fork, `RecordingLoss` comes before `ListingBackups`.
 //! Every state can also end the attempt, which leads back to `Idle`.
+//!
+//! A leader with nothing to upload still looks at the end of the archive (`Watching`). A clone of a member has the same
+//! cluster ID, so whatever it has added there would otherwise pass for this cluster's latest state.
 
 use std::time::Duration;
 
@@ -27,6 +30,7 @@ use crate::error::Error;
 use crate::inventory::Gap;
 use crate::log::format::{Mark, fingerprint};
 use crate::log::name::{Chain, Folder, LogFile};
+use crate::loss::Loss;
 use crate::name::BackupId;
 use crate::point::Point;
 use crate::schedule::Schedule;
@@ -60,12 +64,18 @@ pub(super) struct Uploader {
     /// file didn't fit into the work directory.
     marks_max: Option<usize>,
     stopping: Option<Stopping>,
+    /// When the last action ended.
+    active_at: Instant,
+    /// How long an idle leader waits between looks at the archive. It doubles with each foreign file that is found, or
+    /// two idle clusters would keep taking the archive from each other, with a full backup each time.
+    watch_pause: Duration,
 }
 
 enum State {
     Idle {
         not_before: Instant,
     },
+    Watching,
     FindingEnd,
     CheckingEnd {
         end: LogFile,
@@ -149,6 +159,8 @@ impl Uploader {
             retry_pause: RETRY_PAUSE_MIN,
             marks_max: None,
             stopping: None,
+            active_at: now.monotonic,
+            watch_pause: schedule.interval(),
         }
     }
 
@@ -194,6 +206,8 @@ impl Uploader {
             self.state = run(Action::FindEnd(self.end.clone()), State::FindingEnd, cx);
         } else if self.stopping.is_some() {
             self.state = stopped(Ok(()), cx);
+        } else if is_idle_leader(marks, cx) && cx.has_waited(self.active_at, self.watch_pause) {
+            self.state = run(Action::FindEnd(self.end.clone()), State::Watching, cx);
         }
     }
 
@@ -231,7 +245,22 @@ impl Uploader {
 
     pub(super) fn done(&mut self, result: Result<Outcome, Error>, marks: &mut Marks, cx: &mut Context<'_>) {
         let state = std::mem::replace(&mut self.state, State::Stopped);
+        self.active_at = cx.now.monotonic;
         let next = match (state, result) {
+            // An error is no failed upload, and the heartbeats already report a target that is away.
+            (State::Watching, result) => {
+                let place = |file: &LogFile| (file.folder.chain, file.to.index);
+                if let Ok(Outcome::End(Some((found, _)))) = result
+                    && Some(place(&found)) > self.end.as_ref().map(place)
+                    && is_idle_leader(marks, cx)
+                {
+                    marks.reopen(cx.seen, cx.now);
+                    self.watch_pause = cx.options.schedule.interval().min(2 * self.watch_pause);
+                }
+                Ok(State::Idle {
+                    not_before: cx.now.monotonic,
+                })
+            }
             (State::FindingEnd, Ok(Outcome::End(None))) => self.on_obstacle(Obstacle::NoLogFiles, cx),
             (State::FindingEnd, Ok(Outcome::End(Some((end, folder))))) => {
                 self.check_end(end, folder, marks, cx)
@@ -441,6 +470,9 @@ impl Uploader {
         if let Obstacle::Fork(_, end) = obstacle
             && let Some(loss) = cx.loss(end)
         {
+            // If the archive has matched this member before, the fork isn't due to how the member started.
+            let was_emptied = loss.was_emptied && self.end.is_none();
+            let loss = Loss { was_emptied, ..loss };
             return Ok(run(Action::RecordLoss(loss), State::RecordingLoss(obstacle), cx));
         }
         Ok(run(Action::ListBackups, State::ListingBackups(obstacle), cx))
@@ -584,6 +616,13 @@ impl Obstacle {
             | Obstacle::InTheFuture(chain, end) => Some((chain, end)),
         }
     }
+}
+
+/// Whether this member leads, and has seen all of the cluster's entries in the archive.
+fn is_idle_leader(marks: &Marks, cx: &Context<'_>) -> bool {
+    let seen = cx.seen;
+    let leads = seen.is_ready && !seen.is_stopped && seen.leader == seen.own;
+    leads && seen.applied >= seen.committed && marks.oldest().is_none()
 }
 
 /// Starts reading this member's WAL entry at `point`, in order to compare it with the archive. `point` is the start or

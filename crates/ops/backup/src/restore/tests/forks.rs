@@ -293,3 +293,34 @@ fn each_second_restores_to_its_own_history_or_is_refused() {
     }
     assert!(violations.is_empty() && forks > 0, "{violations:#?}");
 }
+
+#[test]
+fn an_idle_cluster_notices_that_a_clone_has_written_to_its_archive() {
+    let pass = |world: &mut World, seconds| {
+        for _ in 0..seconds {
+            (0..world.members.len()).for_each(|member| world.tick(member));
+            world.end_second();
+        }
+    };
+    for seed in [0, 1] {
+        let [mut original, mut clone] = [seed; 2].map(World::new);
+        clone.run.archive.location = original.run.archive.location.clone();
+        original.second = FAULTY_SECONDS;
+        pass(&mut original, 10);
+        clone.second = original.second;
+        (0..3).for_each(|_| clone.write());
+        pass(&mut clone, 6);
+        assert_eq!(clone.archived.unwrap().index, clone.position().index);
+        original.second = clone.second;
+        pass(&mut original, 35);
+
+        let run = &original.run;
+        run.refuses(&Moment::Latest, "two histories");
+        for loss in run.archive.inventory().unwrap().open_losses() {
+            assert!(!loss.was_emptied);
+            run.archive.record_loss(loss.accepted()).unwrap();
+        }
+        let latest = run.read(|restorer| restorer.restore(&Moment::Latest)).unwrap();
+        assert_eq!(Model::of(latest.snapshot), run.steps[0].1);
+    }
+}

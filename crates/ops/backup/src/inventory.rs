@@ -419,27 +419,62 @@ impl Inventory {
         self.backup_after(end, i64::MAX).map(point).or(end)
     }
 
-    /// Returns the newest complete backup taken at or before `time`, or `None` if that backup does not hold a later
-    /// state than `point`.
+    /// Finds a backup to read, as [`Catalog::select`] does, except that `latest` goes by the data instead of the date.
+    pub fn select(&self, wanted: &str) -> Result<&Entry, Error> {
+        let entry = self.catalog.select(wanted)?;
+        Ok(match (wanted, entry.manifest()) {
+            ("latest", Some(_)) => self.backup_after(None, i64::MAX).unwrap_or(entry),
+            _ => entry,
+        })
+    }
+
+    /// Of the complete backups taken at or before `time`, returns the one with the latest state, unless that state is no
+    /// later than `point`.
+    ///
+    /// Within one history the index decides, because a backup may come from a stale member or be dated by a wrong clock.
+    /// Times only decide between histories.
     pub(crate) fn backup_after(&self, point: Option<Point>, time: i64) -> Option<&Entry> {
-        let (entry, _) = self
-            .catalog
-            .complete()
-            .rfind(|(entry, _)| entry.id.time <= time)?;
-        let is_later = |point: Point| match entry.id.time.abs_diff(point.time) > OVERLAP_SECONDS_MAX as u64 {
-            true => entry.id.time > point.time,
-            false => {
-                entry.id.index > point.index && (entry.id.time >= point.time || !self.is_before_fork(entry))
+        let starts = self.history_starts();
+        let is_ahead = |early: Point, late: Point| {
+            early.index > late.index
+                && early.revision >= late.revision
+                && !starts
+                    .iter()
+                    .any(|start| early.time < *start && *start <= late.time)
+        };
+        let backups = self.catalog.complete().map(|(entry, _)| entry);
+        let entry = backups
+            .filter(|entry| entry.id.time <= time)
+            .reduce(|best, next| {
+                if is_ahead(best.point(), next.point()) {
+                    best
+                } else {
+                    next
+                }
+            })?;
+        let own = entry.point();
+        let is_later = |point: Point| {
+            if (own.index, own.revision) == (point.index, point.revision) {
+                own.time - point.time > OVERLAP_SECONDS_MAX
+            } else if own.time < point.time {
+                is_ahead(own, point)
+            } else {
+                !is_ahead(point, own)
             }
         };
         point.is_none_or(is_later).then_some(entry)
     }
 
-    /// Whether the history forked after this backup, in which case its index can't be compared with later indexes.
-    fn is_before_fork(&self, entry: &Entry) -> bool {
-        self.gaps()
-            .iter()
-            .any(|gap| gap.cause == "fork" && entry.id.time < gap.to.time)
+    /// The times at which the cluster is known to have begun another history.
+    fn history_starts(&self) -> Vec<i64> {
+        let forks = self.gaps().into_iter().filter(|gap| gap.cause == "fork");
+        let losses = self.own_losses().map(|loss| loss.end.time + 1);
+        // A lower revision proves nothing unless a quorum has confirmed it, or an operator has accepted it.
+        let resets = self.catalog.before_resets().filter_map(|before| {
+            let (next, manifest) = self.catalog.complete().find(|(entry, _)| entry.id > before)?;
+            (manifest.comparison.verified || self.catalog.given_up.contains(&before)).then_some(next.id.time)
+        });
+        forks.map(|gap| gap.to.time).chain(losses).chain(resets).collect()
     }
 
     /// The first backup of the current history, if the target also has backups from an earlier history. A target ends

@@ -122,10 +122,10 @@ impl Restorer<'_> {
             );
             return Err(Error::Settings(format!(
                 "the target has two histories of this cluster, because a member went on without the data of {rival}. \
-                 --at={} selects that data, and --at={} the later history, at revision {}. To always use the later \
+                 {} selects that data, and {} the later history, at revision {}. To always use the later \
                  one, run '{accept} --cluster-id={cluster_id:x}'",
-                format_time(rival.time),
-                format_time(newest.time),
+                self.flag_for(rival),
+                self.flag_for(newest),
                 newest.revision
             )));
         }
@@ -150,8 +150,8 @@ impl Restorer<'_> {
             );
             if gap.to.revision.0 <= gap.from.revision.0 / 2 {
                 return Err(Error::Settings(format!(
-                    "the {text}, and --at={} the newest one",
-                    format_time(inventory.newest().map_or(gap.to.time, |newest| newest.time))
+                    "the {text}, and {} the newest one",
+                    self.flag_for(inventory.newest().unwrap_or(gap.to))
                 )));
             }
             notes.push(format!("The {text}."));
@@ -187,6 +187,12 @@ impl Restorer<'_> {
             has_failed = true;
         }
         let index = best.snapshot.content.index;
+        if newest.id.time > best.time && newest.id.index < index {
+            notes.push(format!(
+                "The backup {} has a later date, but older data.",
+                newest.id.short()
+            ));
+        }
         let stranded = inventory.stranded().filter(|end| end.index > index);
         notes.extend(stranded.map(|end| format!("A log file before {end} is missing or cut.")));
         best.is_partial |= stranded.is_some()
@@ -215,6 +221,19 @@ impl Restorer<'_> {
         if closest.time < time {
             self.check_unchanged(closest, time)?;
             notes.push(format!("Nothing has changed between {closest} and that time."));
+        } else if let Some(entry) = backup.filter(|entry| end.is_none_or(|end| end.index != entry.id.index)) {
+            let id = entry.id.short();
+            let doubt = format!("backup {id} was taken during that second, and may include its changes");
+            // Without a log archive, the times of the backups are the only ones that anybody can ask for.
+            if let Some(end) = end {
+                return Err(Error::Unreachable(format!(
+                    "the {doubt}. {} selects it anyway, and --at={} the last archived state before it. If the \
+                     cluster is running, you can also try again after its next upload",
+                    self.flag_for(closest),
+                    format_time(end.time)
+                )));
+            }
+            notes.push(format!("The {doubt}."));
         }
         match (backup, span) {
             (Some(entry), _) => self.of_backup(entry, notes),
@@ -223,6 +242,24 @@ impl Restorer<'_> {
                 Goal::index(closest.index),
                 notes,
             ),
+        }
+    }
+
+    /// The flag that selects `point`, which is a backup or the end of a span.
+    fn flag_for(&self, point: Point) -> String {
+        let spans = self.inventory.spans();
+        let span = spans.iter().rfind(|span| span.from.time <= point.time);
+        let ids = || self.inventory.catalog.complete().map(|(entry, _)| entry.id);
+        let backup = ids().rfind(|id| (id.time, id.index) == (point.time, point.index));
+        let Some(id) = backup.filter(|id| span.is_some_and(|span| span.to.index != id.index)) else {
+            return format!("--at={}", format_time(point.time));
+        };
+        // Not every command has `--from`, so we prefer the revision if it leads to this backup.
+        let is_unique = spans.iter().all(|span| span.to.revision < id.revision)
+            && ids().rfind(|other| other.revision == id.revision) == Some(id);
+        match is_unique {
+            true => format!("--revision={}", id.revision),
+            false => format!("--from={}", id.short()),
         }
     }
 
@@ -239,7 +276,7 @@ impl Restorer<'_> {
             .catalog
             .complete()
             .find(|(entry, _)| entry.id.time >= time);
-        let closest_time = format_time(closest.time);
+        let flag = self.flag_for(closest);
         let reason = match (gap, next_backup) {
             (Some(gap), _) => format!("has a gap {gap}"),
             (None, _) if inventory.idle_until(closest) >= Some(time) => return Ok(()),
@@ -256,7 +293,7 @@ impl Restorer<'_> {
             {
                 let until = format_time(inventory.idle_until(closest).unwrap_or(closest.time));
                 return Err(Error::Unreachable(format!(
-                    "the target ends at {closest}, and doesn't show what happened after {until}. --at={closest_time} \
+                    "the target ends at {closest}, and doesn't show what happened after {until}. {flag} \
                      selects the end of the target. If the cluster is running, you can also try again after its next \
                      upload, or after 'mainstay backup now'"
                 )));
@@ -264,7 +301,7 @@ impl Restorer<'_> {
             (None, _) => "does not cover that time".to_owned(),
         };
         Err(Error::Unreachable(format!(
-            "the log archive {reason}; the closest earlier moment is --at={closest_time}"
+            "the log archive {reason}; the closest earlier moment is {flag}"
         )))
     }
 

@@ -808,3 +808,60 @@ fn a_recorded_loss_protects_a_history_that_has_been_overtaken() {
     assert_eq!(plan[0].1, ["before-reset"]);
     assert!(inventory.preserves_history(plan[0].0) && inventory.open_losses().is_empty());
 }
+
+impl Run {
+    /// Takes a backup of `step` on a machine whose clock is `skew` seconds ahead.
+    fn back_up_skewed(&mut self, step: usize, skew: i64, is_scheduled: bool) {
+        self.advance(step);
+        self.steps[step].0.time += skew;
+        self.back_up(step, is_scheduled);
+        self.steps[step].0.time -= skew;
+    }
+}
+
+#[test]
+fn the_latest_state_is_the_furthest_one_whatever_the_clocks_say() {
+    for (backups, log_end, latest) in [
+        (&[(10, 3600, false)][..], Some(12), 12),
+        (&[(10, 3600, true)], Some(12), 12),
+        (&[(14, -900, false)], Some(12), 14),
+        (&[(13, 250, false), (14, 0, false)], Some(12), 14),
+        (&[(13, 250, false), (14, 0, false)], None, 14),
+    ] {
+        let mut run = Run {
+            step_seconds: 100,
+            ..Run::new(0)
+        };
+        run.back_up(0, true);
+        for &(step, skew, is_scheduled) in backups {
+            run.back_up_skewed(step, skew, is_scheduled);
+        }
+        if let Some(end) = log_end {
+            run.upload(0, end);
+        }
+        let (point, model) = &run.steps[latest];
+        let inventory = run.archive.inventory().unwrap();
+        assert!(log_end.is_some() || inventory.select("latest").unwrap().id.index == point.index);
+        assert_eq!(inventory.newest().unwrap().index, point.index, "{backups:?}");
+        let restored = run.read(|restorer| restorer.restore(&Moment::Latest)).unwrap();
+        assert!(
+            !restored.is_partial && Model::of(restored.snapshot) == *model,
+            "{backups:?}"
+        );
+    }
+}
+
+#[test]
+fn a_backup_does_not_pass_for_the_beginning_of_its_second() {
+    let mut run = Run::new(0);
+    run.back_up(0, true);
+    assert!(run.expect(&run.at(0), 0).1.contains("during that second"));
+    run.upload(0, 5);
+    run.back_up_skewed(6, -1, false);
+    let id = run.archive.catalog().unwrap().entries[1].id;
+    for time in [id.time, id.time + 1] {
+        run.refuses(&Moment::Time(time), &format!("--revision={}", id.revision));
+    }
+    run.upload(5, 6);
+    run.expect(&Moment::Time(id.time), 5);
+}

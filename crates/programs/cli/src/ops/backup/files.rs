@@ -216,7 +216,6 @@ pub(super) fn verify(backups: &Backups<'_>) -> Result<(), Failure> {
     }
     let selected = backups
         .inventory
-        .catalog
         .select(context.args().first().map_or("latest", String::as_str))?;
     let entries = backups.inventory.catalog.entries.iter().rev();
     let mut rows = Vec::new();
@@ -382,10 +381,7 @@ pub(super) fn export(backups: &Backups<'_>, path: &str) -> Result<(), Failure> {
         );
         return Ok(());
     }
-    let entry = backups
-        .inventory
-        .catalog
-        .select(backups.context.parsed.text(FROM.name))?;
+    let entry = backups.inventory.select(backups.context.parsed.text(FROM.name))?;
     create(path, &mut backups.fetch_for_use(entry)?.reader()?)?;
     let text = format!(
         "Wrote {path}: the backup {} of {}, at revision {}",

@@ -270,7 +270,7 @@ fn select(backups: &Backups<'_>) -> Result<(Snapshot, Revision), Failure> {
         ))
     };
     let Some(moment) = moment.filter(|_| !parsed.given(FROM.name)) else {
-        return read(backups.inventory.catalog.select(parsed.text(FROM.name))?, wanted);
+        return read(backups.inventory.select(parsed.text(FROM.name))?, wanted);
     };
     match (backups.restore(&moment), moment) {
         (Ok(restored), _) => {

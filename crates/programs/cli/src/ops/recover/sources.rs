@@ -288,7 +288,6 @@ impl Recovery<'_> {
         let moment = moment::parse(parsed)?.unwrap_or(Moment::Latest);
         let (snapshot, time) = if parsed.given("from") {
             let entry = inventory
-                .catalog
                 .select(parsed.text("from"))
                 .map_err(|error| failed(error).with_tip(OTHER_CLUSTER))?;
             entry.warning().inspect(|warning| note!("{warning}"));

@@ -345,6 +345,7 @@ fn only_running_voters_make_a_quorum() {
 #[test]
 fn a_confirmation_must_name_the_id_of_the_cluster() {
     let plan = Plan {
+        is_copy: false,
         cluster_id: OLD,
         source: Source::Backup,
         others: BTreeSet::new(),

@@ -98,7 +98,7 @@ pub enum Start {
         version: Option<String>,
     },
     /// With an empty log, in the cluster that this member describes.
-    Join(Running),
+    Join(Box<Running>),
 }
 
 impl Start {
@@ -465,7 +465,7 @@ fn invitation(cluster: &Running) -> Option<Start> {
         }),
         // The log begins with one entry for each founding member, and this member has applied only some of those.
         false if cluster.applied.0 <= cluster.members.len() as u64 => None,
-        false => Some(Start::Join(cluster.clone())),
+        false => Some(Start::Join(Box::new(cluster.clone()))),
     }
 }
 

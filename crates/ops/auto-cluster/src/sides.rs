@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fence::{Difference, Fence, Rival};
+use fence::{Difference, Fence, Reason, Rival};
 
 use crate::report::{Answer, Report, Running, Survey};
 
@@ -35,9 +35,10 @@ impl Sides {
         let report_at = |url: &String| survey.answers.get(url).and_then(Answer::report);
         let have_names_moved = report_at(&survey.own.url)
             .is_some_and(|report| report.running().is_none_or(|other| other.process != own.process));
+        let is_split = fence.reason() == Some(Reason::Split);
         fence
             .rivals
-            .retain(|url, _| is_listed(url) && (have_names_moved || report_at(url).is_none()));
+            .retain(|url, _| (is_split || is_listed(url)) && (have_names_moved || report_at(url).is_none()));
         fence
             .rivals
             .values_mut()
@@ -83,18 +84,17 @@ impl Sides {
                 continue;
             }
             strangers.insert(url);
-            // A stray disk that we don't list can't affect us, unless it is a fork of ours or is serving in our name.
+            // A stray disk that we don't list can't affect us, unless it lists us and has a quorum.
             let lists_us = report.list.get(&survey.own.name) == Some(&survey.own.url);
-            if is_listed(url)
-                || lists_us
-                    && (other.cluster_id == own.cluster_id
-                        || before.contains_key(url)
-                        || other.has_quorum && !other.is_fenced)
-            {
+            let is_fork = other.cluster_id == own.cluster_id;
+            let is_threat = before.contains_key(url) || other.has_quorum && (is_fork || !other.is_fenced);
+            if is_listed(url) || lists_us && is_threat {
                 if let Some(decision) = other.standing.replaces.get(&own.cluster_id) {
                     fence.standing.note_replaced_by(other.cluster_id, *decision);
                 }
-                fence.rivals.insert(url.clone(), rival(report, other, lists_us));
+                fence
+                    .rivals
+                    .insert(url.clone(), rival(report, other, lists_us || is_fork));
             }
         }
         // A member of ours that runs without --auto-cluster rules out a restore, which needs all members to be empty.
@@ -117,14 +117,14 @@ impl Sides {
     }
 }
 
-fn rival(report: &Report, state: &Running, lists_us: bool) -> Rival {
+fn rival(report: &Report, state: &Running, is_related: bool) -> Rival {
     Rival {
         name: report.name.clone(),
         cluster_id: state.cluster_id,
         id: state.id,
         revision: state.store.map(|(_, _, revision)| revision),
         client_url: state.client_url.clone(),
-        listed: report.list.keys().filter(|_| lists_us).cloned().collect(),
+        listed: report.list.values().filter(|_| is_related).cloned().collect(),
         is_replaced: state.standing.is_replaced(),
         is_outvoted: false,
         is_serving: state.has_quorum && !state.is_fenced,
@@ -134,8 +134,8 @@ fn rival(report: &Report, state: &Running, lists_us: bool) -> Rival {
 /// Whether most listed members are running in our cluster. We count the rivals' lists too, because two clusters could
 /// each have a majority of their own list.
 fn has_majority(survey: &Survey, own: &Running, fence: &Fence) -> bool {
-    let mut names: BTreeSet<&String> = survey.own.list.keys().collect();
-    names.extend(fence.rivals.values().flat_map(|rival| &rival.listed));
+    let mut urls: BTreeSet<&String> = survey.own.list.values().collect();
+    urls.extend(fence.rivals.values().flat_map(|rival| &rival.listed));
     let is_ours = |(name, url): &(&String, &String)| {
         let answered = survey
             .answers
@@ -148,5 +148,5 @@ fn has_majority(survey: &Survey, own: &Running, fence: &Fence) -> bool {
         });
         (is_present || **name == survey.own.name) && !fence.rivals.contains_key(*url)
     };
-    2 * survey.own.list.iter().filter(is_ours).count() > names.len()
+    2 * survey.own.list.iter().filter(is_ours).count() > urls.len()
 }

@@ -187,21 +187,29 @@ impl Archive {
     }
 
     fn direct_successors(&self) -> Result<Vec<Successor>, Error> {
+        self.successor_ids()?
+            .into_iter()
+            .map(|id| self.read_successor(id))
+            .collect()
+    }
+
+    fn successor_ids(&self) -> Result<Vec<u64>, Error> {
         let listing = self
             .location
             .list(&format!("{:016x}/successors/", self.cluster_id))?;
         let id = |(name, _): &(String, u64)| crate::location::cluster_id(name.strip_suffix(".json")?);
-        let read = |cluster_id| {
-            let (path, mut text) = (self.successor_path(cluster_id), Vec::new());
-            let file = self.location.target.read(&path);
-            let read = file.and_then(|file| file.take(RECORD_BYTES_MAX).read_to_end(&mut text));
-            read.map_err(self.location.failed("read", &path))?;
-            Ok(Successor {
-                cluster_id,
-                ..serde_json::from_slice(&text).unwrap_or_default()
-            })
-        };
-        listing.files.iter().filter_map(id).map(read).collect()
+        Ok(listing.files.iter().filter_map(id).collect())
+    }
+
+    fn read_successor(&self, cluster_id: u64) -> Result<Successor, Error> {
+        let (path, mut text) = (self.successor_path(cluster_id), Vec::new());
+        let file = self.location.target.read(&path);
+        let read = file.and_then(|file| file.take(RECORD_BYTES_MAX).read_to_end(&mut text));
+        read.map_err(self.location.failed("read", &path))?;
+        Ok(Successor {
+            cluster_id,
+            ..serde_json::from_slice(&text).unwrap_or_default()
+        })
     }
 
     /// The number of the cluster's last heartbeat and the index of its newest state. They stay the same for as long as
@@ -214,13 +222,9 @@ impl Archive {
     }
 
     /// Adds the target's decisions to `standing`, and records those in our favour that the target lacks. Also returns the
-    /// URLs of the records that are invalid and, if `is_thorough`, of the successors whose purpose isn't recorded.
-    pub fn exchange_decisions(
-        &self,
-        mut standing: Standing,
-        is_thorough: bool,
-    ) -> Result<(Standing, Vec<String>), Error> {
-        let (recorded, mut unclear) = self.location.decisions()?;
+    /// URLs of the records that are invalid.
+    pub fn exchange_decisions(&self, mut standing: Standing) -> Result<(Standing, Vec<String>), Error> {
+        let (recorded, invalid) = self.location.decisions()?;
         standing.learn(self.cluster_id, &recorded);
         for decision in standing
             .decisions(self.cluster_id)
@@ -232,18 +236,19 @@ impl Archive {
                 written?;
             }
         }
-        // These only lead to a warning, so an unreadable one must not keep the cluster waiting.
-        let successors = is_thorough.then(|| self.direct_successors().ok()).flatten();
-        for other in successors.unwrap_or_default() {
-            if other.copy.is_none() && !standing.replaced_by.contains_key(&other.cluster_id) {
-                unclear.push(format!(
-                    "{}/{}",
-                    self.location.url,
-                    self.successor_path(other.cluster_id)
-                ));
-            }
-        }
-        Ok((standing, unclear))
+        Ok((standing, invalid))
+    }
+
+    /// Reads the record of one successor that isn't in `examined` yet, since there may be many. Returns its URL unless
+    /// the successor is known to be a copy.
+    pub fn next_unclear_successor(&self, examined: &mut BTreeSet<u64>) -> Result<Option<String>, Error> {
+        let Some(id) = self.successor_ids()?.into_iter().find(|id| examined.insert(*id)) else {
+            return Ok(None);
+        };
+        let is_copy = self
+            .read_successor(id)
+            .is_ok_and(|successor| successor.copy.is_some());
+        Ok((!is_copy).then(|| format!("{}/{}", self.location.url, self.successor_path(id))))
     }
 
     /// Records a successor.

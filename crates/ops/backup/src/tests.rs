@@ -449,26 +449,25 @@ fn a_restore_follows_replacements_and_never_adopts_a_drill() {
         }
         let is_replaced = ["replacement", "unsaved"].contains(&kind);
         if is_replaced || kind == "reversed" {
-            new.exchange_decisions(fence::Standing::replacing([7]), false)
-                .unwrap();
+            new.exchange_decisions(fence::Standing::replacing([7])).unwrap();
         }
         if kind == "reversed" {
-            old.exchange_decisions(
-                fence::Standing {
-                    replaces: [(8, 2)].into(),
-                    ..Default::default()
-                },
-                false,
-            )
+            old.exchange_decisions(fence::Standing {
+                replaces: [(8, 2)].into(),
+                ..Default::default()
+            })
             .unwrap();
         }
         let latest = old
             .location
             .latest_clusters(Some(&here.chars().map(String::from).collect()));
         assert_eq!(latest.unwrap(), wanted, "{kind} {goes_on} {here}");
-        let (standing, unclear) = old.exchange_decisions(Default::default(), true).unwrap();
+        let (standing, _) = old.exchange_decisions(Default::default()).unwrap();
+        let unclear = old
+            .next_unclear_successor(&mut standing.replaced_by.keys().copied().collect())
+            .unwrap();
         assert_eq!(
-            (standing.is_replaced(), !unclear.is_empty()),
+            (standing.is_replaced(), unclear.is_some()),
             (is_replaced, kind == "of 1.1.0")
         );
     }

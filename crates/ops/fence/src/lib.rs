@@ -65,7 +65,7 @@ pub struct Rival {
     pub revision: Option<Revision>,
     /// One of its client URLs, unless it runs version 1.1.0.
     pub client_url: Option<String>,
-    /// The names in its list, if that list has us.
+    /// The peer URLs in its list, if it lists us or has our cluster ID.
     pub listed: BTreeSet<String>,
     /// Whether it knows that its cluster has been replaced.
     pub is_replaced: bool,

@@ -26,7 +26,7 @@ fn data_file(disk: &Arc<dyn Disk>, path: &str, story: &str) -> Db {
             key: &key,
             ..Record::default()
         };
-        at.main = at.main + i64::from(step.is_ascii_alphabetic());
+        at.main += i64::from(step.is_ascii_alphabetic());
         let row = at.to_bytes().to_vec();
         match step {
             b'|' => {

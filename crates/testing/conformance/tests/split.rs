@@ -204,6 +204,8 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
             .0
     );
 
+    assert!(!cluster.try_ctl(3, &["get", "kept", "--command-timeout=1s"], "").0);
+
     cluster.ctl(0, &["recover", "--keep"]);
     assert_eq!(get(&cluster, 0, "refused")["count"], serde_json::Value::Null);
     assert_fenced(&cluster, 2);

@@ -149,6 +149,14 @@ pub(crate) fn mark(message: &mut Message, raft: &Raft) {
     }
 }
 
+/// Whether a read index request or response belongs to the check of a leader, rather than to a client.
+pub(crate) fn is_probe(message: &Message) -> bool {
+    message
+        .entries
+        .first()
+        .is_some_and(|it| it.data.starts_with(PROBE))
+}
+
 /// Whether an entry can serve as the witness, which we compare with a new leader's copy to check that we share a
 /// history. Entries of term 1 cannot, because each member writes those itself, so their bytes may differ even within
 /// one history.
@@ -259,12 +267,7 @@ impl Guard {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
                 return self.examine_leader(message, raft, now, router);
             }
-            MessageKind::ReadIndexResponse
-                if message
-                    .entries
-                    .first()
-                    .is_some_and(|it| it.data.starts_with(PROBE)) =>
-            {
+            MessageKind::ReadIndexResponse if is_probe(message) => {
                 return self.probe_answered(message, raft, router);
             }
             MessageKind::ReadIndexResponse | MessageKind::TimeoutNow => !known

@@ -5,14 +5,14 @@ use prost::Message as _;
 use raft::{Entry, EntryKind, Message, MessageKind};
 
 /// Removes the client requests from a message to a fenced member, and returns whether raft may see the rest. Members must
-/// still be able to start, and operators to log in.
+/// still be able to start and to check their leader's history.
 pub(super) fn admits(message: &mut Message) -> bool {
     match message.kind {
         MessageKind::Propose => {
             message.entries.retain(is_harmless);
             !message.entries.is_empty()
         }
-        MessageKind::ReadIndex => !message.from.is_replica(),
+        MessageKind::ReadIndex => crate::history::is_probe(message),
         _ => true,
     }
 }
@@ -22,9 +22,5 @@ fn is_harmless(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal
         && InternalRaftRequest::decode(entry.data.clone())
             .ok()
-            .is_none_or(|request| {
-                request.header.is_none()
-                    || request.authenticate.is_some()
-                    || request.cluster_member_attr_set.is_some()
-            })
+            .is_none_or(|request| request.header.is_none() || request.cluster_member_attr_set.is_some())
 }

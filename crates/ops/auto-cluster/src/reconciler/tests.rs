@@ -67,6 +67,68 @@ fn next(members: &str, processes: &str) -> String {
 }
 
 #[test]
+fn in_a_split_only_a_majority_of_all_lists_continues() {
+    // Each round has the members of our cluster, our list, and the rivals that respond as `name:list`. A rival with a
+    // quorum ends in `+`.
+    #[rustfmt::skip]
+    let table: [(&[_], _); 7] = [
+        (&[("ab", "abc", "c:abc+")], false),
+        (&[("ab", "abc", "c:cde+")], true),
+        (&[("ab", "abc", "c:abc"), ("ab", "abcd", "")], false),
+        (&[("a", "abc", "b:abc")], true),
+        (&[("a", "a", "b:abc")], false),
+        (&[("a", "a", "b:abc+")], true),
+        (&[("a", "a", "b:abc+"), ("a", "a", "")], true),
+    ];
+    for (rounds, is_fenced) in table {
+        let id = |name: char| MemberId(name.into());
+        let report = |name: &str, list: &str, state| Report {
+            name: name.to_owned(),
+            list: list
+                .chars()
+                .map(|name| (name.to_string(), name.to_string()))
+                .collect(),
+            state: State::Running(state),
+            ..Report::of_onlooker(name)
+        };
+        let mut fence = Fence::default();
+        for (members, list, rivals) in rounds {
+            let member = |name| Member {
+                id: id(name),
+                name: name.to_string(),
+                ..Member::default()
+            };
+            let mut own = Running {
+                id: id('a'),
+                members: members.chars().map(member).collect(),
+                ..Running::default()
+            };
+            own.standing.evicted = vec![id('x')];
+            let answers = rivals.split_once(':').map(|(name, list)| {
+                let state = Running {
+                    id: id('x'),
+                    has_quorum: list.ends_with('+'),
+                    ..Running::default()
+                };
+                let reply = Reply {
+                    report: report(name, list.trim_end_matches('+'), state),
+                    asker_was_removed: false,
+                };
+                (name.to_owned(), Answer::Reply(Box::new(reply)))
+            });
+            let survey = Survey {
+                own: report("a", list, own),
+                answers: answers.into_iter().collect(),
+                connected: members.chars().skip(1).map(id).collect(),
+                is_refused: false,
+            };
+            Reconciler::default().next(&survey, &mut fence, Duration::ZERO);
+        }
+        assert_eq!(fence.reason().is_some(), is_fenced, "{rounds:?}");
+    }
+}
+
+#[test]
 fn the_leader_changes_only_what_the_operator_has_asked_for() {
     #[rustfmt::skip]
     let table = [

@@ -150,6 +150,7 @@ pub enum Lane {
 
 /// An event for the archiver to handle.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant)] // Inputs are handled one at a time, and never stored.
 pub enum Input {
     /// Time has passed.
     Tick,
@@ -211,9 +212,13 @@ pub enum Action {
     BackUp(Format),
     /// Deletes the files that have expired by the given Unix time, in seconds. Yields [`Outcome::Pruned`].
     Prune(i64),
-    /// Runs [`crate::Archive::exchange_decisions`]. Yields [`Outcome::Decisions`].
+    /// Runs [`crate::Archive::exchange_decisions`] and [`crate::Archive::next_unclear_successor`]. Yields
+    /// [`Outcome::Decisions`].
     #[allow(missing_docs)]
-    ExchangeDecisions { known: Standing, is_thorough: bool },
+    ExchangeDecisions {
+        known: Standing,
+        examined: BTreeSet<u64>,
+    },
     /// Records that the cluster lacks data that the target has. Yields [`Outcome::LossRecorded`].
     RecordLoss(Loss),
     /// Yields [`Outcome::LastHeartbeat`].
@@ -248,11 +253,12 @@ pub enum Outcome {
     },
     /// The backups that were deleted.
     Pruned(Vec<BackupId>),
-    /// The results of [`crate::Archive::exchange_decisions`].
+    /// The cluster's standing, the URLs of the records that deserve a warning, and the successors examined so far.
     #[allow(missing_docs)]
     Decisions {
         standing: Standing,
         unclear: Vec<String>,
+        examined: BTreeSet<u64>,
     },
     /// The target has a record of this loss.
     LossRecorded(Loss),

@@ -63,9 +63,18 @@ impl Worker<'_> {
             Action::ListAll => self.archive.inventory().map(Outcome::Inventory),
             Action::BackUp(format) => self.back_up(format),
             Action::Prune(now) => self.prune(now),
-            Action::ExchangeDecisions { known, is_thorough } => {
-                let (standing, unclear) = self.archive.exchange_decisions(known, is_thorough)?;
-                Ok(Outcome::Decisions { standing, unclear })
+            Action::ExchangeDecisions { known, mut examined } => {
+                let (standing, mut unclear) = self.archive.exchange_decisions(known)?;
+                examined.extend(standing.replaced_by.keys());
+                // This only leads to a warning, so it must neither delay a fence nor keep the cluster waiting.
+                if !standing.is_replaced() {
+                    unclear.extend(self.archive.next_unclear_successor(&mut examined).unwrap_or(None));
+                }
+                Ok(Outcome::Decisions {
+                    examined,
+                    standing,
+                    unclear,
+                })
             }
             Action::RecordLoss(loss) => self
                 .archive

@@ -153,7 +153,9 @@ pub enum Refusal {
     Replica,
     #[error("the files of this member are damaged")]
     Damaged,
-    #[error("the backup has more entries than this member, but this member has newer ones")]
+    #[error(
+        "the backup has more entries than this member, but this member has newer ones, or was removed in it"
+    )]
     Forked,
     #[error("there is neither data on this machine nor a backup")]
     NoData,
@@ -283,9 +285,11 @@ impl Situation {
             }
             // The backup has a higher index than the local data, but it may still be older, because a restore resets
             // the indexes. We know that the backup is older if the local member has a request that was made after the
-            // backup, or has a higher term than the backup (terms never decrease within one history).
+            // backup, or has a higher term than the backup (terms never decrease within one history). And if the backup has removed this
+            // member, it may come from a member that was started with `--force-new-cluster`.
             (Some(survivor), Some((_, term)))
                 if survivor.has_request_after(self.backup_time)
+                    || self.local.member_id.is_some_and(|id| self.members.is_removed(id))
                     || (term > Term::ZERO && survivor.applied.1 > term) =>
             {
                 return Err(Refusal::Forked);

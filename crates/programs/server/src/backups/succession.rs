@@ -1,6 +1,6 @@
 //! Keeps asking the backup target whether another cluster has replaced ours, and records there which ones ours replaces.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
@@ -16,9 +16,6 @@ use crate::fencing::Fencing;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// Only one look in this many reads the successors' records, since each drill leaves another one.
-const THOROUGH_EVERY: u64 = 20;
-
 pub(super) struct Succession {
     supervisor: Supervisor,
     fencing: Arc<Fencing>,
@@ -30,8 +27,8 @@ pub(super) struct Succession {
     first_look: Option<Sender<()>>,
     /// The decisions in our favour that the target is known to have.
     published: BTreeMap<u64, u64>,
-    /// The number of successful looks, and the records that we have warned of.
-    looks: u64,
+    /// The successors that we have read, and the records that we have warned of.
+    examined: BTreeSet<u64>,
     unclear: Vec<String>,
 }
 
@@ -46,7 +43,7 @@ impl Succession {
             ended_at: None,
             first_look: None,
             published: BTreeMap::new(),
-            looks: 0,
+            examined: BTreeSet::new(),
             unclear: Vec::new(),
         };
         // A journal's database decides which cluster is the current one.
@@ -71,9 +68,9 @@ impl Succession {
 
     fn look(&mut self, now: Instant) {
         let known = self.fencing.current().standing;
-        let is_thorough = self.looks.is_multiple_of(THOROUGH_EVERY);
+        let examined = self.examined.clone();
         self.supervisor
-            .run(Action::ExchangeDecisions { known, is_thorough }, now);
+            .run(Action::ExchangeDecisions { known, examined }, now);
     }
 
     pub(super) fn owns(&self, report: &Report) -> bool {
@@ -89,17 +86,22 @@ impl Succession {
     /// The worker has already passed a successful result to the fence, because that may have to wait for the disk.
     fn finish(&mut self, result: Input, now: Instant) {
         match result {
-            Input::Done(_, Ok(Outcome::Decisions { standing, unclear })) => {
-                if self.looks.is_multiple_of(THOROUGH_EVERY) {
-                    for url in unclear.iter().filter(|url| !self.unclear.contains(url)) {
-                        let text = "the backup target records a cluster that was made from this one, but not whether it is a \
+            Input::Done(
+                _,
+                Ok(Outcome::Decisions {
+                    standing,
+                    unclear,
+                    examined,
+                }),
+            ) => {
+                for url in unclear.iter().filter(|url| !self.unclear.contains(url)) {
+                    let text = "the backup target records a cluster that was made from this one, but not whether it is a \
                                 copy or a replacement; make sure that clients use only one of them";
-                        self.log.warn(text).text("record", url).emit();
-                    }
-                    self.unclear = unclear;
+                    self.log.warn(text).text("record", url).emit();
                 }
+                self.unclear = unclear;
                 self.published = standing.replaces;
-                self.looks += 1;
+                self.examined = examined;
             }
             Input::Done(_, Err(error)) => self.fencing.note_unreadable_target(error.to_string()),
             _ => {}

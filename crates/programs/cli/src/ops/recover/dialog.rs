@@ -369,8 +369,8 @@ impl Recovery<'_> {
                  docs/guides/read-replicas.md"
                 .to_owned(),
             Refusal::Damaged => self.other_sources(),
-            Refusal::Forked => "if the cluster was restored with its old token after that backup, add --no-backup to keep the data \
-                 of this member. Otherwise a clock was wrong: --at=latest uses the backup"
+            Refusal::Forked => "if the cluster was restored with its old token, or another member was started with \
+                 --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, --at=latest uses the backup"
                 .to_owned(),
             Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
             Refusal::Recovered(id) => {

@@ -258,7 +258,7 @@ impl Recovery<'_> {
         if let Err(error) = old
             .location
             .archive(new_id)
-            .exchange_decisions(self.standing(plan), false)
+            .exchange_decisions(self.standing(plan))
         {
             note!(
                 "Old members won't learn of this recovery until the new member can write to the target: {error}"

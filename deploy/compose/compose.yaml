@@ -15,6 +15,7 @@ x-member: &member
     ETCD_AUTO_RESTORE: "true"
     ETCD_DATA_DIR: /var/lib/etcd/data
     ETCD_BACKUP_TARGET: file:///var/backups/etcd
+    ETCD_BACKUP_LOG_INTERVAL: 10s # A restore first waits for three silent intervals.
     ETCD_AUTO_COMPACTION_RETENTION: 1h
     ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
     ETCD_LISTEN_METRICS_URLS: http://0.0.0.0:2381
@@ -25,7 +26,7 @@ x-member: &member
     test: [CMD, etcdctl, endpoint, health]
     interval: 5s
     timeout: 10s
-    start_period: 1m
+    start_period: 2m
   user: "65532:65532"
   read_only: true
   tmpfs: [/tmp] # For the working copies of commands such as `mainstay backup now`.

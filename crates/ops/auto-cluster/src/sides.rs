@@ -27,38 +27,12 @@ impl Sides {
         fence: &mut Fence,
         now: Duration,
     ) -> BTreeSet<&'a String> {
-        let is_listed = |url: &String| survey.own.list.values().any(|listed| listed == url);
         let was_apart = std::mem::take(&mut self.apart_since);
         let before = fence.rivals.clone();
-        // A rival that has fallen silent may merely be cut off from us, so we only forget it when we know better. And
-        // if even our own name leads to another machine, the answers say nothing about the machines that we knew.
-        let report_at = |url: &String| survey.answers.get(url).and_then(Answer::report);
-        let have_names_moved = report_at(&survey.own.url)
-            .is_some_and(|report| report.running().is_none_or(|other| other.process != own.process));
-        let is_split = fence.reason() == Some(Reason::Split);
-        fence
-            .rivals
-            .retain(|url, _| (is_split || is_listed(url)) && (have_names_moved || report_at(url).is_none()));
-        fence
-            .rivals
-            .values_mut()
-            .for_each(|rival| rival.is_serving = false);
-        // A member ID alone doesn't identify a peer, since a copy at another address has it too.
-        let is_peer = |url: &String, other: &Running| {
-            survey.connected.contains(&other.id)
-                && own
-                    .members
-                    .iter()
-                    .any(|member| member.id == other.id && member.peer_urls.contains(url))
-        };
-        let is_copy_of_peer = |other: &Running| {
-            survey.running().any(|(url, _, peer)| {
-                is_peer(url, peer) && peer.position().difference(&other.position()) == Some(Difference::Twin)
-            })
-        };
+        forget_rivals(survey, own, fence);
         let mut strangers = BTreeSet::new();
         for (url, report, other) in survey.running() {
-            let is_connected = is_peer(url, other);
+            let is_connected = is_peer(survey, own, url, other);
             let is_apart = own.has_quorum && other.has_quorum && own.leader != other.leader && !is_connected;
             let since = was_apart.get(url).copied().unwrap_or(now);
             if is_apart {
@@ -70,7 +44,7 @@ impl Sides {
                 _ if is_connected || other.id == own.id => false,
                 Some(Difference::Diverged) => true,
                 None => {
-                    is_copy_of_peer(other)
+                    is_copy_of_peer(survey, own, other)
                         || is_apart && now >= since + TWO_LEADERS_MAX
                         || before.get(url).is_some_and(|rival| rival.id == other.id)
                             && !survey.connected.contains(&other.id)
@@ -88,7 +62,7 @@ impl Sides {
             let lists_us = report.list.get(&survey.own.name) == Some(&survey.own.url);
             let is_fork = other.cluster_id == own.cluster_id;
             let is_threat = before.contains_key(url) || other.has_quorum && (is_fork || !other.is_fenced);
-            if is_listed(url) || lists_us && is_threat {
+            if is_listed(survey, url) || lists_us && is_threat {
                 if let Some(decision) = other.standing.replaces.get(&own.cluster_id) {
                     fence.standing.note_replaced_by(other.cluster_id, *decision);
                 }
@@ -115,6 +89,41 @@ impl Sides {
         }
         strangers
     }
+}
+
+/// Forgets the rivals whose addresses have answered, so that this round judges them afresh. A silent rival may merely be
+/// cut off from us, so it stays while it is listed or keeps us fenced. And if even our own name leads to another machine,
+/// the answers say nothing about the machines that we knew.
+fn forget_rivals(survey: &Survey, own: &Running, fence: &mut Fence) {
+    let report_at = |url: &String| survey.answers.get(url).and_then(Answer::report);
+    let have_names_moved = report_at(&survey.own.url)
+        .is_some_and(|report| report.running().is_none_or(|other| other.process != own.process));
+    let is_split = fence.reason() == Some(Reason::Split);
+    fence.rivals.retain(|url, _| {
+        (is_split || is_listed(survey, url)) && (have_names_moved || report_at(url).is_none())
+    });
+    fence
+        .rivals
+        .values_mut()
+        .for_each(|rival| rival.is_serving = false);
+}
+
+fn is_listed(survey: &Survey, url: &str) -> bool {
+    survey.own.list.values().any(|listed| listed == url)
+}
+
+/// Whether we exchange Raft messages with the member at `url`. Its ID alone doesn't show that, since a copy has it too.
+fn is_peer(survey: &Survey, own: &Running, url: &String, other: &Running) -> bool {
+    let mut members = own.members.iter();
+    survey.connected.contains(&other.id)
+        && members.any(|member| member.id == other.id && member.peer_urls.contains(url))
+}
+
+fn is_copy_of_peer(survey: &Survey, own: &Running, other: &Running) -> bool {
+    let mut peers = survey
+        .running()
+        .filter(|(url, _, peer)| is_peer(survey, own, url, peer));
+    peers.any(|(_, _, peer)| peer.position().difference(&other.position()) == Some(Difference::Twin))
 }
 
 fn rival(report: &Report, state: &Running, is_related: bool) -> Rival {

@@ -52,11 +52,19 @@ fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
     match serving {
         Some(url) => finding.run(
             format!("mainstay recover --join {}", quoted(url)),
-            format!("on the machine of {name} after you have stopped it, to set its data aside and join the cluster that is serving"),
+            format!(
+                "on the machine of {name} after you have stopped it, to set its data aside and join the \
+                 cluster that is serving"
+            ),
         ),
         None => finding,
     }
-    .run(keep, format!("only if you want to continue with the data of {name}. The other cluster then refuses writes"))
+    .run(
+        keep,
+        format!(
+            "only if you want to continue with the data of {name}. The other cluster then refuses writes"
+        ),
+    )
 }
 
 fn has_rivals(member: &Member, fence: &Fence) -> Option<Finding> {

@@ -285,8 +285,8 @@ impl Situation {
             }
             // The backup has a higher index than the local data, but it may still be older, because a restore resets
             // the indexes. We know that the backup is older if the local member has a request that was made after the
-            // backup, or has a higher term than the backup (terms never decrease within one history). And if the backup has removed this
-            // member, it may come from a member that was started with `--force-new-cluster`.
+            // backup, or has a higher term than the backup (terms never decrease within one history). And if the
+            // backup has removed this member, it may come from a member that was started with `--force-new-cluster`.
             (Some(survivor), Some((_, term)))
                 if survivor.has_request_after(self.backup_time)
                     || self.local.member_id.is_some_and(|id| self.members.is_removed(id))

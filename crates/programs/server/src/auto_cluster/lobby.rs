@@ -118,7 +118,8 @@ impl Lobby<'_> {
         }
         if let Some(nested) = directories(self.given, self.disk).nested_data_dir() {
             return Err(StartError::Settings(format!(
-                "the data directory has no data of its own, but {} has a member's data; set --data-dir to that, or move it out of the data directory",
+                "the data directory has no data of its own, but {} has a member's data; set --data-dir \
+                 to that, or move it out of the data directory",
                 nested.display()
             )));
         }

@@ -209,7 +209,11 @@ impl Recovery<'_> {
         self.show_row("  Data", data);
         self.show_row("  Lost", lost);
         if plan.is_copy {
-            self.show_row("  Copy", "The new cluster counts as a copy, so old members won't refuse writes if they return. If this isn't a drill, add --as=replacement.");
+            self.show_row(
+                "  Copy",
+                "The new cluster counts as a copy, so old members won't refuse writes if they return. \
+                 If this isn't a drill, add --as=replacement.",
+            );
         }
         if plan.source == Source::Backup && self.sources.loses_authentication {
             let own = self.config.advertise_client_urls.iter().map(ToString::to_string);
@@ -370,7 +374,8 @@ impl Recovery<'_> {
                 .to_owned(),
             Refusal::Damaged => self.other_sources(),
             Refusal::Forked => "if the cluster was restored with its old token, or another member was started with \
-                 --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, --at=latest uses the backup"
+                 --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, \
+                 --at=latest uses the backup"
                 .to_owned(),
             Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
             Refusal::Recovered(id) => {

@@ -66,7 +66,8 @@ pub(crate) const RECOVER: Command = command(
          client URLs (default: the other members' URLs)",
     ),
     switch("keep", "Make the cluster at the endpoint accept writes again, after it has stopped for another cluster's sake"),
-    text_flag("as", "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone (default: a replacement only at the peer URL of an old member)"),
+    text_flag("as", "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone (default: \
+         a replacement only at the peer URL of an old member)"),
     moment::AT,
     moment::REVISION,
     moment::BEFORE,

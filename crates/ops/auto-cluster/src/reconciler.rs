@@ -69,6 +69,7 @@ impl Reconciler {
     /// Takes note of a question, so that the next rounds ask back. This is how we learn of members that our own list
     /// doesn't have yet.
     pub fn handle_question(&mut self, asker: &Report, now: Duration) {
+        self.sides.handle_question(asker);
         self.callers.retain(|_, at| now < *at + CALLER_MEMORY);
         if self.callers.len() < CALLERS_MAX || self.callers.contains_key(&asker.url) {
             self.callers.insert(asker.url.clone(), now);
@@ -227,7 +228,7 @@ struct Cluster<'a> {
     survey: &'a Survey,
     own: &'a Running,
     /// The URLs at which a member with another history has answered.
-    strangers: BTreeSet<&'a String>,
+    strangers: BTreeSet<String>,
     /// The report of each member of our cluster that has answered, and our own.
     reports: BTreeMap<MemberId, &'a Report>,
     /// The processes without data that are not members yet.
@@ -235,7 +236,7 @@ struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    fn new(survey: &'a Survey, own: &'a Running, strangers: BTreeSet<&'a String>) -> Cluster<'a> {
+    fn new(survey: &'a Survey, own: &'a Running, strangers: BTreeSet<String>) -> Cluster<'a> {
         let (mut reports, mut newcomers) = (BTreeMap::new(), Vec::new());
         for (url, answer) in &survey.answers {
             // Trust a process's URL only if asking that URL has led us to it.
@@ -281,7 +282,7 @@ impl<'a> Cluster<'a> {
         for (url, _, other) in self
             .survey
             .running()
-            .filter(|(url, ..)| !self.strangers.contains(url))
+            .filter(|(url, ..)| !self.strangers.contains(*url))
         {
             match &self.survey.answers[url] {
                 Answer::Reply(reply) if reply.asker_was_removed => {
@@ -495,7 +496,7 @@ impl<'a> Cluster<'a> {
             .own
             .list
             .iter()
-            .filter(|(_, url)| self.strangers.contains(url));
+            .filter(|(_, url)| self.strangers.contains(*url));
         listed.map(|(name, _)| {
             Step::Wait(format!(
                 "{name} has the data of another cluster; 'mainstay doctor' shows how to continue"

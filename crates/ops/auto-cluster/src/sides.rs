@@ -12,26 +12,66 @@ use crate::report::{Answer, Report, Running, Survey};
 /// moment, it can also happen within one cluster.
 const TWO_LEADERS_MAX: Duration = Duration::from_secs(5);
 
+const QUESTIONS_MAX: usize = 32;
+
 #[derive(Default)]
 pub(crate) struct Sides {
     /// Since when the member at each URL has had a quorum of its own.
     apart_since: BTreeMap<String, Duration>,
+    /// The questions of this round, by the process that has asked.
+    questions: BTreeMap<u64, Report>,
 }
 
 impl Sides {
+    /// Keeps a question until the end of the round. It is all that we hear of a rival that we can't reach.
+    pub(crate) fn handle_question(&mut self, asker: &Report) {
+        if let Some(process) = asker.running().and_then(|state| state.process)
+            && self.questions.len() < QUESTIONS_MAX
+        {
+            self.questions.insert(process, asker.clone());
+        }
+    }
+
+    /// Takes the questions from the members of other clusters that haven't answered ours, each with a key for
+    /// [`Fence::rivals`].
+    fn take_unreachable(&mut self, survey: &Survey, own: &Running) -> Vec<(String, Report)> {
+        let is_wanted = |other: &Running| {
+            own.position()
+                .difference(&other.position())
+                .is_some_and(|found| found != Difference::Diverged)
+                && survey
+                    .running()
+                    .all(|(_, _, answered)| answered.process != other.process)
+        };
+        let with_key = |report: Report| match survey.answers.get(&report.url).and_then(Answer::report) {
+            Some(_) => (format!("another {}", report.url), report),
+            None => (report.url.clone(), report),
+        };
+        // A question in our own name may be a late one from before our restart.
+        let questions = std::mem::take(&mut self.questions).into_values();
+        questions
+            .filter(|report| report.name != survey.own.name && report.running().is_some_and(is_wanted))
+            .map(with_key)
+            .collect()
+    }
+
     /// Updates `fence` after a round, and returns the URLs at which a member with another history has answered.
-    pub(crate) fn sort<'a>(
+    pub(crate) fn sort(
         &mut self,
-        survey: &'a Survey,
+        survey: &Survey,
         own: &Running,
         fence: &mut Fence,
         now: Duration,
-    ) -> BTreeSet<&'a String> {
+    ) -> BTreeSet<String> {
         let was_apart = std::mem::take(&mut self.apart_since);
         let before = fence.rivals.clone();
         forget_rivals(survey, own, fence);
         let mut strangers = BTreeSet::new();
-        for (url, report, other) in survey.running() {
+        let askers = self.take_unreachable(survey, own);
+        let askers = askers
+            .iter()
+            .filter_map(|(key, report)| Some((key, report, report.running()?)));
+        for (url, report, other) in survey.running().chain(askers) {
             let is_connected = is_peer(survey, own, url, other);
             let is_apart = own.has_quorum && other.has_quorum && own.leader != other.leader && !is_connected;
             let since = was_apart.get(url).copied().unwrap_or(now);
@@ -57,7 +97,7 @@ impl Sides {
                 fence.unconfirmed.take_if(|_| !other.is_fenced);
                 continue;
             }
-            strangers.insert(url);
+            strangers.insert(url.clone());
             // A stray disk that we don't list can't affect us, unless it lists us and has a quorum.
             let lists_us = report.list.get(&survey.own.name) == Some(&survey.own.url);
             let is_fork = other.cluster_id == own.cluster_id;

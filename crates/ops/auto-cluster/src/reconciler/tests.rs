@@ -80,7 +80,8 @@ fn in_a_split_only_a_majority_of_all_lists_continues() {
         (&[("a", "a", "b:abc+")], true),
         (&[("a", "a", "b:abc+"), ("a", "a", "")], true),
     ];
-    for (rounds, is_fenced) in table {
+    // It makes no difference if we only hear the rival's questions.
+    for ((rounds, is_fenced), is_one_way) in table.into_iter().flat_map(|row| [(row, false), (row, true)]) {
         let id = |name: char| MemberId(name.into());
         let report = |name: &str, list: &str, state| Report {
             name: name.to_owned(),
@@ -107,6 +108,7 @@ fn in_a_split_only_a_majority_of_all_lists_continues() {
             let answers = rivals.split_once(':').map(|(name, list)| {
                 let state = Running {
                     id: id('x'),
+                    process: Some(1),
                     has_quorum: list.ends_with('+'),
                     ..Running::default()
                 };
@@ -116,13 +118,17 @@ fn in_a_split_only_a_majority_of_all_lists_continues() {
                 };
                 (name.to_owned(), Answer::Reply(Box::new(reply)))
             });
+            let mut reconciler = Reconciler::default();
+            if let Some((_, answer)) = &answers {
+                reconciler.handle_question(answer.report().unwrap(), Duration::ZERO);
+            }
             let survey = Survey {
                 own: report("a", list, own),
-                answers: answers.into_iter().collect(),
+                answers: answers.into_iter().filter(|_| !is_one_way).collect(),
                 connected: members.chars().skip(1).map(id).collect(),
                 is_refused: false,
             };
-            Reconciler::default().next(&survey, &mut fence, Duration::ZERO);
+            reconciler.next(&survey, &mut fence, Duration::ZERO);
         }
         assert_eq!(fence.reason().is_some(), is_fenced, "{rounds:?}");
     }

@@ -108,6 +108,7 @@ fn all_series_of_etcd_exist_from_the_start() {
             "mainstay_client_memory_refusals_total",
             "mainstay_disk_full",
             "mainstay_doctor_findings",
+            "mainstay_fenced",
             "mainstay_is_replica",
         ] {
             assert!(ours.kinds.remove(own).is_some(), "{own}");

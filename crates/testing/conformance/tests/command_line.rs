@@ -704,6 +704,7 @@ fn killing_by_the_name_of_the_command_leaves_no_descendant_running() {
 }
 
 #[test]
+#[ignore = "needs root: run `cargo xtask interop`"]
 fn a_lock_outlasts_a_worker_that_proc_hides() {
     let (shell, _server, _member) = alone("supervise-hidden", &[]);
     // `hidepid` hides a process whose program we may not read.
@@ -711,9 +712,6 @@ fn a_lock_outlasts_a_worker_that_proc_hides() {
         install -m 111 /bin/sleep /mnt && touch /mnt/mainstay && mount --bind $0 /mnt/mainstay && cd /mnt &&
         HOME=/mnt exec setpriv --reuid=65534 --regid=65534 --clear-groups ./mainstay lock job -- sh -c '
             ./sleep 600 & while cat /proc/$!/stat > /dev/null 2>&1; do :; done; echo 1 job $$ $!; wait'"#;
-    if !conformance::run(Path::new("unshare"), &["-m", "true"]).0 {
-        return eprintln!("skipped, because we can't create a mount namespace");
-    }
     let mut command = Command::new("unshare");
     command
         .args(["-m", "sh", "-c", script])

@@ -72,6 +72,7 @@ impl Archive {
             comparison: draft.comparison.clone(),
             policy: options.policy.clone(),
             point: draft.point,
+            peer_urls: crate::manifest::peer_urls(&draft.snapshot.rows()),
         };
         let mut files = vec![manifest.file()];
         let stored = self

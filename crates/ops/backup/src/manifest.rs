@@ -1,6 +1,8 @@
 //! The manifest is the JSON file that describes a backup, and a snapshot only counts as a backup once its manifest
 //! exists. Manifests are never modified. They aren't encrypted either, so they must not contain keys or values.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision, Term};
 
@@ -11,6 +13,10 @@ use crate::point::Point;
 use crate::retention::Policy;
 
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
+
+/// These limits keep [`Manifest::peer_urls`] well within that size.
+const VOTERS_MAX: usize = 16;
+const URL_BYTES_MAX: usize = 300;
 
 /// The start of the manifest's last field, which holds the SHA-256 of everything before this text.
 const CHECKSUM_FIELD: &str = ",\n  \"manifest_sha256\": ";
@@ -42,6 +48,9 @@ pub struct Manifest {
     pub policy: Option<Policy>,
     /// The snapshot's position in the Raft log. A backup without it can't be the starting point of a replay.
     pub point: Option<Point>,
+    /// One peer URL of each voter in the snapshot, by hexadecimal member ID. Empty before version 1.2.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub peer_urls: BTreeMap<String, String>,
 }
 
 /// Describes the contents of a snapshot. Every field is read from the snapshot itself.
@@ -136,6 +145,19 @@ impl Manifest {
             _ => Err("the manifest does not match its checksum".to_owned()),
         }
     }
+}
+
+/// Reads [`Manifest::peer_urls`] from a snapshot. A backup must not fail for their sake, so we leave out what we can't use.
+pub(crate) fn peer_urls(rows: &bbolt::Snapshot) -> BTreeMap<String, String> {
+    let members = mvcc::schema::members(rows).unwrap_or_default();
+    members
+        .into_iter()
+        .map(state_machine::Member::from_row)
+        .filter(|member| !member.is_learner)
+        .filter_map(|mut member| Some((format!("{:x}", member.id), member.peer_urls.pop()?)))
+        .filter(|(_, url)| url.len() <= URL_BYTES_MAX)
+        .take(VOTERS_MAX)
+        .collect()
 }
 
 fn with_checksum(fields: &str) -> String {

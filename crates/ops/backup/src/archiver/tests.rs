@@ -206,6 +206,7 @@ fn inventory(backups: &[(i64, Format)]) -> Inventory {
     let mut inventory = Inventory::default();
     for &(time, format) in backups {
         let manifest = crate::Manifest {
+            peer_urls: Default::default(),
             format: format as u64,
             recipients: Vec::new(),
             ..golden.manifest().unwrap().clone()

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use types::{LogIndex, MemberId, Term};
 
@@ -52,6 +52,8 @@ pub struct Situation {
     /// Whether `cluster_id` comes from the backup target and `members` from a snapshot file, and nothing shows that they
     /// describe the same cluster.
     pub is_unconnected: bool,
+    /// The peer URL that each voter has in the target's newest backup, by hexadecimal member ID.
+    pub backed_up_urls: BTreeMap<String, String>,
 }
 
 /// The result of a request to one URL.
@@ -159,6 +161,8 @@ pub enum Refusal {
     Forked,
     #[error("there is neither data on this machine nor a backup")]
     NoData,
+    #[error("the newest backup has this member at {0}, so it has either moved since or is a clone")]
+    MovedOrCloned(String),
     #[error("an earlier recovery has made the cluster {0} from this one")]
     Recovered(String),
     #[error("the answer must name exactly the other members, and the ID of the cluster")]
@@ -317,19 +321,37 @@ impl Situation {
         // A snapshot file has no cluster ID, so derive it from the member IDs. That gives the right ID unless the
         // membership has changed since the cluster was founded.
         let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
-        // Every machine has the default URL, so that URL proves nothing unless the data is this member's own.
-        let is_ours = |url: &String| {
-            self.peer_urls.contains(url)
-                && (url != "http://localhost:2380" || source == Source::Survivor || !self.is_new_to_target)
-        };
-        let is_elsewhere = self.is_unconnected || !self.members.peer_urls().iter().any(is_ours);
         Ok(Plan {
-            is_copy: self.is_copy.unwrap_or(is_elsewhere),
+            is_copy: self.makes_copy(source)?,
             cluster_id: self.cluster_id.unwrap_or_else(derived),
             source,
             others: others.map(label).collect(),
             successors,
         })
+    }
+
+    /// Unless the operator has said otherwise, the new cluster only replaces the old one if it takes over the address of
+    /// one of its members.
+    fn makes_copy(&self, source: Source) -> Result<bool, Refusal> {
+        if let Some(is_copy) = self.is_copy {
+            return Ok(is_copy);
+        }
+        // Every machine has the default URL, so that URL proves nothing unless the data is this member's own.
+        let is_ours = |url: &String| {
+            self.peer_urls.contains(url)
+                && (url != "http://localhost:2380" || source == Source::Survivor || !self.is_new_to_target)
+        };
+        let own = self
+            .members
+            .iter()
+            .find(|member| member.peer_urls.iter().any(is_ours));
+        let Some(own) = own.filter(|_| !self.is_unconnected) else {
+            return Ok(true);
+        };
+        match self.backed_up_urls.get(&format!("{:x}", own.id)) {
+            Some(url) if !self.peer_urls.contains(url) => Err(Refusal::MovedOrCloned(url.clone())),
+            _ => Ok(false),
+        }
     }
 }
 

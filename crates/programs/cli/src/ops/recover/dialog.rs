@@ -377,6 +377,9 @@ impl Recovery<'_> {
                  --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, \
                  --at=latest uses the backup"
                 .to_owned(),
+            Refusal::MovedOrCloned(_) => "add --as=copy if the cluster at that address should stay in charge, or \
+                 --as=replacement to make it refuse writes"
+                .to_owned(),
             Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
             Refusal::Recovered(id) => {
                 format!(

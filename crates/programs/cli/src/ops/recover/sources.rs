@@ -153,6 +153,9 @@ impl Recovery<'_> {
         self.seen.is_unconnected = self.context.parsed.given("snapshot")
             && self.seen.local.cluster_id.is_none()
             && !names.any(|name| *name == self.config.name);
+        if let Some((_, newest)) = inventory.catalog.complete().next_back() {
+            self.seen.backed_up_urls.clone_from(&newest.peer_urls);
+        }
         self.seen.backup_time = self.sources.newest.map_or(0, |newest| newest.time);
         if let Some(end) = inventory
             .stranded()

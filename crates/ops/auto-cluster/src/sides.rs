@@ -4,13 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fence::{Difference, Fence, Reason, Rival};
+use fence::{Difference, Fence, Reason, Rival, Standing};
 
 use crate::report::{Answer, Report, Running, Survey};
 
 /// Two members that each have a quorum under a different leader are separate clusters if that lasts this long. For a
 /// moment, it can also happen within one cluster.
 const TWO_LEADERS_MAX: Duration = Duration::from_secs(5);
+
+/// How long a member with a quorum may need to hear from its peers that the operator has kept their cluster.
+const NEWS_DELAY_MAX: Duration = Duration::from_secs(5);
 
 const QUESTIONS_MAX: usize = 32;
 
@@ -20,6 +23,8 @@ pub(crate) struct Sides {
     apart_since: BTreeMap<String, Duration>,
     /// The questions of this round, by the process that has asked.
     questions: BTreeMap<u64, Report>,
+    /// Since when we have had a quorum while [`Standing::is_passed_over`] holds.
+    passed_over_since: Option<Duration>,
 }
 
 impl Sides {
@@ -103,9 +108,9 @@ impl Sides {
             let is_fork = other.cluster_id == own.cluster_id;
             let is_threat = before.contains_key(url) || other.has_quorum && (is_fork || !other.is_fenced);
             if is_listed(survey, url) || lists_us && is_threat {
-                if let Some(decision) = other.standing.replaces.get(&own.cluster_id) {
-                    fence.standing.note_replaced_by(other.cluster_id, *decision);
-                }
+                fence
+                    .standing
+                    .hear_rival(&own.position(), &other.position(), &other.standing);
                 fence
                     .rivals
                     .insert(url.clone(), rival(report, other, lists_us || is_fork));
@@ -127,7 +132,19 @@ impl Sides {
                 .is_some_and(|old| old.is_outvoted && old.id == rival.id);
             rival.is_outvoted = has_majority || had_lost && !rival.is_serving;
         }
+        self.give_way_to_kept_twin(own, &mut fence.standing, now);
         strangers
+    }
+
+    /// If the target says that a cluster with our ID was kept, and none of our peers knows of that, it was another one.
+    fn give_way_to_kept_twin(&mut self, own: &Running, standing: &mut Standing, now: Duration) {
+        let since = self.passed_over_since.take().unwrap_or(now);
+        if own.has_quorum && standing.is_passed_over(own.cluster_id) {
+            self.passed_over_since = Some(since);
+            if now >= since + NEWS_DELAY_MAX {
+                standing.note_replaced_by(own.cluster_id, standing.last_kept);
+            }
+        }
     }
 }
 

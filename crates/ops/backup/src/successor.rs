@@ -101,7 +101,7 @@ impl Location {
                 let Some(copy) = &other.copy else { continue };
                 candidates.insert(id);
                 let has_run = archive(id).last_active()? != copy.last_active
-                    || decisions.iter().any(|it| it.replaced == id);
+                    || decisions.iter().any(|it| it.replaced == id && it.by != id);
                 let is_for_original =
                     copy.original_urls.iter().any(is_here) && !copy.listed_urls.iter().any(is_here);
                 if here == Some(&copy.listed_urls) {
@@ -290,5 +290,5 @@ fn parse_decision(name: &str) -> Option<Decision> {
         by: crate::location::cluster_id(by)?,
         number: number.parse().ok()?,
     };
-    (by != replaced && decision_name(&decision) == name).then_some(decision)
+    (decision_name(&decision) == name).then_some(decision)
 }

@@ -41,10 +41,9 @@ pub fn unreplaced(id: u64, decisions: &BTreeSet<Decision>) -> BTreeSet<u64> {
 }
 
 impl Standing {
-    /// The decisions in favour of our cluster, whose ID is `own`, over clusters with other IDs.
+    /// The decisions in favour of our cluster, whose ID is `own`.
     pub fn decisions(&self, own: u64) -> impl Iterator<Item = Decision> {
-        let others = self.replaces.iter().filter(move |(id, _)| **id != own);
-        others.map(move |(&replaced, &number)| Decision {
+        self.replaces.iter().map(move |(&replaced, &number)| Decision {
             replaced,
             by: own,
             number,
@@ -54,11 +53,13 @@ impl Standing {
     /// Takes note of the decisions in the backup target. Our cluster also gives way to the successor of its successor,
     /// and to any other relative that nothing has replaced.
     pub fn learn(&mut self, own: u64, recorded: &BTreeSet<Decision>) {
-        for decision in recorded.iter().filter(|decision| decision.replaced == own) {
-            self.note_replaced_by(decision.by, decision.number);
-        }
-        for decision in recorded.iter().filter(|decision| decision.by == own) {
-            self.note_replaces(decision.replaced, decision.number);
+        for decision in recorded {
+            match (decision.replaced == own, decision.by == own) {
+                (true, true) => self.last_kept = self.last_kept.max(decision.number),
+                (true, false) => self.note_replaced_by(decision.by, decision.number),
+                (false, true) => self.note_replaces(decision.replaced, decision.number),
+                (false, false) => {}
+            }
         }
         let all = recorded.iter().copied().chain(self.decisions(own)).collect();
         for other in unreplaced(own, &all).into_iter().filter(|other| *other != own) {
@@ -95,7 +96,7 @@ mod tests {
                     wanted,
                     "{recorded:?}"
                 );
-                fences[kept].keep();
+                fences[kept].keep(Some(kept as u64), 0);
                 recorded.extend(fences[kept].standing.decisions(kept as u64));
                 wanted = vec![kept];
             }

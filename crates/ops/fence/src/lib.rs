@@ -37,7 +37,7 @@ pub struct Fence {
 /// The decisions that have been made between this cluster and others.
 ///
 /// A recovery decides that the new cluster replaces the old one, and an operator can reverse that. The decisions between
-/// two clusters are numbered from 1, and the highest number holds. Merging only ever adds entries and raises numbers, so
+/// two clusters are numbered, and the highest number holds. Merging only ever adds entries and raises numbers, so
 /// members can pass on what they know in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -49,6 +49,11 @@ pub struct Standing {
     pub replaced_by: BTreeMap<u64, u64>,
     /// The members that `--force-new-cluster` has removed from our cluster.
     pub evicted: Vec<MemberId>,
+    /// The members of the cluster that ours replaces, if a recovery couldn't find out that cluster's ID.
+    pub predecessors: Vec<MemberId>,
+    /// The number of the last decision in the backup target between clusters that both have our ID. It doesn't say which
+    /// of them was kept. See [`Standing::is_passed_over`].
+    pub last_kept: u64,
 }
 
 /// A member of a separate cluster, as it last described itself.
@@ -99,13 +104,22 @@ impl Fence {
         }
     }
 
-    /// Lifts the fence, because the operator has chosen this cluster over all others that it knows of. Those clusters are
-    /// fenced in turn when they hear of it.
-    pub fn keep(&mut self) {
+    /// Lifts the fence, because the operator has chosen this cluster over all others that it knows of, and over any
+    /// `twin`, which is a separate cluster with our own ID. Those clusters are fenced in turn when they hear of it.
+    ///
+    /// The decision is numbered as in a hybrid logical clock. It overrules every decision that we have heard of whatever
+    /// the time is, and `unix_ms` orders it among the others.
+    pub fn keep(&mut self, twin: Option<u64>, unix_ms: u64) {
         let standing = &mut self.standing;
+        let known = standing
+            .replaced_by
+            .keys()
+            .chain(standing.replaces.keys())
+            .copied();
         let rivals = self.rivals.values().map(|rival| rival.cluster_id);
-        for id in Vec::from_iter(rivals.chain(standing.replaced_by.keys().copied())) {
-            standing.note_replaces(id, number(&standing.replaced_by, id).saturating_add(1));
+        for id in Vec::from_iter(known.chain(rivals).chain(twin)) {
+            let last = number(&standing.replaced_by, id).max(standing.last_kept);
+            standing.note_replaces(id, last.saturating_add(1).max(unix_ms));
         }
         self.unconfirmed = None;
     }
@@ -147,9 +161,23 @@ impl Standing {
 
     /// Takes note of members that `--force-new-cluster` has removed.
     pub fn note_evicted(&mut self, ids: &[MemberId]) {
-        for id in ids {
-            if self.evicted.len() < ENTRIES_MAX && !self.evicted.contains(id) {
-                self.evicted.push(*id);
+        extend(&mut self.evicted, ids);
+    }
+
+    /// Whether the target records that a cluster with our ID, `own`, was kept, and we haven't heard that it was ours.
+    pub fn is_passed_over(&self, own: u64) -> bool {
+        self.last_kept > number(&self.replaces, own)
+    }
+
+    /// Adds what a member of a separate cluster knows about the decisions between its cluster and ours.
+    pub fn hear_rival(&mut self, own: &Position<'_>, rival: &Position<'_>, theirs: &Standing) {
+        self.note_replaced_by(rival.cluster_id, number(&theirs.replaces, own.cluster_id));
+        if own.cluster_id != rival.cluster_id {
+            if theirs.predecessors.contains(&own.id) {
+                self.note_replaced_by(rival.cluster_id, 1);
+            }
+            if self.predecessors.contains(&rival.id) {
+                self.note_replaces(rival.cluster_id, 1);
             }
         }
     }
@@ -163,11 +191,21 @@ impl Standing {
             self.note_replaces(*id, *decision);
         }
         self.note_evicted(&other.evicted);
+        extend(&mut self.predecessors, &other.predecessors);
+        self.last_kept = self.last_kept.max(other.last_kept);
     }
 
     /// `Greater` if the last decision between our cluster and the cluster `id` was in our favour.
     fn against(&self, id: u64) -> std::cmp::Ordering {
         number(&self.replaces, id).cmp(&number(&self.replaced_by, id))
+    }
+}
+
+fn extend(known: &mut Vec<MemberId>, ids: &[MemberId]) {
+    for id in ids {
+        if known.len() < ENTRIES_MAX && !known.contains(id) {
+            known.push(*id);
+        }
     }
 }
 
@@ -230,11 +268,52 @@ mod tests {
             fence.standing.note_replaced_by(7, replaced_by);
             assert_eq!(fence.reason(), wanted, "{fence:?}");
             let mut peer = fence.clone();
-            fence.keep();
+            fence.keep(None, 0);
             fence.standing.merge(&peer.standing);
             peer.standing.merge(&fence.standing);
             assert_eq!((fence.reason(), peer.reason()), (None, None), "{fence:?}");
         }
+    }
+
+    /// Lets two members of separate clusters hear each other, and returns which of them are fenced.
+    fn meet(fences: &mut [Fence; 2], cluster_ids: [u64; 2]) -> [bool; 2] {
+        let position = |at: usize| Position {
+            cluster_id: cluster_ids[at],
+            id: MemberId(at as u64 + 1),
+            ..Position::default()
+        };
+        [(0, 1), (1, 0)].map(|(own, other)| {
+            let theirs = fences[other].standing.clone();
+            let fence = &mut fences[own];
+            fence
+                .standing
+                .hear_rival(&position(own), &position(other), &theirs);
+            fence.rivals.entry(String::new()).or_default().cluster_id = cluster_ids[other];
+            fence.reason().is_some()
+        })
+    }
+
+    #[test]
+    fn the_clock_only_orders_decisions_that_were_unaware_of_each_other() {
+        for ids in [[7, 7], [7, 8]] {
+            let mut fences = <[Fence; 2]>::default();
+            assert_eq!(meet(&mut fences, ids), [true, true]);
+            fences[0].keep(Some(ids[0]), 1000);
+            fences[1].keep(Some(ids[1]), 2000);
+            assert_eq!(meet(&mut fences, ids), [true, false]);
+            fences[0].keep(Some(ids[0]), 5);
+            assert_eq!(meet(&mut fences, ids), [false, true]);
+        }
+    }
+
+    #[test]
+    fn a_cluster_of_unknown_id_is_recognised_by_its_members() {
+        let mut fences = <[Fence; 2]>::default();
+        fences[0].standing.predecessors.push(MemberId(2));
+        assert_eq!(meet(&mut fences, [7, 8]), [false, true]);
+        assert_eq!(fences[1].reason(), Some(Reason::Replaced(7)));
+        fences[1].keep(None, 0);
+        assert_eq!(meet(&mut fences, [7, 8]), [true, false]);
     }
 
     #[test]
@@ -245,7 +324,7 @@ mod tests {
         };
         (0..1000).for_each(|id| fence.standing.note_replaced_by(id, 1));
         assert_eq!(fence.standing.replaced_by.len(), ENTRIES_MAX);
-        fence.keep();
+        fence.keep(None, 0);
         assert_eq!(fence.reason(), None);
     }
 }

@@ -30,6 +30,8 @@ pub struct Fencing {
     path: PathBuf,
     /// The command that lifts the fence.
     command: String,
+    /// Only members with `--auto-cluster` can tell their cluster from another one with the same ID.
+    is_auto_cluster: bool,
     log: Log,
     fence: Mutex<Fence>,
     /// What the file holds. It has its own lock, so that a hung disk doesn't block those who read `fence`.
@@ -78,6 +80,7 @@ impl Fencing {
             disk: disk.clone(),
             path,
             command: format!("mainstay recover --keep{}", endpoint.unwrap_or_default()),
+            is_auto_cluster: config.auto_cluster.is_some(),
             log: log.clone(),
             logged: Mutex::new(fence.unconfirmed.clone().map(Reason::Unconfirmed)),
             fence: Mutex::new(fence),
@@ -140,7 +143,7 @@ impl Fencing {
     /// Carries out `mainstay recover --keep`, and returns why the member was fenced, if it was.
     ///
     /// # Errors
-    /// If the member's cluster couldn't serve anyway. Choosing it would only stop the other one.
+    /// If this member has no quorum. Keeping its cluster would fence the other one, and leave none that accepts writes.
     pub fn keep(&self) -> Result<Option<Reason>, &'static str> {
         if !self.shared.is_ready() || self.shared.raft_status.leader() == MemberId::NONE {
             return Err(
@@ -149,12 +152,17 @@ impl Fencing {
             );
         }
         Ok(self.update(|fence| {
-            let reason = fence.reason()?;
+            let reason = fence.reason();
             self.log
                 .warn("an operator has chosen to keep this cluster")
                 .emit();
-            fence.keep();
-            Some(reason)
+            let twin = self.is_auto_cluster.then_some(self.shared.cluster_id);
+            match reason {
+                // The operator only wants to start without the target, and may not know of any other cluster.
+                Some(Reason::Unconfirmed(_)) => fence.unconfirmed = None,
+                _ => fence.keep(twin, crate::clock::unix_ms()),
+            }
+            reason
         }))
     }
 

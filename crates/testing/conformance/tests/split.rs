@@ -216,3 +216,35 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     cluster.spawn(0, &[]);
     wait_for_reason(&cluster, 0, &format!("{} has data", cluster.peer(3)));
 }
+
+#[test]
+fn keeping_a_moved_cluster_fences_its_old_disks_through_the_target() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-moved", 2);
+    let target = cluster.members[0].dir.join("backups");
+    fs::create_dir(&target).expect("the test's own files");
+    cluster
+        .flags
+        .push(format!("--backup-target={}", target.display()));
+    cluster.flags.push("--backup-log-interval=1s".to_owned());
+    let start = |cluster: &mut Cluster<'_>, at| {
+        cluster.spawn(
+            at,
+            &["--name=m0", &format!("--auto-cluster=m0={}", cluster.peer(at))],
+        );
+    };
+    start(&mut cluster, 0);
+    cluster.put(0, "old");
+    cluster.stop(0, Stop::Term);
+    conformance::copy(&cluster.members[0].data(), &cluster.members[1].data());
+    start(&mut cluster, 1);
+    eventually("the member has stored its new address", || {
+        let (_, members) = cluster.try_ctl(1, &["member", "list"], "");
+        members.contains(&cluster.peer(1)).then_some(())
+    });
+    cluster.ctl(1, &["recover", "--keep"]);
+
+    start(&mut cluster, 0);
+    assert_fenced(&cluster, 0);
+    cluster.ctl(1, &["put", "new", "x"]);
+}

@@ -97,7 +97,7 @@ impl World {
         let fenced = Vec::from_iter((0..MACHINES).filter(|at| self.state_of(*at) == (true, true)));
         if let Some(at) = self.rng.choice(fenced) {
             self.note(None, format!("the operator keeps the cluster of m{at}"));
-            self.machines[at].disk.fence.keep();
+            self.machines[at].disk.fence.keep(None, 0);
             self.kept = self.history_of(at);
         }
         Ok(())

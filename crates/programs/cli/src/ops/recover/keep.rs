@@ -1,4 +1,4 @@
-//! `recover --keep`: tells a fenced cluster that it is the one to continue.
+//! `recover --keep`: tells a cluster that it is the one to continue.
 
 use serde_json::json;
 
@@ -37,7 +37,7 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
              mainstay recover --join {endpoint}"
         ),
         false => {
-            say!("{endpoint} wasn't refusing writes for another cluster's sake, so nothing was changed.")
+            say!("{endpoint} already accepts writes, and has recorded that you want to keep its cluster.")
         }
     }
     Ok(())

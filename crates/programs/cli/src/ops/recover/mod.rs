@@ -65,9 +65,15 @@ pub(crate) const RECOVER: Command = command(
         "Move this member's damaged or old files aside, so that it can join the running cluster at these \
          client URLs (default: the other members' URLs)",
     ),
-    switch("keep", "Make the cluster at the endpoint accept writes again, after it has stopped for another cluster's sake"),
-    text_flag("as", "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone (default: \
-         a replacement only at the peer URL of an old member)"),
+    switch(
+        "keep",
+        "After a split, choose the cluster at the endpoint as the one that accepts writes",
+    ),
+    text_flag(
+        "as",
+        "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone (default: \
+         a replacement only at the peer URL of an old member)",
+    ),
     moment::AT,
     moment::REVISION,
     moment::BEFORE,
@@ -233,6 +239,9 @@ impl Recovery<'_> {
 
     /// Says which clusters the new one replaces: the old one, its earlier successors, and those that it has replaced.
     fn standing(&self, plan: &Plan) -> Standing {
+        if plan.is_copy {
+            return Standing::default();
+        }
         let has_own_backups = self
             .sources
             .archive
@@ -245,12 +254,12 @@ impl Recovery<'_> {
             .keys()
             .copied()
             .filter(|id| old.successors().all(|other| other != *id));
-        Standing::replacing(
-            heirs
-                .chain(ancestors)
-                .chain([plan.cluster_id])
-                .filter(|_| !plan.is_copy),
-        )
+        let mut standing = Standing::replacing(heirs.chain(ancestors).chain([plan.cluster_id]));
+        // A snapshot file has no cluster ID, so the one in the plan may be a wrong guess.
+        if self.seen.cluster_id.is_none() {
+            standing.predecessors = self.seen.members.iter().map(|member| member.id).collect();
+        }
+        standing
     }
 
     /// Tells the old clusters, through the backup target, that they have been replaced.

@@ -365,6 +365,24 @@ fn a_cache_is_kept_unless_it_is_damaged_corrupt_or_too_old() {
     assert!(matches!(cluster.start(disk.clone()), Err(Error::Damaged { .. })));
     cluster.join(disk);
     assert!(cluster.has_logged(1, "loading a snapshot"));
+    assert_eq!(cluster.copies(1), [Reason::Unverified]);
+}
+
+#[test]
+fn a_cache_whose_damage_only_shows_when_it_is_opened_is_set_aside() {
+    let mut cluster = Cluster::of(1);
+    cluster.wait(3);
+    let disk = cluster.kill(0);
+    {
+        let db = bbolt::Db::open(&disk, &settings().db_path(), bbolt::Options::default()).unwrap();
+        let (mut store, _) = mvcc::Store::open(db, mvcc::StoreOptions::default()).unwrap();
+        store.backend().put(mvcc::schema::MEMBERS, b"not an ID", b"{}");
+        let done = store.take_commit(true).unwrap().run();
+        store.committed(done).unwrap();
+    }
+    assert!(matches!(cluster.start(disk.clone()), Err(Error::Damaged { .. })));
+    cluster.join(disk);
+    assert_eq!(cluster.copies(0), [Reason::Damaged]);
 }
 
 #[test]

@@ -229,6 +229,7 @@ fn reason_to_keep(
     })
 }
 
+/// Moves the data file, if there is one, into a folder of its own.
 fn set_aside(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -237,6 +238,9 @@ fn set_aside(
     log: &dyn Log,
 ) -> Result<(), Error> {
     let failed = |error| Error::io(&config.data_dir, error);
+    if disk.metadata(&config.db_path()).map_err(failed)?.is_none() {
+        return Ok(());
+    }
     let folder = Folder::unused(&**disk, &config.data_dir, None, reason, unix_ms).map_err(failed)?;
     folder.take_data_file(disk, &config.db_path()).map_err(failed)?;
     log_kept(&folder, log);
@@ -262,7 +266,7 @@ fn index_of_intact_file(disk: &Arc<dyn Disk>, config: &Config) -> Result<LogInde
 ///
 /// # Errors
 ///
-/// After [`Error::Damaged`], the cache has been discarded if that is safe, so it is worth calling [`prepare`] once more.
+/// After [`Error::Damaged`], the data file is normally out of the way, so it is worth calling [`prepare`] once more.
 pub fn open(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -280,9 +284,14 @@ pub fn open(
         ..config.clone()
     };
     let opened = assemble(disk, &config, cache, Startup { now, unix_ms, seed }, log);
-    if matches!(opened, Err(Error::Damaged { .. })) && cache.origin == Origin::Kept {
-        // The log continues this file, so the journal has all of its writes. If the file stays, `prepare` deals with it.
-        drop(disk.remove_file(&config.db_path()));
+    if matches!(opened, Err(Error::Damaged { .. })) {
+        match cache.origin {
+            // The log continues this file, but we don't know yet whether any snapshot can be loaded.
+            Origin::Kept => set_aside(disk, &config, Reason::Damaged, unix_ms, log)?,
+            // We have only just downloaded it. If it stayed, every restart would set another copy aside.
+            Origin::Loaded => drop(disk.remove_file(&config.db_path())),
+            Origin::Lost => return opened,
+        }
         cache.marker.clear()?;
     }
     opened

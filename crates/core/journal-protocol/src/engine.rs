@@ -1,7 +1,7 @@
 //! The blocking operations of an engine: everything except the requests of a running member.
 
 use bytes::Bytes;
-use types::LogIndex;
+use types::{LogIndex, Lookup};
 
 use crate::request::{Halt, MemberRow, Rows};
 use crate::row::{Hash, Position};
@@ -17,6 +17,10 @@ pub trait Engine {
 
     /// Checks that `position` is in the log, and finds the last row up to there that ends at entry `index`.
     fn locate(&mut self, position: &Position, index: LogIndex) -> Result<Located, Error>;
+
+    /// Whether `own` belongs to the same history as `snapshot`, even if their rows have been trimmed. The answer is
+    /// unknown unless the engine remembers both rows, and has the history of `snapshot`.
+    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error>;
 
     /// Reads up to [`crate::BATCH_BYTES_MAX`] of the rows after `position`, with a **synchronous** commit as in a confirm
     /// step, even if the journal is halted. Returns `None` if `position` isn't in the log.

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use sha2::{Digest, Sha256};
-use types::{LeaseId, LogIndex, MemberId, Term};
+use types::{LeaseId, LogIndex, Lookup, MemberId, Term};
 use wal::{Entry, EntryKind};
 
 /// A SHA-256 hash.
@@ -101,6 +101,20 @@ impl Position {
             term: Term(self.term.0.saturating_add(new_leader.is_some().into())),
             leader: new_leader.unwrap_or(self.leader),
             bytes: self.bytes.saturating_add(len as u64 + ROW_OVERHEAD_BYTES),
+        }
+    }
+
+    /// The beginning of the chain hash, which an engine remembers after it has trimmed the row.
+    pub fn fingerprint(&self) -> [u8; 8] {
+        std::array::from_fn(|at| self.chain[at])
+    }
+
+    /// Compares this position with the fingerprint that an engine has for its row.
+    pub fn matches(&self, fingerprint: Option<&[u8]>) -> Lookup<()> {
+        match fingerprint {
+            Some(fingerprint) if fingerprint == self.fingerprint() => Lookup::Found(()),
+            Some(_) => Lookup::Absent,
+            None => Lookup::Unknown(format!("the journal doesn't remember row {}", self.row)),
         }
     }
 

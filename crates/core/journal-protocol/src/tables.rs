@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use types::{LeaseId, LogIndex, MemberId};
+use types::{LeaseId, LogIndex, Lookup, MemberId};
 
 use crate::engine::{Description, Engine, Error, ErrorKind, Founding, Located, Snapshot};
 use crate::request::{
@@ -24,6 +24,8 @@ pub struct Tables {
     cluster: Option<Cluster>,
     members: BTreeMap<MemberId, Member>,
     log: BTreeMap<u64, StoredRow>,
+    /// The fingerprints of the rows before `log`. A real engine may forget the oldest ones.
+    trimmed: Vec<[u8; 8]>,
     /// By row.
     snapshots: BTreeMap<u64, Snapshot>,
     upload: Option<u64>,
@@ -273,6 +275,16 @@ impl Engine for Tables {
             .map_or(Located::Trimmed, Located::At))
     }
 
+    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
+        let fingerprint = |row: u64| {
+            let kept = self.log.get(&row).map(|row| row.position.fingerprint());
+            kept.or(self.trimmed.get(row as usize).copied())
+        };
+        let found =
+            fingerprint(own.row).filter(|_| fingerprint(snapshot.row) == Some(snapshot.fingerprint()));
+        Ok(own.matches(found.as_ref().map(|found| &found[..])))
+    }
+
     fn rows(&mut self, position: &Position) -> Result<Option<Rows>, Error> {
         Ok(self.has(position).then(|| self.read(position, BATCH_BYTES_MAX)))
     }
@@ -310,6 +322,9 @@ impl Engine for Tables {
         self.chunks.retain(|(id, _), _| is_needed(*id));
         if let (Some(cluster), Some(&older)) = (&mut self.cluster, self.snapshots.keys().next()) {
             cluster.first_row = older;
+            let rows = self.log.range(..older);
+            self.trimmed
+                .extend(rows.map(|(_, row)| row.position.fingerprint()));
             self.log = self.log.split_off(&older);
         }
         Ok(false)
@@ -338,6 +353,7 @@ impl Engine for Tables {
             data: Bytes::new(),
         };
         self.members.clear();
+        self.trimmed.clear();
         self.log = BTreeMap::from([(0, first)]);
         self.snapshots = BTreeMap::from([(0, snapshot)]);
         self.upload = None;

@@ -12,7 +12,7 @@ use gocompat::human_bytes;
 use gocompat::log::{Level, Log, LogLine};
 use journal_protocol::{CHUNK_BYTES, Download, Engine, ErrorKind, Located, Position, Snapshot, Upload};
 use mvcc::ViewSource;
-use types::LogIndex;
+use types::{LogIndex, Lookup};
 
 use crate::config::Config;
 use crate::data_file_opening::open_read_only;
@@ -245,7 +245,12 @@ pub(crate) fn load(
         let Some(position) = loader.step(engine, Some(&own), router)? else {
             return Ok(None);
         };
-        keep_unless_included(&disk, &config, &own.load().db, &loader.path, unix_ms, router)
+        let history = engine.has_history(&confirmed, &position).map_err(Error::Journal);
+        let rows = &own.load().db;
+        history
+            .and_then(|history| {
+                keep_unless_included(&disk, &config, rows, &loader.path, &history, unix_ms, router)
+            })
             .map_err(|error| loader.abandon(error))?;
         let path = wal::snapfile::db_path(&config.snap_dir(), position.index);
         let renamed = disk.rename(&loader.path, &path);
@@ -268,13 +273,14 @@ fn keep_unless_included(
     config: &Config,
     own: &bbolt::Snapshot,
     loaded: &Path,
+    history: &Lookup<()>,
     unix_ms: u64,
     log: &dyn Log,
 ) -> Result<(), Error> {
-    let reason = match compare(disk, own, loaded) {
-        Ok(Comparison::Included | Comparison::Superseded) => return Ok(()),
-        Ok(Comparison::Lacks { .. } | Comparison::Differs) => return Err(Error::ForeignSnapshot),
-        Ok(Comparison::Unknown(_)) => Reason::Unverified,
+    let reason = match compare(disk, own, loaded).map(|comparison| judge(&comparison, history)) {
+        Ok(None) => return Ok(()),
+        Ok(Some(Reason::LostWrites)) => return Err(Error::ForeignSnapshot),
+        Ok(Some(reason)) => reason,
         Err(Error::Damaged { .. }) => Reason::Damaged,
         Err(error) => return Err(error),
     };
@@ -289,6 +295,17 @@ fn keep_unless_included(
     folder.copy_data_file(&**disk, own).map_err(failed)?;
     log_kept(&folder, log);
     Ok(())
+}
+
+/// Says why a data file must be kept when a later snapshot replaces it, or returns `None` if the snapshot provably has
+/// its writes. `history` comes from [`Engine::has_history`], and decides wherever compaction has hidden them.
+pub(crate) fn judge(comparison: &Comparison, history: &Lookup<()>) -> Option<Reason> {
+    match (comparison, history) {
+        (Comparison::Included, _) => None,
+        (Comparison::Lacks { .. } | Comparison::Differs, _) | (_, Lookup::Absent) => Some(Reason::LostWrites),
+        (_, Lookup::Found(())) => None,
+        (_, Lookup::Unknown(_)) => Some(Reason::Unverified),
+    }
 }
 
 /// Looks for the writes of our data file in the snapshot at `loaded`.
@@ -321,4 +338,24 @@ pub(crate) fn log_kept(folder: &Folder, log: &dyn Log) {
         }
     };
     log.log(line.with("path", folder.path.display().to_string()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cache_is_only_deleted_with_proof() {
+        let (lost, unverified) = (Some(Reason::LostWrites), Some(Reason::Unverified));
+        let histories = [Lookup::Found(()), Lookup::Absent, Lookup::Unknown(String::new())];
+        for (comparison, expected) in [
+            (Comparison::Included, [None; 3]),
+            (Comparison::Superseded, [None, lost, unverified]),
+            (Comparison::Unknown(String::new()), [None, lost, unverified]),
+            (Comparison::Differs, [lost; 3]),
+        ] {
+            let reasons = histories.each_ref().map(|history| judge(&comparison, history));
+            assert_eq!(reasons, expected, "{comparison:?}");
+        }
+    }
 }

@@ -487,21 +487,38 @@ fn a_cache_with_lost_writes_survives_whatever_keeps_it_from_halting_the_journal(
 }
 
 #[test]
-fn a_running_member_keeps_a_write_whose_fate_compaction_has_hidden() {
-    let mut cluster = Cluster::of(2);
-    cluster.call(1, put("k", "v")).unwrap();
-    cluster.wait(2);
-    cluster.nodes[1].is_cut_off = true;
-    let (mut delete, mut compact) = <(InternalRaftRequest, InternalRaftRequest)>::default();
-    delete.delete_range.get_or_insert_default().key = "k".into();
-    compact.compaction.get_or_insert_default().revision = 4;
-    for request in [delete, put("other", "v"), compact] {
-        cluster.call(0, request).unwrap();
+fn a_cache_whose_writes_compaction_has_hidden_is_only_kept_if_the_journal_has_lost_them() {
+    for (is_lost, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut cluster = Cluster::of(2);
+        cluster.wait(3);
+        let standby = cluster.tables.clone();
+        cluster.nodes[0].is_cut_off = true;
+        cluster.call(1, put("k", "v")).unwrap();
+        cluster.wait(1);
+        (cluster.nodes[0].is_cut_off, cluster.nodes[1].is_cut_off) = (false, true);
+        if is_lost {
+            cluster.tables = standby;
+            cluster.call(0, put("k", "w")).unwrap();
+        }
+        let (mut delete, mut compact) = <(InternalRaftRequest, InternalRaftRequest)>::default();
+        delete.delete_range.get_or_insert_default().key = "k".into();
+        compact.compaction.get_or_insert_default().revision = 4;
+        for request in [delete, put("other", "v"), compact] {
+            cluster.call(0, request).unwrap();
+        }
+        cluster.fill_log();
+        if !restarts {
+            cluster.nodes[1].is_cut_off = false;
+            cluster.until(|cluster| cluster.revision(1) == 4 || cluster.fatal(1).is_some());
+            assert_eq!(cluster.fatal(1).is_some(), is_lost);
+        }
+        if restarts || is_lost {
+            let disk = cluster.kill(1);
+            cluster.join(disk);
+        }
+        let expected = Vec::from_iter(is_lost.then_some(Reason::LostWrites));
+        assert_eq!(cluster.copies(1), expected, "{is_lost} {restarts}");
     }
-    cluster.fill_log();
-    cluster.nodes[1].is_cut_off = false;
-    cluster.until(|cluster| cluster.revision(1) == 4);
-    assert_eq!(cluster.copies(1), [Reason::Unverified]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use journal_protocol::{
     Description, Engine, Error, ErrorKind, Founding, Located, Position, Request, Rows, Snapshot,
 };
-use types::LogIndex;
+use types::{LogIndex, Lookup};
 
 use crate::reports::{Event, ServerStatus};
 
@@ -47,6 +47,11 @@ impl Postgres {
     }
 
     /// Unreachable.
+    pub fn upgrade_schema(&mut self) -> Result<(), Error> {
+        match self.0 {}
+    }
+
+    /// Unreachable.
     pub fn server_status(&mut self) -> Result<ServerStatus, Error> {
         match self.0 {}
     }
@@ -58,6 +63,10 @@ impl Engine for Postgres {
     }
 
     fn locate(&mut self, _: &Position, _: LogIndex) -> Result<Located, Error> {
+        match self.0 {}
+    }
+
+    fn has_history(&mut self, _: &Position, _: &Position) -> Result<Lookup<()>, Error> {
         match self.0 {}
     }
 

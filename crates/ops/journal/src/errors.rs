@@ -12,6 +12,9 @@ pub(crate) const STANDBY_IS_SILENT: &str = "commits are waiting for a synchronou
 /// The SQLSTATE of a lock timeout.
 pub(crate) const LOCK_NOT_AVAILABLE: &str = "55P03";
 
+/// The SQLSTATEs for a function or a table that doesn't exist, or that our role may not use.
+pub(crate) const NOT_INSTALLED: [&str; 3] = ["42883", "42P01", "42501"];
+
 pub(crate) fn misconfigured(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::Misconfigured, message)
 }

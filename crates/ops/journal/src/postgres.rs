@@ -9,17 +9,19 @@ use journal_protocol::{
 use tokio::runtime::Runtime;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
-use types::LogIndex;
+use types::{LogIndex, Lookup};
 
 use crate::connection::{Call, Commit, Connection, check_format};
 use crate::dial::Session;
-use crate::errors::{NO_STANDBY, explain, unavailable, unexpected};
+use crate::errors::{NO_STANDBY, NOT_INSTALLED, code_of, explain, unavailable, unexpected};
 use crate::reports::{ServerStatus, Standby};
 use crate::settings::Settings;
 use crate::values::{self, Argument, bytes, get, number};
 
 /// The deadline of each call, which moves a few megabytes at most.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+const UPGRADE: &str = include_str!("upgrade.sql");
 
 /// A blocking connection to a journal. It has a runtime of its own, so don't use it on a thread of another one.
 pub struct Postgres {
@@ -76,6 +78,21 @@ impl Postgres {
         get(&self.call(function, Commit::Asynchronous, arguments)?, function)
     }
 
+    /// Runs a statement that relies on `upgrade.sql`, and returns its row. Without the upgrade, there is none.
+    fn query_upgraded(&mut self, query: &str, arguments: &[Argument<'_>]) -> Result<Option<Row>, Error> {
+        let arguments: Vec<_> = arguments.iter().map(Argument::typed).collect();
+        let work = async |session: &Session, settings: &Settings| match session
+            .client
+            .query_typed(query, &arguments)
+            .await
+        {
+            Ok(mut rows) => Ok(rows.pop()),
+            Err(error) if NOT_INSTALLED.contains(&code_of(&error)) => Ok(None),
+            Err(error) => Err(explain(&error, &session.host, &settings.schema)),
+        };
+        self.block_on(async |connection| connection.with_session(TIMEOUT, work).await)
+    }
+
     fn needs_standby(&self) -> Argument<'static> {
         Argument::Flag(self.connection.settings.needs_standby)
     }
@@ -83,6 +100,11 @@ impl Postgres {
     /// Creates the schema with its tables and functions, unless they exist. There is no journal until [`Engine::found`].
     pub fn create_schema(&mut self) -> Result<(), Error> {
         self.block_on(async |connection| connection.with_session(TIMEOUT, create_schema).await)
+    }
+
+    /// Adds what a schema from version 1.1.0 lacks, which only its owner may do. The journal also works without that.
+    pub fn upgrade_schema(&mut self) -> Result<(), Error> {
+        self.block_on(async |connection| connection.with_session(TIMEOUT, upgrade_schema).await)
     }
 
     /// Describes the primary and its standbys.
@@ -111,7 +133,7 @@ async fn create_schema(session: &Session, settings: &Settings) -> Result<(), Err
     }
     if !get::<bool>(&existing, "has_tables")? {
         script += &format!(
-            "SET LOCAL search_path = {schema}, pg_temp;\n{}",
+            "SET LOCAL search_path = {schema}, pg_temp;\n{}{UPGRADE}",
             include_str!("schema.sql")
         );
     }
@@ -120,6 +142,25 @@ async fn create_schema(session: &Session, settings: &Settings) -> Result<(), Err
         .await
         .map_err(failed)?;
     check_format(session, settings).await
+}
+
+async fn upgrade_schema(session: &Session, settings: &Settings) -> Result<(), Error> {
+    // The new tables prove nothing, because restoring an old dump over the schema leaves them in place.
+    const UPGRADED: &str = "SELECT FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
+        WHERE nspname = $1 AND proname = 'trim_log' AND prosrc LIKE '%keep_fingerprints%'";
+    let (client, schema) = (&session.client, settings.quoted_schema());
+    let failed = |error| explain(&error, &session.host, &settings.schema);
+    let name = [(&settings.schema as _, Type::TEXT)];
+    let upgraded = client.query_typed(UPGRADED, &name).await.map_err(failed)?;
+    if !upgraded.is_empty() {
+        return Ok(());
+    }
+    // The lock keeps out trimming and other upgrades. We send a single message, so that we can't freeze while we hold it.
+    let script = format!(
+        "BEGIN; SET LOCAL synchronous_commit = off; SET LOCAL lock_timeout = '5s';
+         SET LOCAL search_path = {schema}, pg_temp; LOCK TABLE upload IN EXCLUSIVE MODE;\n{UPGRADE}COMMIT"
+    );
+    client.batch_execute(&script).await.map_err(failed)
 }
 
 async fn server_status(session: &Session, settings: &Settings) -> Result<ServerStatus, Error> {
@@ -208,6 +249,14 @@ impl Engine for Postgres {
             .map(values::position)
             .transpose()?;
         Ok(found.map_or(Located::Trimmed, Located::At))
+    }
+
+    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
+        let schema = self.connection.settings.quoted_schema();
+        let query = format!("SELECT {schema}.fingerprint($1) AS own WHERE {schema}.fingerprint($2) = $3");
+        let expected = snapshot.fingerprint();
+        let row = self.query_upgraded(&query, &[number(own.row), number(snapshot.row), bytes(&expected)])?;
+        Ok(own.matches(row.as_ref().map_or(Ok(None), |row| get(row, "own"))?))
     }
 
     fn rows(&mut self, position: &Position) -> Result<Option<Rows>, Error> {

@@ -2,6 +2,7 @@
 -- one transaction under READ COMMITTED. The caller has set the search path to the journal's schema.
 --
 -- Locks are taken in this order: fence, member, upload, cluster. Unsigned numbers are stored with the same bits.
+-- `upgrade.sql` has the rest of the schema.
 
 -- Has one row once the journal exists. Locking that row orders the appends.
 CREATE TABLE cluster (
@@ -334,25 +335,6 @@ LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '5s' AS $$ BEGI
     IF NOT FOUND THEN RETURN false; END IF;
     UPDATE upload SET id = NULL;
     RETURN true;
-END $$;
-
-CREATE FUNCTION trim_log() RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '5s' SET enable_seqscan = off SET jit = off AS $$
-DECLARE older bigint; oldest record;
-BEGIN
-    PERFORM is_uploading(NULL);
-    DELETE FROM snapshot WHERE number IN (SELECT number FROM snapshot ORDER BY number DESC OFFSET 2);
-    older := (SELECT min(number) FROM snapshot);
-    -- This blocks the appends, so the deletions come in later calls.
-    UPDATE cluster SET first_row = older WHERE first_row <> older;
-    IF FOUND THEN RETURN true; END IF;
-    DELETE FROM chunk WHERE (id, number) IN (SELECT id, number FROM chunk c
-        WHERE NOT EXISTS (SELECT FROM snapshot WHERE id = c.id) AND NOT EXISTS (SELECT FROM upload WHERE id = c.id) LIMIT 8);
-    IF FOUND THEN RETURN true; END IF;
-    SELECT number, bytes INTO oldest FROM log ORDER BY number LIMIT 1;
-    DELETE FROM log WHERE number >= oldest.number AND number < least(older, oldest.number + 2000)
-        AND bytes < oldest.bytes + (8 << 20);
-    RETURN FOUND;
 END $$;
 
 CREATE FUNCTION found_journal(needs_standby boolean, cluster_id bigint, in_min_ttl bigint, replaces boolean,

@@ -65,7 +65,7 @@ fn postgres_answers_as_the_reference_engine_does() {
         seen = pair.seen;
     }
     let expected = "Resumed MustResume GateClosed Trimmed Halted Removed IdTaken Replaced Row TermEnded Renewed \
-                    LostRows Sealed Overview CompactionHash At Missing Misconfigured";
+                    LostRows Sealed Overview CompactionHash At Missing Misconfigured Found Absent Unknown";
     for word in expected.split(' ') {
         assert!(seen.contains(word), "no answer had {word}");
     }
@@ -80,6 +80,8 @@ impl Pair {
             self.history.push(state.last);
         }
         let (position, index) = (self.position(), self.position().index + self.rng.u64(0..2));
+        let snapshot = self.position();
+        self.both(|engine| engine.has_history(&position, &snapshot));
         let (id, number) = (self.upload_id(), self.rng.u32(0..3));
         match self.rng.u32(0..400) {
             0..40 if state.is_none_or(|state| state.halt.is_some()) => self.store(true),

@@ -4,8 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use journal::{Event, Postgres};
-use journal_protocol::{Engine, ErrorKind, Response};
+use journal_protocol::{Engine, ErrorKind, Response, Upload};
 use local_postgres::{Cluster, OldPrimary};
+use types::Lookup;
 
 use crate::support::{LONG, Member, assert_fails, create, eventually, first, single, start};
 
@@ -226,4 +227,37 @@ fn a_client_that_is_frozen_with_a_lock_is_disconnected() {
     });
     assert_fails(member.write("a"), "pg_locks");
     assert_eq!((0..10).find_map(|_| member.write("a").ok()), Some(1));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn trimmed_rows_are_vouched_for_after_an_upgrade_but_not_by_another_log() {
+    let cluster = start(0);
+    let journal = single(&cluster.url());
+    let mut engine = create(&journal).unwrap();
+    let sql = |text: &str| {
+        cluster
+            .sql(0, &format!("SET search_path = {}; {text}", journal.schema))
+            .unwrap()
+    };
+    sql("DROP TABLE trimmed; DROP FUNCTION fingerprint, trim_log");
+    assert!(matches!(
+        engine.has_history(&first(), &first()),
+        Ok(Lookup::Unknown(_))
+    ));
+    engine.upgrade_schema().unwrap();
+    let mut member = Member::join(&journal, 1);
+    for id in 2..5 {
+        member.write("a").unwrap();
+        let upload = Upload::begin(&mut engine, id, member.caller.position).unwrap();
+        assert!(engine.commit_snapshot(&upload.snapshot()).unwrap());
+        while engine.trim().unwrap() {}
+    }
+    let last = member.caller.position;
+    assert_eq!(engine.has_history(&first(), &last), Ok(Lookup::Found(())));
+    sql("UPDATE log SET chain = sha256(chain) WHERE number = 2");
+    assert!(matches!(
+        engine.has_history(&first(), &last),
+        Ok(Lookup::Unknown(_))
+    ));
 }

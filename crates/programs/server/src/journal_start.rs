@@ -36,6 +36,11 @@ pub fn open(
     let (mut warned_at, mut has_discarded_cache) = (None::<Instant>, false);
     loop {
         let opened = member::journal::prepare(disk, config, &mut engine, unix_ms(), log).and_then(|cache| {
+            if let Err(error) = engine.upgrade_schema() {
+                log.warn("cannot upgrade the journal's schema; the next member that starts will try again")
+                    .error(&error)
+                    .emit();
+            }
             if !is_line_given {
                 config.line = cache.release_line().unwrap_or_default();
             }

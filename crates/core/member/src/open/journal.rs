@@ -16,7 +16,7 @@ use disk::Disk;
 use gocompat::log::{Log, LogLine};
 use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
 use mvcc::schema;
-use types::{LogIndex, MemberId};
+use types::{LogIndex, Lookup, MemberId};
 
 use super::{Identity, Loaded, Member, Startup, dirs, start_file};
 use crate::apply::{VersionWindow, defrag};
@@ -27,7 +27,7 @@ use crate::ids::scatter;
 use crate::journal_marker::{Marker, Record, is_cache};
 use crate::journal_stage::{JournalStage, Start};
 use crate::journal_state::State;
-use crate::journal_transfer::{Loader, compare, log_kept};
+use crate::journal_transfer::{Loader, compare, judge, log_kept};
 use crate::stages::{ConsensusStage, LogStage};
 
 /// A data directory that is ready for [`open`]. It stays locked while this value or the member exists.
@@ -52,9 +52,12 @@ enum Origin {
 #[derive(Clone, Copy)]
 enum Found {
     Usable(Position, Origin),
-    /// The data file is intact, but the log has been trimmed past it, so it must be replaced by a snapshot. The position
-    /// is the last one that the previous process confirmed.
-    Trimmed(Position),
+    /// The data file is intact, but the log has been trimmed past its `index`, so it must be replaced by a snapshot.
+    /// `confirmed` is the last position that the previous process recorded.
+    Trimmed {
+        confirmed: Position,
+        index: LogIndex,
+    },
     /// The data file belongs to a journal that has been replaced.
     Replaced,
     /// Nothing says where the data file stands in the log, if there is one.
@@ -121,7 +124,7 @@ pub fn prepare(
                 }
             };
             let path = config.db_path();
-            if let Some(reason) = reason_to_keep(disk, &path, found, &loader.path, &position)? {
+            if let Some(reason) = reason_to_keep(disk, engine, &path, found, &loader.path, &position)? {
                 set_aside(disk, config, reason, unix_ms, log)?;
             }
             marker.clear()?;
@@ -192,7 +195,10 @@ fn examine(
         Located::At(position) => Found::Usable(position, Origin::Kept),
         // The row is our evidence, but the index must say how much of the lost data we can actually give back.
         Located::Missing => Found::Usable(Position { index, ..*confirmed }, Origin::Lost),
-        Located::Trimmed => Found::Trimmed(*confirmed),
+        Located::Trimmed => Found::Trimmed {
+            confirmed: *confirmed,
+            index,
+        },
     })
 }
 
@@ -200,6 +206,7 @@ fn examine(
 /// `loaded`. Returns `None` if nothing would be lost.
 fn reason_to_keep(
     disk: &Arc<dyn Disk>,
+    engine: &mut dyn Engine,
     path: &Path,
     found: Found,
     loaded: &Path,
@@ -219,12 +226,18 @@ fn reason_to_keep(
         (Err(error), _) => return Err(error),
         (Ok(Comparison::Included), _) => None,
         (Ok(_), Found::Replaced) => Some(Reason::ReplacedJournal),
-        (Ok(comparison), Found::Trimmed(confirmed)) if confirmed.row < position.row => match comparison {
-            Comparison::Superseded if confirmed.index <= position.index => None,
-            Comparison::Unknown(_) => Some(Reason::Unverified),
-            _ => Some(Reason::LostWrites),
-        },
-        // The file may simply be newer than the snapshot.
+        (Ok(comparison), Found::Trimmed { confirmed, index }) => {
+            let history = match engine.has_history(&confirmed, position).map_err(Error::Journal)? {
+                // The file can be ahead of the recorded position, if writing that has failed.
+                Lookup::Found(()) if index > confirmed.index.min(position.index) => {
+                    return Ok(Some(Reason::Unverified));
+                }
+                // The file may simply be newer than the snapshot.
+                Lookup::Unknown(_) if confirmed.row >= position.row => return Ok(Some(Reason::Unverified)),
+                history => history,
+            };
+            judge(&comparison, &history)
+        }
         (Ok(_), _) => Some(Reason::Unverified),
     })
 }

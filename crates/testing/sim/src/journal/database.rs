@@ -10,7 +10,7 @@ use bytes::Bytes;
 use journal_protocol::{
     Description, Engine, Error, ErrorKind, Founding, Located, Position, Rows, Snapshot, Tables,
 };
-use types::LogIndex;
+use types::{LogIndex, Lookup};
 
 type Transaction = Rc<dyn Fn(&mut Tables)>;
 
@@ -113,6 +113,10 @@ impl Engine for Connection<'_> {
 
     fn locate(&mut self, position: &Position, index: LogIndex) -> Result<Located, Error> {
         self.read(|server| server.tables.locate(position, index))
+    }
+
+    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
+        self.read(|server| server.tables.has_history(own, snapshot))
     }
 
     fn begin_upload(&mut self, id: u64) -> Result<(), Error> {

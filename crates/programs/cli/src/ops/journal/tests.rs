@@ -11,7 +11,7 @@ use journal_protocol::{
 };
 use mvcc::schema::{self, Rows as _};
 use prost::Message;
-use types::{LogIndex, MemberId, Revision};
+use types::{LogIndex, Lookup, MemberId, Revision};
 
 use super::data::{FirstSnapshot, Scratch};
 use super::export::{self, Exported};
@@ -39,6 +39,7 @@ macro_rules! hooked {
 hooked! {
     describe() -> Description;
     locate(position: &Position, index: LogIndex) -> Located;
+    has_history(own: &Position, snapshot: &Position) -> Lookup<()>;
     rows(position: &Position) -> Option<Rows>;
     begin_upload(id: u64) -> ();
     put_chunk(id: u64, number: u32, data: &[u8]) -> bool;

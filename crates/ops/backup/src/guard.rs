@@ -94,7 +94,7 @@ impl Guard {
     }
 
     /// Records in the data directory that the member runs with this target. `has_joined` says that the member has just
-    /// joined an existing cluster with an empty disk.
+    /// joined an existing cluster with an empty disk, or has joined a journal.
     pub fn note_start(&self, has_joined: bool) -> io::Result<()> {
         if has_joined && self.known() == Known::New {
             *lock(&self.known) = Known::Joined;

@@ -52,6 +52,16 @@ impl Postgres {
     }
 
     /// Unreachable.
+    pub fn has_backup_target(&mut self, _: &str) -> Result<bool, Error> {
+        match self.0 {}
+    }
+
+    /// Unreachable.
+    pub fn add_backup_target(&mut self, _: &str) -> Result<(), Error> {
+        match self.0 {}
+    }
+
+    /// Unreachable.
     pub fn server_status(&mut self) -> Result<ServerStatus, Error> {
         match self.0 {}
     }

@@ -107,6 +107,26 @@ impl Postgres {
         self.block_on(async |connection| connection.with_session(TIMEOUT, upgrade_schema).await)
     }
 
+    /// Whether a member has recorded the backup target whose URL has this digest.
+    pub fn has_backup_target(&mut self, digest: &str) -> Result<bool, Error> {
+        let schema = self.connection.settings.quoted_schema();
+        let query = format!("SELECT FROM {schema}.backup_target WHERE digest = $1");
+        Ok(self
+            .query_upgraded(&query, &[Argument::Text(digest.to_owned())])?
+            .is_some())
+    }
+
+    /// Records that a backup target has been used. The commit is asynchronous, since the next round will cover it.
+    pub fn add_backup_target(&mut self, digest: &str) -> Result<(), Error> {
+        let schema = self.connection.settings.quoted_schema();
+        let query = format!(
+            "INSERT INTO {schema}.backup_target SELECT $1 FROM set_config('synchronous_commit', 'off', true)
+             ON CONFLICT DO NOTHING"
+        );
+        self.query_upgraded(&query, &[Argument::Text(digest.to_owned())])
+            .map(drop)
+    }
+
     /// Describes the primary and its standbys.
     pub fn server_status(&mut self) -> Result<ServerStatus, Error> {
         self.block_on(async |connection| connection.with_session(TIMEOUT, server_status).await)

@@ -4,6 +4,9 @@
 -- The new objects must have the same owner as the old ones, even if we have only inherited its rights.
 SELECT set_config('role', pg_get_userbyid(relowner), true) FROM pg_class WHERE oid = 'log'::regclass;
 
+-- The backup targets that members have used, by the hash of their URL. They outlast `found_journal`, as the backups do.
+CREATE TABLE IF NOT EXISTS backup_target (digest text PRIMARY KEY);
+
 -- The fingerprints of trimmed rows, in blocks without gaps. A fingerprint is the first 8 bytes of a chain hash.
 CREATE TABLE IF NOT EXISTS trimmed (
     first_row    bigint PRIMARY KEY,

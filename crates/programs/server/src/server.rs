@@ -202,7 +202,9 @@ impl Server {
                 .map_err(StartError::Settings)?;
         }
         if let Some(backups) = &backups
-            && let Err(error) = backups.guard.note_start(is_new && !member_config.new_cluster)
+            && let Err(error) = backups
+                .guard
+                .note_start(!has_peers || is_new && !member_config.new_cluster)
         {
             log.warn("cannot record that this member makes backups")
                 .error(error)
@@ -242,7 +244,15 @@ impl Server {
         let backups = backups.map(|settings| {
             backups::start(
                 settings,
-                backups::Source::new(&shared, &views, &dialer, &disk, &member_config, &peer_kinds),
+                backups::Source::new(
+                    &shared,
+                    &views,
+                    &dialer,
+                    &disk,
+                    &member_config,
+                    &peer_kinds,
+                    config.journal.clone(),
+                ),
                 is_new && member_config.new_cluster,
                 fencing.clone(),
                 first_look.clone(),

@@ -144,3 +144,33 @@ fn scheduled_backups_are_verified_and_compressed_and_can_be_imported() {
         2
     );
 }
+
+#[test]
+#[ignore = "needs PostgreSQL and etcd: run `cargo xtask interop`"]
+fn a_member_without_a_cache_does_not_fill_in_a_missing_backup_volume() {
+    let database = Database::start(0);
+    database.ok("journal create");
+    let volume = database.desk.dir.join("backups");
+    let target = format!("--backup-target=file://{}", volume.display());
+    let flags = [&*target, "--backup-interval=2s"];
+    let mut cluster = Cluster::start(&database.harness, "journal-unmounted", &[OURS], &flags);
+    let wait_for_backup = |cluster: &Cluster<'_>| {
+        let name = "mainstay_backup_last_verified_timestamp_seconds";
+        eventually("a backup is verified", || {
+            metric(&cluster.members[0].metrics(), name).filter(|at| *at > 0)
+        });
+    };
+    wait_for_backup(&cluster);
+    cluster.stop(0, Stop::Kill);
+    std::fs::remove_dir_all(cluster.members[0].data()).unwrap();
+    std::fs::remove_dir_all(&volume).unwrap();
+    std::fs::create_dir(&volume).unwrap();
+    cluster.start_all();
+    eventually("the member misses the mark", || {
+        let has_noticed = cluster.server(0).log().contains("its mark is missing");
+        assert_eq!(std::fs::read_dir(&volume).unwrap().count(), 0);
+        has_noticed.then_some(())
+    });
+    database.ok(&format!("backup mark {target}"));
+    wait_for_backup(&cluster);
+}

@@ -30,6 +30,7 @@ pub struct Source {
     pub rules: Rules,
     dialer: Dialer,
     peer_kinds: PeerKinds,
+    journal: Option<config::Journal>,
     disk: Arc<dyn Disk>,
     wal_dir: PathBuf,
     election_timeout: Duration,
@@ -43,6 +44,7 @@ impl Source {
         disk: &Arc<dyn Disk>,
         config: &member::Config,
         peer_kinds: &PeerKinds,
+        journal: Option<config::Journal>,
     ) -> Source {
         Source {
             shared: shared.clone(),
@@ -54,6 +56,7 @@ impl Source {
             },
             dialer: dialer.clone(),
             peer_kinds: peer_kinds.clone(),
+            journal,
             disk: disk.clone(),
             wal_dir: config.wal_dir(),
             election_timeout: config.tick * config.election_ticks,
@@ -103,8 +106,22 @@ impl Source {
         }
     }
 
-    /// Asks the other voters whether they have used the backup target with this digest.
+    /// Tells the journal, if there is one, that the backup target with this digest has been used. Its members can't ask
+    /// each other, and may all lose their caches at once.
+    pub(super) fn record_target(&self, digest: &str) -> Result<(), journal_protocol::Error> {
+        match &self.journal {
+            Some(settings) => journal::Postgres::new(settings)?.add_backup_target(digest),
+            None => Ok(()),
+        }
+    }
+
+    /// Asks the journal or the other voters whether the backup target with this digest has been used.
     pub(super) fn find_user_of_target(&self, digest: &str) -> Lookup<()> {
+        if let Some(settings) = &self.journal {
+            let is_used =
+                journal::Postgres::new(settings).and_then(|mut engine| engine.has_backup_target(digest));
+            return is_used.map(|is_used| is_used.then_some(())).into();
+        }
         if wait_until(|| self.shared.is_ready()).is_err() {
             return Lookup::Unknown("this member hasn't caught up with its cluster yet".to_owned());
         }

@@ -330,6 +330,7 @@ impl Task {
         let Common { settings, source, .. } = common;
         let (mut archive, mut wal) = (None, source.wal());
         let mut has_suspect = true;
+        let mut must_record_target = self.lane == Lane::Backup;
         let mut carry_out = |action| {
             let (unprotected, archive) = &*match &mut archive {
                 Some(archive) => archive,
@@ -338,6 +339,10 @@ impl Task {
             let adopted = settings
                 .guard
                 .adopt(unprotected, &|| source.find_user_of_target(&unprotected.digest()));
+            if must_record_target && let Some(digest) = settings.guard.digest_if_used() {
+                // Backups must go on while the database is away, so we just try again before the next action.
+                must_record_target = source.record_target(&digest).is_err();
+            }
             // Clients may be waiting for the decisions, which we can read even if the target has no room for a mark.
             if !matches!(action, Action::ExchangeDecisions { .. }) {
                 adopted?;

@@ -378,6 +378,9 @@ impl Inventory {
 
     /// The end of a history that competes with the newest one: its loss is recorded but not accepted, and the newest
     /// state isn't known to include it.
+    ///
+    /// Returns the newest state itself if the cluster went on without it, and hasn't saved its own history yet. A start
+    /// without any data is taken for an accident, so that only counts once it has been accepted.
     pub(crate) fn rival(&self) -> Option<Point> {
         let newest = self.newest()?;
         let span = self.spans().pop().filter(|span| span.to == newest);
@@ -388,6 +391,14 @@ impl Inventory {
                     .flat_map(|span| &span.files)
                     .any(|file| file.to == *end)
         };
+        let is_left_behind = self.own_losses().any(|loss| {
+            loss.end.index == newest.index
+                && is_included(&loss.end)
+                && (loss.is_accepted || !loss.was_emptied)
+        });
+        if is_left_behind {
+            return Some(newest);
+        }
         self.own_losses()
             .filter(|loss| !loss.is_accepted)
             .map(|loss| loss.end)

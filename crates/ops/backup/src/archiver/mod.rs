@@ -70,9 +70,9 @@ impl Archiver {
             now,
             log_format: self.scheduler.observe(seen, now),
             ready_revision: self.ready_revision,
+            connected_since: self.pulse.observe(seen, now.monotonic),
             outputs: Vec::new(),
         };
-        self.pulse.observe(cx);
         let may_prune = self.uploader.as_ref().is_none_or(Uploader::is_following);
         match (input, &mut self.uploader) {
             (Input::Done(Lane::Backup, result), uploader) => {

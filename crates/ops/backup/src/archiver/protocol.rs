@@ -285,6 +285,8 @@ pub(super) struct Context<'a> {
     pub(super) log_format: Format,
     /// The member's revision when it became ready.
     pub(super) ready_revision: Option<Revision>,
+    /// Since when the member has had a leader, without being paused.
+    pub(super) connected_since: Option<Instant>,
     pub(super) outputs: Vec<Output>,
 }
 

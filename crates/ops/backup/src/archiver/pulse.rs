@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 
-use super::protocol::{Action, Context, Lane, Outcome, Output};
+use super::protocol::{Action, Context, Lane, Observation, Outcome, Output};
 use crate::error::Error;
 use crate::heartbeat::Heartbeat;
 use crate::log::name::{Chain, LogFile};
@@ -49,11 +49,12 @@ impl Pulse {
         self.uploaded.is_some() && self.failure.is_none()
     }
 
-    pub(super) fn observe(&mut self, cx: &Context<'_>) {
-        let now = cx.now.monotonic;
+    /// Returns since when the member has been running with a leader.
+    pub(super) fn observe(&mut self, seen: &Observation, now: Instant) -> Option<Instant> {
         let was_paused = now.saturating_since(std::mem::replace(&mut self.ticked_at, now)) > TICK_MAX;
         let since = self.connected_since.filter(|_| !was_paused).unwrap_or(now);
-        self.connected_since = (cx.seen.is_connected() && !cx.seen.is_stopped).then_some(since);
+        self.connected_since = (seen.is_connected() && !seen.is_stopped).then_some(since);
+        self.connected_since
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) {

@@ -67,7 +67,7 @@ pub(super) struct Scheduler {
 }
 
 /// The comparison of the member's data with what the target held when the member started. The uploader notices lost
-/// data too, but only if there is a log archive, and only after it has waited for the other members.
+/// data too, but only if there is a log archive.
 #[derive(Clone, Copy)]
 enum StartCheck {
     Unlisted,

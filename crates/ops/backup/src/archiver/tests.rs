@@ -323,6 +323,31 @@ fn a_member_with_another_history_neither_extends_the_chain_nor_prunes() {
 }
 
 #[test]
+fn a_fork_is_acted_on_as_soon_as_it_is_proven() {
+    let ahead = |revision| {
+        let mut end = file(OWN, revision);
+        end.to.index = LogIndex(20);
+        end
+    };
+    for (case, end, leader, expected) in [
+        ("another entry", file(&[8, 2], 5), 2, Some((0, true))),
+        ("ahead of the leader", ahead(9), 1, Some((3, true))),
+        ("no keys to lose", ahead(1), 1, Some((3, false))),
+        ("ahead of a follower", ahead(9), 2, None),
+        ("fenced", file(&[8, 2], 5), 0, None),
+    ] {
+        let mut member = Leader::new();
+        (member.seen.leader, member.seen.election_timeout) = (MemberId(leader), Duration::from_secs(1));
+        let found = member.until(100, |action| match action {
+            Action::RecordLoss(_) | Action::ListBackups => None,
+            _ => target(&end)(action),
+        });
+        let found = found.map(|(second, action)| (second, matches!(action, Action::RecordLoss(_))));
+        assert_eq!(found, expected, "{case}");
+    }
+}
+
+#[test]
 fn one_member_writes_the_heartbeats_and_another_takes_over() {
     let (mut members, end) = ([Leader::new(), Leader::new()], file(OWN, 5));
     members[1].now.unix_seconds -= 50;

@@ -10,7 +10,7 @@
 //!              └─────────────┴─────────────┴─▶ ListingBackups ─▶ CheckingRoot ─▶ StartingChain
 //! ```
 //!
-//! After a fork, `RecordingLoss` comes before `ListingBackups`.
+//! A fork is recorded as soon as it is proven (`RecordingLoss`), or a restore would silently use the other history.
 //! Every state can also end the attempt, which leads back to `Idle`.
 //!
 //! A leader with nothing to upload still looks at the end of the archive (`Watching`). A clone of a member has the same
@@ -41,6 +41,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// When this member can't continue the current chain of log files, it waits for three upload intervals plus this long,
 /// in case another member can continue it.
 const PATIENCE_MIN: Duration = Duration::from_secs(10);
+/// A leader without a quorum steps down within two election timeouts. We add one, because Raft's ticks can be late.
+const STEP_DOWN_TIMEOUTS: u32 = 3;
 /// The limits for the pause between requests for a backup. The pause doubles each time that a requested backup fails to
 /// start a new chain of log files.
 const REQUEST_PAUSE_MIN: Duration = Duration::from_secs(10);
@@ -115,6 +117,9 @@ enum Obstacle {
 struct Blocked {
     obstacle: Obstacle,
     since: Time,
+    /// Whether the obstacle is a fork that can't be explained by this member lagging behind.
+    is_proven: bool,
+    is_recorded: bool,
     /// When this member last asked for a backup, and its applied index at that time.
     requested: Option<(Instant, LogIndex)>,
     request_pause: Duration,
@@ -314,7 +319,8 @@ impl Uploader {
                 self.continue_chain(end, folder, marks, cx)
             }
             (State::RecordingLoss(obstacle), Ok(Outcome::LossRecorded(_))) => {
-                Ok(run(Action::ListBackups, State::ListingBackups(obstacle), cx))
+                self.block(obstacle, cx).is_recorded = true;
+                self.on_obstacle(obstacle, cx)
             }
             (State::ListingBackups(obstacle), Ok(Outcome::Catalog(catalog))) => {
                 let search = self.root_search(obstacle, catalog, cx);
@@ -397,7 +403,26 @@ impl Uploader {
                 return Ok(stopped(Ok(()), cx));
             }
             Relation::Ahead if !must_have_it || point.index <= seen.committed => return Ok(self.wait(cx)),
-            Relation::Ahead | Relation::Forked => Obstacle::Fork(chain, point),
+            // The entry may come from a newer leader. That is ruled out once we have kept our quorum for long enough.
+            Relation::Ahead if leads && seen.has_peers && point.index > seen.durable => {
+                let (fork, doubt) = (
+                    Obstacle::Fork(chain, point),
+                    STEP_DOWN_TIMEOUTS * seen.election_timeout,
+                );
+                let blocked = self.block(fork, cx);
+                let since = cx.connected_since.map(|since| since.max(blocked.since.monotonic));
+                blocked.is_proven |= since.is_some_and(|since| cx.has_waited(since, doubt));
+                if !blocked.is_proven {
+                    return Ok(self.rest(doubt, cx));
+                }
+                fork
+            }
+            Relation::Ahead => Obstacle::Fork(chain, point),
+            Relation::Forked => {
+                let fork = Obstacle::Fork(chain, point);
+                self.block(fork, cx).is_proven = true;
+                fork
+            }
         };
         self.on_obstacle(obstacle, cx)
     }
@@ -444,36 +469,49 @@ impl Uploader {
         ))
     }
 
-    /// Handles the case that this member can't continue the chain of log files. It first gives the other members time
-    /// to continue the chain without a gap, and then looks for a backup from which to start a new chain.
-    fn on_obstacle(&mut self, obstacle: Obstacle, cx: &mut Context<'_>) -> Result<State, Error> {
+    /// Notes an obstacle. The wait starts over if it is a new one, or if this member has no leader.
+    fn block(&mut self, obstacle: Obstacle, cx: &Context<'_>) -> &mut Blocked {
         self.blocked
             .take_if(|blocked| blocked.obstacle != obstacle || !cx.seen.is_connected());
-        let blocked = self.blocked.get_or_insert(Blocked {
+        self.blocked.get_or_insert(Blocked {
             obstacle,
             since: cx.now,
+            is_proven: false,
+            is_recorded: false,
             requested: None,
             request_pause: REQUEST_PAUSE_MIN,
-        });
+        })
+    }
+
+    /// Handles the case that this member can't continue the chain of log files. It first gives the other members time
+    /// to continue the chain without a gap, and then looks for a backup from which to start a new chain.
+    ///
+    /// We wait after a proven fork too, so that two live clusters don't keep taking the archive from each other. The
+    /// record of the loss protects restores in the meantime. If there is no loss to record, we don't wait.
+    fn on_obstacle(&mut self, obstacle: Obstacle, cx: &mut Context<'_>) -> Result<State, Error> {
         let patience = self.schedule.interval() * 3 + PATIENCE_MIN;
-        let is_patient = obstacle != Obstacle::NoLogFiles
-            && cx.seen.has_peers
-            && !cx.has_waited(blocked.since.monotonic, patience);
-        if self.stopping.is_some() || !cx.seen.is_connected() || is_patient {
+        let loss = match obstacle {
+            Obstacle::Fork(_, end) => cx.loss(end),
+            _ => None,
+        };
+        let may_act = self.stopping.is_none() && cx.seen.is_connected();
+        let blocked = self.block(obstacle, cx);
+        let is_urgent = obstacle == Obstacle::NoLogFiles || blocked.is_proven && loss.is_none();
+        let may_start_chain =
+            may_act && (is_urgent || !cx.seen.has_peers || cx.has_waited(blocked.since.monotonic, patience));
+        if let Some(loss) = loss.filter(|_| !blocked.is_recorded && (blocked.is_proven || may_start_chain)) {
+            // If the archive has matched this member before, the fork isn't due to how the member started.
+            let was_emptied = loss.was_emptied && self.end.is_none();
+            let loss = Loss { was_emptied, ..loss };
+            return Ok(run(Action::RecordLoss(loss), State::RecordingLoss(obstacle), cx));
+        }
+        if !may_start_chain {
             return Ok(self.wait(cx));
         }
         // Wait until the last second of the old history is over. `--at` takes a time in whole seconds, so it couldn't
         // tell two histories apart if they shared a second.
         if matches!(obstacle, Obstacle::Fork(_, end) if (0..=1).contains(&(end.time - cx.now.unix_seconds))) {
             return Ok(self.rest(RETRY_PAUSE_MIN, cx));
-        }
-        if let Obstacle::Fork(_, end) = obstacle
-            && let Some(loss) = cx.loss(end)
-        {
-            // If the archive has matched this member before, the fork isn't due to how the member started.
-            let was_emptied = loss.was_emptied && self.end.is_none();
-            let loss = Loss { was_emptied, ..loss };
-            return Ok(run(Action::RecordLoss(loss), State::RecordingLoss(obstacle), cx));
         }
         Ok(run(Action::ListBackups, State::ListingBackups(obstacle), cx))
     }

@@ -116,6 +116,14 @@ impl Restorer<'_> {
     fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
         let (inventory, mut spans) = (self.inventory, spans);
         if let Some((rival, newest)) = inventory.rival().zip(inventory.newest()) {
+            if rival == newest {
+                return Err(Error::Settings(format!(
+                    "this cluster has two histories, because a member went on without the data of {rival}, and the \
+                     target doesn't have the later one yet. If that member still runs, save its data with 'mainstay \
+                     backup now'. Otherwise, {} selects the earlier history",
+                    self.flag_for(rival)
+                )));
+            }
             let (accept, cluster_id) = (
                 self.archive.location.command("accept-loss"),
                 self.archive.cluster_id,

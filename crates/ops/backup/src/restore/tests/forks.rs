@@ -312,7 +312,10 @@ fn an_idle_cluster_notices_that_a_clone_has_written_to_its_archive() {
         pass(&mut clone, 6);
         assert_eq!(clone.archived.unwrap().index, clone.position().index);
         original.second = clone.second;
-        pass(&mut original, 35);
+        // A cluster with several members hasn't started its own chain at this point.
+        pass(&mut original, 4);
+        original.run.refuses(&Moment::Latest, "two histories");
+        pass(&mut original, 31);
 
         let run = &original.run;
         run.refuses(&Moment::Latest, "two histories");

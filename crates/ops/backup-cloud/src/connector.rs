@@ -31,7 +31,7 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// The size limit for one value in a response. Without it, a hostile server could crash every member, because
 /// `object_store` panics if a URL exceeds 64 KiB. It copies values such as upload IDs and continuation tokens into
 /// URLs, where escaping can triple their size.
-const VALUE_BYTES_MAX: u64 = 16 << 10;
+pub(crate) const VALUE_BYTES_MAX: u64 = 16 << 10;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -123,6 +123,7 @@ impl HttpService for Connector {
                 .uri()
                 .query()
                 .is_some_and(|query| query.contains("comp=batch"));
+            let uri = request.uri().clone();
             let is_streamed = request.extensions().get::<Streamed>().is_some();
             // `object_store` retries errors of this kind, which is safe because we never write different data to the
             // same name.
@@ -139,6 +140,11 @@ impl HttpService for Connector {
                 let body = body.map_err(interrupted)?.to_bytes();
                 if head.status.is_success() && longest_value(&body) > VALUE_BYTES_MAX {
                     let text = "the response has a value that is too long";
+                    return Err(HttpError::new_boxed(HttpErrorKind::Decode, text.into()));
+                }
+                if head.status.is_success() && crate::tokens::is_malformed(uri.path(), &body) {
+                    let text =
+                        "the response has a malformed token; check the service that issues the credentials";
                     return Err(HttpError::new_boxed(HttpErrorKind::Decode, text.into()));
                 }
                 if is_batch && (body.len() as u64 > VALUE_BYTES_MAX || has_unknown_part(&body)) {

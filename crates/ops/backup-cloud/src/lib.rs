@@ -5,12 +5,14 @@
 //! come from the environment or the platform, and never appear in an error message.
 //!
 //! This code runs inside a member, so neither a wrong setting nor a hostile endpoint may crash it. `service` validates
-//! the settings and builds the client, and `connector` sends the HTTP requests and checks the responses.
+//! the settings and builds the client, `connector` sends the HTTP requests and checks the responses, and `tokens`
+//! checks the credentials that can change while the member runs.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod connector;
 mod service;
+mod tokens;
 
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
@@ -21,6 +23,8 @@ use futures_util::stream::BoxStream;
 use object_store::path::Path;
 use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
+
+use crate::tokens::TokenFile;
 
 /// The part size for multipart uploads. One part is in memory at a time, and S3's limit of 10,000 parts allows objects
 /// of about 156 GiB.
@@ -35,6 +39,7 @@ pub struct Bucket {
     store: Box<dyn ObjectStore>,
     prefix: Path,
     runtime: Runtime,
+    token_file: Option<TokenFile>,
 }
 
 impl Bucket {
@@ -50,6 +55,7 @@ impl Bucket {
         Ok(Bucket {
             store,
             prefix,
+            token_file: TokenFile::from_env().filter(|_| scheme == "s3"),
             runtime: runtime.map_err(|error| error.to_string())?,
         })
     }
@@ -100,7 +106,9 @@ impl Bucket {
         let folder = self.path(folder)?;
         let listing =
             async { tokio::time::timeout(LISTING_MAX, self.store.list_with_delimiter(Some(&folder))).await };
-        let listing = self.runtime.block_on(listing)?.map_err(|error| convert(&error))?;
+        let listing = self
+            .wait(async { Ok(listing.await) })??
+            .map_err(|error| convert(&error))?;
         let objects = listing
             .objects
             .iter()
@@ -121,6 +129,7 @@ impl Bucket {
     }
 
     fn wait<T>(&self, request: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
+        self.token_file.as_ref().map_or(Ok(()), TokenFile::check)?;
         self.runtime.block_on(request).map_err(|error| convert(&error))
     }
 }
@@ -134,8 +143,8 @@ struct Download<'a> {
 impl Read for Download<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            match self.bucket.wait(async { self.chunks.next().await.transpose() })? {
-                Some(chunk) => self.chunk = chunk,
+            match self.bucket.runtime.block_on(self.chunks.next()) {
+                Some(chunk) => self.chunk = chunk.map_err(|error| convert(&error))?,
                 None => return Ok(0),
             }
         }

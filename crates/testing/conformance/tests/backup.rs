@@ -346,6 +346,50 @@ fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
 }
 
 #[test]
+fn backups_resume_once_a_malformed_token_is_corrected() {
+    use std::io::{Read, Write};
+
+    let (bucket, member) = (Bucket::start(), Member::new("backup-token"));
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}/", listener.local_addr().expect("an address"));
+    let [presented, issued] = ["presented", "issued"].map(|name| member.dir.join(name));
+    let write = |path: &std::path::Path, token: &str| std::fs::write(path, token).expect("a token");
+    write(&presented, "a\n");
+    write(&issued, "b\\n");
+    let mut harness = with_target(&bucket.url());
+    let [id, secret] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|wanted| {
+        let at = harness.env.iter().position(|(name, _)| *name == wanted);
+        harness.env.remove(at.expect("a key")).1
+    });
+    harness.env.extend([
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", url),
+        (
+            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+            presented.display().to_string(),
+        ),
+    ]);
+    let source = issued.clone();
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            let _ = socket.read(&mut [0; 4096]);
+            let token = std::fs::read_to_string(&source).unwrap_or_default();
+            let keys = format!(r#""AccessKeyId":"{id}","SecretAccessKey":"{secret}","Token":"{token}""#);
+            let _ = write!(
+                socket,
+                "HTTP/1.0 200 OK\r\n\r\n{{{keys},\"Expiration\":\"2999-01-01T00:00:00Z\"}}"
+            );
+        }
+    });
+    let server = member.start(&harness, OURS, &[ONCE]);
+    let expect = |text: &str| eventually(text, || server.log().contains(text).then_some(()));
+    expect("presented has a malformed token");
+    write(&presented, "a");
+    expect("the response has a malformed token");
+    write(&issued, "b");
+    expect("saved a verified backup");
+}
+
+#[test]
 fn the_preflight_tries_the_settings_and_the_target() {
     let (bucket, member) = (Bucket::start(), Member::new("backup-preflight"));
     let harness = with_target(&bucket.url());

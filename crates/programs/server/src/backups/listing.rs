@@ -37,27 +37,16 @@ impl Lister {
         }
     }
 
-    /// Starts a listing if one is wanted and the pause is over, or gives up on a listing that hangs.
-    pub(super) fn tick(&mut self, now: Instant) {
-        if let Some(failure) = self.supervisor.time_out(now) {
-            self.finish(failure, now);
+    /// Collects the result of the current listing, and starts another if one is wanted and the pause is over.
+    pub(super) fn tick(&mut self, report: &mut Option<Report>, now: Instant) {
+        if let Some(result) = self.supervisor.poll(report, now) {
+            self.finish(result, now);
         }
         if self.next_at.is_some_and(|at| now >= at)
             && std::mem::take(&mut lock(&self.status).is_listing_wanted)
         {
             self.next_at = None;
             self.supervisor.run(Action::ListAll, now);
-        }
-    }
-
-    /// Whether a report is about one of our listings.
-    pub(super) fn owns(&self, report: &Report) -> bool {
-        self.supervisor.owns(report)
-    }
-
-    pub(super) fn accept(&mut self, report: Report, now: Instant) {
-        if let Some(result) = self.supervisor.accept(report, now) {
-            self.finish(result, now);
         }
     }
 

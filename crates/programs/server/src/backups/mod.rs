@@ -172,30 +172,21 @@ impl Driver {
         let options = ArchiverOptions::of(&self.common.settings, self.common.source.shared.cluster_id);
         let mut archiver = Archiver::new(options, self.now());
         loop {
-            let input = match inbox.recv_timeout(TICK) {
+            let (mut input, mut report) = (None, None);
+            match inbox.recv_timeout(TICK) {
                 Ok(Message::Quit) => return,
-                Ok(Message::Stop(reply)) => {
-                    self.stop_reply = Some(reply);
-                    Some(Input::Stop)
+                Ok(Message::Stop(reply)) => (input, self.stop_reply) = (Some(Input::Stop), Some(reply)),
+                Ok(Message::Report(received)) => report = Some(received),
+                Err(_) => {}
+            }
+            self.succession.tick(&mut report, Instant::now());
+            self.lister.tick(&mut report, Instant::now());
+            if let Some(report) = report {
+                if let Some(bytes) = report.held_bytes {
+                    lock(&self.status).log.held_bytes = bytes;
                 }
-                Ok(Message::Report(report)) if self.lister.owns(&report) => {
-                    self.lister.accept(report, Instant::now());
-                    None
-                }
-                Ok(Message::Report(report)) if self.succession.owns(&report) => {
-                    self.succession.accept(report, Instant::now());
-                    None
-                }
-                Ok(Message::Report(report)) => {
-                    if let Some(bytes) = report.held_bytes {
-                        lock(&self.status).log.held_bytes = bytes;
-                    }
-                    self.supervisors[report.lane as usize].accept(report, Instant::now())
-                }
-                Err(_) => None,
-            };
-            self.succession.tick(Instant::now());
-            self.lister.tick(Instant::now());
+                input = self.supervisors[report.lane as usize].accept(report);
+            }
             let time_out = |supervisor: &mut Supervisor| supervisor.time_out(Instant::now());
             let input = input.or_else(|| self.supervisors.iter_mut().find_map(time_out));
             if let Some(Input::Done(lane, Ok(outcome))) = &input {

@@ -21,8 +21,8 @@ pub(super) struct Succession {
     fencing: Arc<Fencing>,
     log: Log,
     pause: Duration,
-    /// When the last look ended, or `None` while one is running or if there is nothing to look for.
-    ended_at: Option<Instant>,
+    /// False while a look is running, or if there is nothing to look for.
+    is_idle: bool,
     /// Dropped after the first look.
     first_look: Option<Sender<()>>,
     /// The decisions in our favour that the target is known to have.
@@ -40,7 +40,7 @@ impl Succession {
             log: log.clone(),
             pause: (common.settings.log_schedule)
                 .map_or(PAUSE_MAX, |schedule| schedule.interval().min(PAUSE_MAX)),
-            ended_at: None,
+            is_idle: false,
             first_look: None,
             published: BTreeMap::new(),
             examined: BTreeSet::new(),
@@ -54,14 +54,16 @@ impl Succession {
         this
     }
 
-    pub(super) fn tick(&mut self, now: Instant) {
-        if let Some(failure) = self.supervisor.time_out(now) {
-            self.finish(failure, now);
+    pub(super) fn tick(&mut self, report: &mut Option<Report>, now: Instant) {
+        if let Some(result) = self.supervisor.poll(report, now) {
+            self.finish(result);
         }
         let fence = self.fencing.current();
         let is_urgent = fence.reason().is_some() || fence.standing.replaces != self.published;
         let pause = if is_urgent { PAUSE_MIN } else { self.pause };
-        if self.ended_at.take_if(|at| now >= *at + pause).is_some() {
+        // The pause counts from the start of the last look, so the time for which it hung isn't added on top.
+        if self.is_idle && self.supervisor.elapsed() >= pause {
+            self.is_idle = false;
             self.look(now);
         }
     }
@@ -73,18 +75,9 @@ impl Succession {
             .run(Action::ExchangeDecisions { known, examined }, now);
     }
 
-    pub(super) fn owns(&self, report: &Report) -> bool {
-        self.supervisor.owns(report)
-    }
-
-    pub(super) fn accept(&mut self, report: Report, now: Instant) {
-        if let Some(result) = self.supervisor.accept(report, now) {
-            self.finish(result, now);
-        }
-    }
-
     /// The worker has already passed a successful result to the fence, because that may have to wait for the disk.
-    fn finish(&mut self, result: Input, now: Instant) {
+    /// An abandoned worker does so too, so giving up on a look that is merely slow loses nothing.
+    fn finish(&mut self, result: Input) {
         match result {
             Input::Done(
                 _,
@@ -106,6 +99,6 @@ impl Succession {
             Input::Done(_, Err(error)) => self.fencing.note_unreadable_target(error.to_string()),
             _ => {}
         }
-        (self.ended_at, self.first_look) = (Some(now), None);
+        (self.is_idle, self.first_look) = (true, None);
     }
 }

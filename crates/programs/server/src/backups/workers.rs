@@ -1,8 +1,9 @@
 //! The threads that carry out the archiver's actions, and their replacement when they hang or panic.
 //!
 //! Workers can fail in two ways that return no error. A call to a network file system can block forever. And
-//! `object_store` panics on a malformed token or URL, even if it came from a credential service. A panic normally ends
-//! the process, and the same bad token would take down every member, so our panic hook parks the thread instead.
+//! `object_store` panics on malformed input. `backup-cloud` checks the tokens first, but not every environment variable.
+//! A panic normally ends the process, and the same setting would take down every member, so our panic hook parks the
+//! thread instead.
 //!
 //! In both cases the worker is *lost*: its action is reported as failed, and a new thread takes over. This is safe
 //! because a worker holds none of the member's locks while it uses the target. It may hold locks inside `object_store`,
@@ -30,13 +31,14 @@ use crate::metrics::backups::Status;
 const STALL_MAX: Duration = Duration::from_secs(20 * 60);
 /// The same limit for heartbeats, which are tiny. It grows by this much with each worker that still hangs.
 const HEARTBEAT_STALL: Duration = Duration::from_secs(60);
+/// The same limit for the actions that a fence waits for. It grows with the square of the workers that still hang, so
+/// that a slow target gets the time it needs, and a long outage doesn't use up the workers.
+const URGENT_STALL: Duration = Duration::from_secs(5);
 /// A worker that hangs is replaced at once, unless this many still hang, because each of them holds a stack and a few
 /// file descriptors. They exit as soon as their calls return.
 const HUNG_WORKERS_MAX: usize = 32;
-/// How long to wait before replacing a worker that panicked. The pause grows with the number of panics in the last day.
-/// Such a thread never exits, so backing off limits how fast the leak grows.
-const PAUSES_SECONDS: [u64; 5] = [1, 60, 600, 3600, 6 * 3600];
-const DAY: Duration = Duration::from_secs(24 * 3600);
+/// The same limit for workers that have panicked. It is lower because they never exit.
+const PANICS_MAX: usize = 8;
 /// The nice value of backup workers, which gives them about a tenth of a normal thread's CPU time. With an even lower
 /// priority, a worker could be descheduled for a long time while holding an allocator or page cache lock that other
 /// threads need.
@@ -142,8 +144,9 @@ pub(super) struct Supervisor {
     progressed_at: Option<Instant>,
     /// The error to report if no worker could be started for the current action.
     refusal: Option<Error>,
-    /// When workers panicked during the last day, oldest first.
-    panics: Vec<Instant>,
+    /// How long the current action may go without progress.
+    stall_max: Duration,
+    panics: usize,
     /// The workers that were abandoned because they hung. Each one drops its vitals when it exits.
     hung: Vec<Weak<Vitals>>,
 }
@@ -173,7 +176,8 @@ impl Supervisor {
             began_at: Instant::now(),
             progressed_at: None,
             refusal: None,
-            panics: Vec::new(),
+            stall_max: STALL_MAX,
+            panics: 0,
             hung: Vec::new(),
         }
     }
@@ -182,8 +186,14 @@ impl Supervisor {
     pub(super) fn run(&mut self, action: Action, now: Instant) {
         self.began_at = now;
         self.hung.retain(|vitals| vitals.strong_count() > 0);
+        let attempt = self.hung.len() as u32 + 1;
+        self.stall_max = STALL_MAX.min(match action {
+            Action::ExchangeDecisions { .. } => URGENT_STALL * attempt.pow(2),
+            Action::FindHeartbeat | Action::Beat(_) => HEARTBEAT_STALL * attempt,
+            _ => STALL_MAX,
+        });
         if self.worker.is_none() {
-            self.refusal = self.spawn(now).err();
+            self.refusal = self.spawn().err();
         }
         if let Some((jobs, _)) = &self.worker {
             self.progressed_at = Some(self.began_at);
@@ -204,22 +214,28 @@ impl Supervisor {
         self.began_at.elapsed()
     }
 
-    /// Whether a report comes from this supervisor's current worker.
-    pub(super) fn owns(&self, report: &Report) -> bool {
+    /// Returns the result of the current action if it has ended or timed out. Takes `report` if it is for us.
+    pub(super) fn poll(&mut self, report: &mut Option<Report>, now: Instant) -> Option<Input> {
+        match report.take_if(|report| self.owns(report)) {
+            Some(report) => self.accept(report),
+            None => self.time_out(now),
+        }
+    }
+
+    fn owns(&self, report: &Report) -> bool {
         let worker = self.worker.as_ref();
         worker.is_some_and(|(_, vitals)| Arc::ptr_eq(vitals, &report.worker))
     }
 
     /// Extracts the result of an action from a report. Reports from abandoned workers are ignored.
-    pub(super) fn accept(&mut self, report: Report, now: Instant) -> Option<Input> {
+    pub(super) fn accept(&mut self, report: Report) -> Option<Input> {
         if !self.owns(&report) {
             return None;
         }
         let result = match report.event {
             Event::Done(result) => *result,
             Event::Panicked => {
-                self.panics.retain(|at| now - *at < DAY);
-                self.panics.push(now);
+                self.panics += 1;
                 Err(self.lose(Loss::Panicked))
             }
             Event::Measured => return None,
@@ -238,11 +254,7 @@ impl Supervisor {
         if vitals.has_progressed.swap(false, Ordering::Relaxed) {
             *progressed_at = now;
         }
-        let stall_max = match self.lane {
-            Lane::Heartbeat => STALL_MAX.min(HEARTBEAT_STALL * (self.hung.len() as u32 + 1)),
-            Lane::Log | Lane::Backup => STALL_MAX,
-        };
-        self.progressed_at.take_if(|at| now - *at > stall_max)?;
+        self.progressed_at.take_if(|at| now - *at > self.stall_max)?;
         self.hung.push(Arc::downgrade(vitals));
         Some(Input::Done(self.lane, Err(self.lose(Loss::Hung))))
     }
@@ -265,7 +277,7 @@ impl Supervisor {
         match loss {
             Loss::Panicked => Error::Settings(
                 "a token or URL for the bucket is malformed; check the variables and token files of the cloud for line \
-                 breaks and missing schemes"
+                 breaks and missing schemes, and then restart this member"
                     .to_owned(),
             ),
             Loss::Hung => Error::Target {
@@ -279,10 +291,8 @@ impl Supervisor {
         }
     }
 
-    fn spawn(&mut self, now: Instant) -> Result<(), Error> {
-        if let Some(&at) = self.panics.last()
-            && (now - at).as_secs() < PAUSES_SECONDS[self.panics.len().min(PAUSES_SECONDS.len()) - 1]
-        {
+    fn spawn(&mut self) -> Result<(), Error> {
+        if self.panics >= PANICS_MAX {
             return Err(self.error_of(Loss::Panicked));
         }
         if self.hung.len() >= HUNG_WORKERS_MAX {
@@ -527,7 +537,7 @@ mod tests {
             }
 
             // The action has already been reported as failed, so a late report from the lost worker is ignored.
-            assert!(supervisor.accept(finish(&task), now).is_none());
+            assert!(supervisor.accept(finish(&task)).is_none());
             assert_eq!(failure(supervisor.time_out(now)), None);
             hung.push(task);
         }
@@ -538,8 +548,22 @@ mod tests {
         supervisor.run(Action::ListAll, now);
         let (task, jobs) = workers.recv_timeout(PATIENCE).unwrap();
         assert!(matches!(jobs.try_recv(), Ok(Some(Action::ListAll))));
-        let result = supervisor.accept(finish(&task), now);
+        let result = supervisor.accept(finish(&task));
         assert!(matches!(result, Some(Input::Done(Lane::Log, Ok(_)))));
-        assert_eq!(failure(supervisor.time_out(now + DAY)), None);
+        assert_eq!(failure(supervisor.time_out(now + 2 * STALL_MAX)), None);
+    }
+
+    #[test]
+    fn a_hung_look_for_decisions_is_given_up_early_and_the_next_gets_longer() {
+        let (started, _workers) = mpsc::channel();
+        let work: Work = Arc::new(move |task, _| drop(started.send(task)));
+        let mut supervisor = Supervisor::with_work(Lane::Heartbeat, String::new(), mpsc::channel().0, work);
+        let now = Instant::now();
+        for seconds in [5u32, 20, 45] {
+            let (known, examined) = Default::default();
+            supervisor.run(Action::ExchangeDecisions { known, examined }, now);
+            assert!(supervisor.time_out(now + seconds * SECOND).is_none());
+            assert!(supervisor.time_out(now + (seconds + 1) * SECOND).is_some());
+        }
     }
 }

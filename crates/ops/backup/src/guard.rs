@@ -76,7 +76,8 @@ impl Guard {
         })
     }
 
-    /// Returns the same target, but with requests that fail while it lacks the remembered mark.
+    /// Wraps the target so that every request fails if the marker file that this member saw there has disappeared, for
+    /// example because a volume isn't mounted.
     pub fn protect(self: &Arc<Guard>, location: Location) -> Location {
         Location {
             url: location.url.clone(),

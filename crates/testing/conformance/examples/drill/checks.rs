@@ -1,14 +1,18 @@
 //! The promises that must hold after every step. The checks see only responses, files, and what the drill has done.
 
-use std::fs;
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::client::{Ack, PAUSE};
-use crate::world::{World, count, target};
+use crate::client::{Ack, FIRST_WRITE, PAUSE, writes_in};
+use crate::limits::{Side, Verdict, judge_split};
+use crate::world::{World, count};
 
-/// Returns the situation that it found, for the report, or else describes the violation.
-type Check = fn(&World) -> Result<&'static str, String>;
+/// Returns the excuses that it has needed, for the report, or else describes the violation.
+type Check = fn(&World) -> Result<Excuses, String>;
+
+type Excuses = BTreeSet<&'static str>;
 
 /// The search for writes comes last, so that little can happen between it and a step that destroys data.
 pub const CHECKS: [(&str, Check); 3] = [
@@ -25,22 +29,20 @@ const SPLIT_WRITES_MAX: usize = 90;
 const SILENCE: Duration = Duration::from_secs(3);
 
 /// Every acknowledged write is still in some file, unless the drill has destroyed its last copy.
-fn destroyed_write(world: &World) -> Result<&'static str, String> {
+fn destroyed_write(world: &World) -> Result<Excuses, String> {
     let mut missing = world.client.acks();
-    let total = missing.len();
-    missing.retain(|ack| {
-        world
-            .losses
-            .iter()
-            .all(|(time, left)| ack.sent > *time || left.contains(&ack.number))
-    });
-    let is_complete = missing.len() == total;
+    let excuses = missing
+        .iter()
+        .filter_map(|ack| world.losses.get(&ack.number))
+        .copied()
+        .collect();
+    missing.retain(|ack| !world.losses.contains_key(&ack.number));
     // A single search can miss a file that is being renamed.
     for _ in 0..8 {
         let found = world.surviving_writes();
         missing.retain(|ack| !found.contains(&ack.number));
         if missing.is_empty() {
-            return Ok(if is_complete { "none" } else { "only by the drill" });
+            return Ok(excuses);
         }
         sleep(PAUSE);
     }
@@ -53,31 +55,35 @@ fn destroyed_write(world: &World) -> Result<&'static str, String> {
 
 /// Members that can know of each other don't keep accepting writes as separate clusters. If they are doing so now, this
 /// waits until one side stops.
-fn split_cluster(world: &World) -> Result<&'static str, String> {
-    let (start, mut situation) = (Instant::now(), "none");
+fn split_cluster(world: &World) -> Result<Excuses, String> {
+    let (start, mut promises) = (Instant::now(), BTreeSet::new());
     loop {
-        let (acks, mut is_split) = (world.client.acks(), false);
+        let (acks, mut excuses, mut is_split) = (world.client.acks(), Excuses::new(), false);
+        let now = Instant::now();
+        let disks =
+            LazyCell::new(|| Vec::from_iter(world.machines.iter().map(|machine| writes_in(&machine.disk()))));
         for (one, other) in world
             .all()
-            .flat_map(|one| world.all().map(move |other| (one, other)))
+            .flat_map(|one| (one + 1..world.machines.len()).map(move |other| (one, other)))
         {
             let (a, b) = (&world.machines[one].name, &world.machines[other].name);
             let sides = [blind_writes(&acks, a, b), blind_writes(&acks, b, a)];
-            let latest = sides
-                .each_ref()
-                .map(|side| side.last().filter(|ack| ack.received.elapsed() < SILENCE));
-            let [Some(ours), Some(theirs)] = latest else {
+            if !sides
+                .iter()
+                .all(|side| side.last().is_some_and(|ack| now - ack.received < SILENCE))
+            {
                 continue;
-            };
-            let reason = if shares_list(world, one, other) {
-                "they share a list"
-            } else if is_replaced(world, [one, other], [ours.cluster_id, theirs.cluster_id]) {
-                "the target records the replacement"
-            } else {
-                if situation == "none" {
-                    situation = "outside the guarantees";
+            }
+            let (ours, theirs) = (
+                Side::new(world, &disks, one, &sides[0]),
+                Side::new(world, &disks, other, &sides[1]),
+            );
+            let reason = match judge_split(world, &ours, &theirs) {
+                Verdict::MustEnd(reason) => reason,
+                Verdict::Excused(excuse) => {
+                    excuses.insert(excuse);
+                    continue;
                 }
-                continue;
             };
             if sides
                 .iter()
@@ -88,10 +94,14 @@ fn split_cluster(world: &World) -> Result<&'static str, String> {
                     start.elapsed()
                 ));
             }
-            (is_split, situation) = (true, "ended in time");
+            promises.insert(reason);
+            is_split = true;
         }
         if !is_split {
-            return Ok(situation);
+            promises
+                .iter()
+                .for_each(|reason| count("splits that ended in time", reason));
+            return Ok(excuses);
         }
         sleep(Duration::from_secs(1));
     }
@@ -100,7 +110,7 @@ fn split_cluster(world: &World) -> Result<&'static str, String> {
 /// The writes through `machine` that didn't see a write which `other` had acknowledged before. Cluster IDs wouldn't
 /// reveal a split, because forced, restored and copied members keep theirs.
 fn blind_writes<'a>(acks: &'a [Ack], machine: &str, other: &str) -> Vec<&'a Ack> {
-    let theirs = Vec::from_iter(acks.iter().filter(|ack| ack.machine == other && machine != other));
+    let theirs = Vec::from_iter(acks.iter().filter(|ack| ack.machine == other));
     let is_blind = |ack: &&Ack| {
         let earlier = &theirs[..theirs.partition_point(|earlier| earlier.received < ack.sent)];
         ack.saw.get(other) < earlier.last().map(|earlier| &earlier.number)
@@ -111,44 +121,25 @@ fn blind_writes<'a>(acks: &'a [Ack], machine: &str, other: &str) -> Vec<&'a Ack>
         .collect()
 }
 
-/// Whether both have the same `--auto-cluster` list, and `one` can reach `other` through it. An operator who has kept two
-/// sides has chosen the split.
-fn shares_list(world: &World, one: usize, other: usize) -> bool {
-    let (a, b) = (&world.machines[one], &world.machines[other]);
-    let is_listed = a.list == b.list && a.list.contains(&b.host()) && world.names[&b.host()] == other;
-    world.is_auto(one) && is_listed && !a.is_cut && !b.is_cut && world.kept.len() < 2
-}
-
-/// Whether the old cluster can read in the target that the new one has replaced it. A restore at another address is only
-/// a copy, and etcd doesn't look at the target.
-fn is_replaced(world: &World, [old, new]: [usize; 2], [old_id, new_id]: [u64; 2]) -> bool {
-    let records = target().join(format!("{old_id:016x}/successors"));
-    let mut files = fs::read_dir(records).into_iter().flatten().flatten();
-    world.machines[old].has_target
-        && world.machines[new].name.starts_with(['m', 'n'])
-        && !(world.story.has("etcd") && world.machines[old].name == "m3")
-        && world.kept.is_empty()
-        && files.any(|file| {
-            file.file_name()
-                .to_string_lossy()
-                .contains(&format!("{new_id:x}"))
-        })
-}
-
 /// No cluster that has started empty accepts writes, unless its members couldn't know of the data.
-fn empty_cluster(world: &World) -> Result<&'static str, String> {
-    match (
-        world.client.acks().iter().find(|ack| !ack.saw_first_write),
-        world.may_start_empty,
-    ) {
-        (None, false) => Ok("none"),
-        (None, true) => Ok("none, although it would be excused"),
-        (Some(_), true) => Ok("outside the guarantees"),
-        (Some(ack), false) => Err(format!(
-            "{} has accepted write {} without the earlier data",
-            ack.machine, ack.number
-        )),
-    }
+fn empty_cluster(world: &World) -> Result<Excuses, String> {
+    let excuse = |ack: &Ack| {
+        let period = world
+            .empty_starts
+            .iter()
+            .find(|period| period.writes.contains(&ack.origin));
+        period.map(|period| period.excuse).ok_or_else(|| {
+            format!(
+                "{} has accepted write {} without the earlier data",
+                ack.machine, ack.number
+            )
+        })
+    };
+    let acks = world.client.acks();
+    acks.iter()
+        .filter(|ack| ack.origin != FIRST_WRITE)
+        .map(excuse)
+        .collect()
 }
 
 /// Notes which members accept writes, so that the report shows if the drill spends its time on dead clusters.

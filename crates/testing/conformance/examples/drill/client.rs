@@ -26,7 +26,8 @@ pub struct Ack {
     pub sent: Instant,
     pub received: Instant,
     pub cluster_id: u64,
-    pub saw_first_write: bool,
+    /// The oldest write in this cluster's history. Unlike the cluster ID, it survives restores and is never reused.
+    pub origin: u64,
     /// For each machine, the latest write through it that this cluster has.
     pub saw: BTreeMap<String, u64>,
 }
@@ -48,6 +49,11 @@ impl Client {
         });
     }
 
+    /// The number of the latest write that was sent.
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Ordering::Relaxed)
+    }
+
     pub fn acks(&self) -> Vec<Ack> {
         self.acks.lock().expect("no writer panics").clone()
     }
@@ -60,10 +66,13 @@ impl Client {
         let operations = [
             put(format!("write/{number}"), format!("<drill {number}>")),
             put(format!("latest/{machine}"), number.to_string()),
-            json!({"request_range": {"key": encode(&format!("write/{FIRST_WRITE}"))}}),
+            json!({"request_range": {"key": encode("origin")}}),
             json!({"request_range": {"key": encode("latest/"), "range_end": encode("latest0")}}),
+            put("origin".to_owned(), number.to_string()),
         ];
-        let body = json!({"success": operations}).to_string();
+        let is_empty = json!({"key": encode("origin"), "target": "VERSION", "version": 0});
+        let body =
+            json!({"compare": [is_empty], "success": operations, "failure": operations[..4]}).to_string();
         let request = format!(
             "POST /v3/kv/txn HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
@@ -84,7 +93,10 @@ impl Client {
             sent,
             received: Instant::now(),
             cluster_id: response["header"]["cluster_id"].as_str()?.parse().ok()?,
-            saw_first_write: range(2).is_some(),
+            origin: match range(2) {
+                Some(pairs) => decode(&pairs[0]["value"])?.parse().ok()?,
+                None => number,
+            },
             saw: range(3)?.iter().filter_map(latest).collect(),
         };
         self.acks.lock().expect("no writer panics").push(ack);

@@ -4,12 +4,14 @@
 
 use std::fs::{self, File};
 use std::io::Read;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use conformance::{Harness, Member, Program, Server};
 
-use crate::client::{FIRST_WRITE, writes_in};
+use crate::client::writes_in;
 
 /// The address at which machines reach PostgreSQL.
 pub const ROUTER: &str = "10.0.0.1";
@@ -26,8 +28,8 @@ pub struct Machine {
     pub is_frozen: bool,
     pub is_cut: bool,
     pub has_target: bool,
-    /// Whether the operator has ever restored or copied data onto it.
-    pub got_foreign_data: bool,
+    /// Whether the operator has restored or copied data onto it since it last lost its volume.
+    pub has_foreign_data: bool,
     has_volume: bool,
     is_full: bool,
     /// While the target is stalled, the FUSE connection on which we never answer.
@@ -72,7 +74,7 @@ impl Machine {
             is_frozen: false,
             is_cut: false,
             has_target: true,
-            got_foreign_data: false,
+            has_foreign_data: false,
             has_volume: false,
             is_full: false,
             stall: None,
@@ -99,6 +101,12 @@ impl Machine {
         self.server
             .as_mut()
             .is_some_and(|server| server.ended().is_none())
+    }
+
+    /// Whether the member has got far enough in its start to open its peer port.
+    pub fn is_listening(&self) -> bool {
+        let address = format!("{}:2380", self.address).parse().expect("an address");
+        TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()
     }
 
     pub fn spawn(&mut self, harness: &Harness, program: Program, flags: &[String]) {
@@ -198,7 +206,7 @@ impl Machine {
     }
 
     pub fn has_data(&self) -> bool {
-        writes_in(&self.disk()).contains(&FIRST_WRITE)
+        !writes_in(&self.disk()).is_empty()
     }
 
     /// Copies the data directory at one instant, like a volume snapshot.

@@ -8,6 +8,7 @@
 
 mod checks;
 mod client;
+mod limits;
 mod machine;
 mod operator;
 mod steps;
@@ -142,10 +143,17 @@ fn play(story: &Story) -> ! {
         checks::note_writers(&world);
         for (name, check) in checks::CHECKS {
             let result = check(&world);
-            count(
-                &format!("check for {name}s"),
-                result.as_ref().unwrap_or(&"FAILED"),
-            );
+            let group = format!("check for {name}s");
+            match &result {
+                Ok(excuses) if excuses.is_empty() => count(&group, "none"),
+                Ok(excuses) => {
+                    for excuse in excuses {
+                        eprintln!("{name} excused: {excuse}");
+                        count(&group, &format!("excused: {excuse}"));
+                    }
+                }
+                Err(_) => count(&group, "FAILED"),
+            }
             if let Err(text) = result {
                 println!("failed\t{name}\t{length}\t{text}");
                 machine::sh(

@@ -43,7 +43,6 @@ pub fn follow(world: &mut World, at: usize, advice: &str) {
                 |other: &&String| other.contains("--keep") && other.contains(&world.machines[at].address);
             let line = queue.iter().find(is_here).unwrap_or(&line);
             paste(world, at, line);
-            world.kept.insert(line.clone());
             return;
         }
         let output = match line.starts_with("mainstay recover") {

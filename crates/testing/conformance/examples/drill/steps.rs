@@ -2,6 +2,7 @@
 
 use local_postgres::OldPrimary;
 
+use crate::client::writes_in;
 use crate::operator;
 use crate::story::Step;
 use crate::world::{World, count};
@@ -62,7 +63,10 @@ pub fn take(world: &mut World, step: &Step) {
             postgres.detach(standby).expect("detached");
             std::thread::sleep(std::time::Duration::from_secs(2));
             postgres.fail_over_to_lagging(standby).expect("a failover");
-            world.record_loss();
+            world.record_loss(
+                0..=world.client.sent(),
+                "the drill has restored PostgreSQL to an earlier state",
+            );
         }
         // Wrong settings and moved names stay, since they don't go away by themselves.
         "end-faults" => {
@@ -97,9 +101,10 @@ fn act(world: &mut World, verb: &str, at: usize) {
     let machine = &mut world.machines[at];
     let data = machine.member.data().display().to_string();
     let restore = format!("etcdutl snapshot restore --data-dir={data}");
-    machine.got_foreign_data |= ["restore", "restore-alone", "copy"].contains(&verb);
+    machine.has_foreign_data |= ["restore", "restore-alone", "copy"].contains(&verb);
     match verb {
-        "restart" | "lose-volume" => {}
+        "restart" => {}
+        "lose-volume" => machine.has_foreign_data = false,
         "kill" => machine.kill(),
         "start" => world.start(at),
         "freeze" | "thaw" => machine.set_frozen(verb == "freeze"),
@@ -158,10 +163,12 @@ fn reboot(world: &mut World, verb: &str, chosen: &[usize]) {
 
 fn wipe(world: &mut World, chosen: &[usize]) {
     chosen.iter().for_each(|at| world.machines[*at].kill());
+    let mut erased = Vec::new();
     for at in chosen {
         let machine = &mut world.machines[*at];
+        erased.extend(writes_in(&machine.disk()));
         machine.set_full(false);
         machine.sh("find data -mindepth 1 -delete");
     }
-    world.record_loss();
+    world.record_loss(erased, "the drill has erased the last disk that had them");
 }

@@ -8,11 +8,12 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conformance::{Harness, Program, eventually};
 
 use crate::client::{Client, FIRST_WRITE, PAUSE, writes_in};
+use crate::limits::{self, EmptyStart};
 use crate::machine::{Machine, ROUTER, sh};
 use crate::story::Story;
 
@@ -24,12 +25,9 @@ pub struct World {
     pub names: BTreeMap<String, usize>,
     pub postgres: Option<local_postgres::Cluster>,
     pub client: Arc<Client>,
-    /// The moments at which the drill has destroyed data, each with the writes that still had a copy afterwards.
-    pub losses: Vec<(Instant, BTreeSet<u64>)>,
-    /// The `recover --keep` commands that the operator has run.
-    pub kept: BTreeSet<String>,
-    /// Whether a member has been in a situation that it can't tell from a first start.
-    pub may_start_empty: bool,
+    /// The writes whose last copy the drill has destroyed, and how.
+    pub losses: BTreeMap<u64, &'static str>,
+    pub empty_starts: Vec<EmptyStart>,
 }
 
 impl World {
@@ -67,13 +65,12 @@ impl World {
             names: names.into_iter().zip(0..).collect(),
             postgres,
             client: Arc::default(),
-            losses: Vec::new(),
-            kept: BTreeSet::new(),
-            may_start_empty: false,
+            losses: BTreeMap::new(),
+            empty_starts: Vec::new(),
         };
         world.publish_names();
         world.form_cluster();
-        world.may_start_empty = false;
+        world.empty_starts.clear();
         world
     }
 
@@ -149,7 +146,7 @@ impl World {
         self.story.has("auto") && self.machines[at].name != "r1"
     }
 
-    fn is_etcd(&self, at: usize) -> bool {
+    pub fn is_etcd(&self, at: usize) -> bool {
         self.story.has("etcd") && self.machines[at].name == "m3"
     }
 
@@ -201,10 +198,11 @@ impl World {
 
     /// Starts a member, unless it is running.
     pub fn start(&mut self, at: usize) {
-        // A rehearsal whose restore has failed ends there. Its empty cluster would excuse any other.
-        let is_pointless = self.machines[at].name == "x1" && self.looks_like_first_start(at);
+        // A rehearsal whose restore has failed ends there.
+        let is_pointless =
+            self.machines[at].name == "x1" && limits::excuse_for_empty_start(self, at).is_some();
         if !self.machines[at].is_running() && !is_pointless {
-            self.may_start_empty = self.may_start_empty || self.looks_like_first_start(at);
+            limits::note_empty_starts(self, Some(at));
             let program = if self.is_etcd(at) {
                 Program::Etcd("3.7")
             } else {
@@ -218,42 +216,15 @@ impl World {
     /// Lets time pass. Like systemd, we restart members that have exited by themselves every few seconds.
     pub fn wait(&mut self, seconds: u16) {
         for second in 0..seconds {
+            limits::age_empty_starts(self);
+            limits::note_empty_starts(self, None);
             for at in self.all() {
-                if self.machines[at].is_running() {
-                    self.may_start_empty = self.may_start_empty || self.looks_like_first_start(at);
-                } else if second % 4 == 1 && self.machines[at].server.is_some() {
+                if second % 4 == 1 && self.machines[at].server.is_some() {
                     self.start(at);
                 }
             }
             sleep(Duration::from_secs(1));
         }
-    }
-
-    /// Whether the guarantees allow this member to form an empty cluster now.
-    fn looks_like_first_start(&mut self, at: usize) -> bool {
-        // With another member's data, r1 is no longer a replica that calls the voters.
-
-        let replica = self.find("r1").filter(|replica| {
-            !self.machines[*replica].got_foreign_data && self.machines[*replica].is_running()
-        });
-        let machine = &self.machines[at];
-        if machine.is_forced && machine.disk().join("member/wal").exists() && !machine.has_data() {
-            // It had only begun to join, and the operator demands a cluster with what it has.
-            return true;
-        }
-        if !self.is_auto(at) {
-            return self.story.has("raft")
-                && machine.join.is_none()
-                && !machine.disk().join("member").exists();
-        }
-        let calls = |replica: &usize| {
-            let replica = &self.machines[*replica];
-            !replica.is_frozen && !replica.is_cut && !machine.is_cut && self.names[&machine.host()] == at
-        };
-        let others = machine.list.iter().filter(|host| **host != machine.host());
-        let others = others.filter_map(|host| self.names.get(host).copied());
-        let mut witnesses = [at].into_iter().chain(others).chain(replica.filter(calls));
-        !self.story.has("target") && !witnesses.any(|witness| self.machines[witness].has_data())
     }
 
     /// Runs a command on a machine, for as long as an operator's patience lasts.
@@ -286,9 +257,12 @@ impl World {
         places.flat_map(|place| writes_in(&place)).collect()
     }
 
-    /// Call this right after destroying data, so that Mainstay isn't blamed for it.
-    pub fn record_loss(&mut self) {
-        self.losses.push((Instant::now(), self.surviving_writes()));
+    /// Call this right after destroying copies of `writes`, so that Mainstay isn't blamed for those that had no other.
+    pub fn record_loss(&mut self, writes: impl IntoIterator<Item = u64>, excuse: &'static str) {
+        let left = self.surviving_writes();
+        for write in writes.into_iter().filter(|write| !left.contains(write)) {
+            self.losses.entry(write).or_insert(excuse);
+        }
     }
 }
 

@@ -223,6 +223,8 @@ fn can_find_data(world: &World, at: usize) -> bool {
         (lists(world, from, to) || is_replica && world.names[&callee.host()] == to)
             && !(caller.is_frozen || caller.is_cut || callee.is_cut)
             && caller.is_listening()
+            // A process that has set its data aside is no longer a member.
+            && !writes_in(&caller.disk().join("member")).is_empty()
     };
     let callers = world
         .all()

@@ -20,6 +20,8 @@ use object_store::{ClientConfigKey, ClientOptions};
 use quick_xml::events::Event;
 use reqwest::redirect::Policy;
 
+use crate::VALUE_BYTES_MAX;
+
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// A request fails if no data is transferred for this long. There is no limit on its total duration.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -28,10 +30,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 /// The size limit for responses that `object_store` reads into memory: listings, tokens and errors.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-/// The size limit for one value in a response. Without it, a hostile server could crash every member, because
-/// `object_store` panics if a URL exceeds 64 KiB. It copies values such as upload IDs and continuation tokens into
-/// URLs, where escaping can triple their size.
-pub(crate) const VALUE_BYTES_MAX: u64 = 16 << 10;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 

@@ -26,6 +26,10 @@ use tokio::runtime::Runtime;
 
 use crate::tokens::TokenFile;
 
+/// The size limit for one value in a response. Without it, a hostile server could crash every member, because
+/// `object_store` panics if a URL exceeds 64 KiB. It copies values such as upload IDs and continuation tokens into
+/// URLs, where escaping can triple their size.
+const VALUE_BYTES_MAX: u64 = 16 << 10;
 /// The part size for multipart uploads. One part is in memory at a time, and S3's limit of 10,000 parts allows objects
 /// of about 156 GiB.
 const PART_BYTES: usize = 16 << 20;

@@ -10,7 +10,7 @@ use http::uri::PathAndQuery;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 use serde_json::Value;
 
-use crate::connector::VALUE_BYTES_MAX;
+use crate::VALUE_BYTES_MAX;
 
 /// The fields that end up in headers, in the responses of all three clouds.
 const TOKEN_FIELDS: [&str; 4] = ["AccessKeyId", "SessionToken", "Token", "access_token"];

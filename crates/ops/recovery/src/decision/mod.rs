@@ -171,8 +171,11 @@ pub enum Refusal {
 
 impl Situation {
     /// Refuses the recovery if any member may still be running, either in the old cluster or in a cluster that an
-    /// earlier recovery made from it.
+    /// earlier recovery made from it. A copy on a spare machine may be made at any time.
     pub fn check_stopped(&self) -> Result<(), Refusal> {
+        if self.is_copy == Some(true) && self.is_spare_machine() {
+            return Ok(());
+        }
         let (mut running, mut unclear, mut any_leader) = (BTreeSet::new(), None, false);
         for probe in &self.probes {
             match probe.response {
@@ -208,6 +211,12 @@ impl Situation {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether this machine has neither data nor the address of an old member.
+    pub fn is_spare_machine(&self) -> bool {
+        let old_urls = self.members.peer_urls();
+        self.local.files == Files::Empty && !self.peer_urls.iter().any(|url| old_urls.contains(url))
     }
 
     /// Refuses if the leader lacks entries that this member has committed. In Raft, that happens only after a quorum has

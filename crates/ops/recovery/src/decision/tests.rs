@@ -480,3 +480,31 @@ fn only_the_operator_can_tell_a_moved_member_from_a_clone() {
         );
     }
 }
+
+#[test]
+fn only_a_copy_on_a_spare_machine_is_made_beside_a_running_cluster() {
+    for (is_copy, is_empty, url, is_allowed) in [
+        (Some(true), true, "spare", true),
+        (Some(true), true, "old", false),
+        (Some(true), false, "spare", false),
+        (Some(false), true, "spare", false),
+        (None, true, "spare", false),
+    ] {
+        let mut seen = with_running_peer(OLD, MemberId(2));
+        seen.members.add(state_machine::Member {
+            id: MemberId(3),
+            peer_urls: vec!["old".into()],
+            ..Default::default()
+        });
+        seen.is_copy = is_copy;
+        seen.peer_urls = vec![url.into()];
+        if is_empty {
+            seen.local.files = Files::Empty;
+        }
+        assert_eq!(
+            seen.check_stopped().is_ok(),
+            is_allowed,
+            "{is_copy:?}, {is_empty}, {url}"
+        );
+    }
+}

@@ -48,7 +48,16 @@ pub fn take(world: &mut World, step: &Step) {
             let at = world.find("x1").expect("the story has that machine");
             match world.story.has("auto-restore") {
                 true => world.start(at),
-                false => drop(operator::recover(world, at, "mainstay recover --at=latest")),
+                false => {
+                    let line = "mainstay recover --at=latest";
+                    let (_, plan) = world.run(at, &format!("{line} --plan"));
+                    let advised = if plan.contains("--as=copy") {
+                        " --as=copy"
+                    } else {
+                        ""
+                    };
+                    operator::recover(world, at, &format!("{line}{advised}"));
+                }
             }
         }
         "fail-over-postgres" => {

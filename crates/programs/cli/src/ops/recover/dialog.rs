@@ -225,6 +225,21 @@ impl Recovery<'_> {
                 ),
             );
         }
+        match self.seen.is_copy {
+            Some(true) => self.show(
+                "\nThe copy will accept writes of its own, so keep the old cluster's clients away from it.",
+            ),
+            _ => self.show_conditions(plan, &others),
+        }
+        let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
+        self.show(format!(
+            "A script confirms this by --gone={gone} --confirm={old}\n"
+        ));
+        json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors, "is_copy": plan.is_copy})
+    }
+
+    /// Lists what the operator vouches for. `others` names the other members.
+    fn show_conditions(&self, plan: &Plan, others: &str) {
         self.show("\nTwo clusters would accept writes unless all of this is true:");
         self.show("  - The recovery is made on this machine only.");
         if others.is_empty() {
@@ -240,11 +255,6 @@ impl Recovery<'_> {
                 "  - The same holds for all members of the cluster {successor}."
             ));
         }
-        let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
-        self.show(format!(
-            "A script confirms this by --gone={gone} --confirm={old}\n"
-        ));
-        json!({"cluster_id": old, "source": source, "gone": plan.others, "successors": plan.successors, "is_copy": plan.is_copy})
     }
 
     /// Describes which writes are lost because of the damaged WAL.
@@ -325,6 +335,9 @@ impl Recovery<'_> {
                  cluster. Only if you have recovered that other cluster from this one: both accept writes, so stop all old members \
                  now (here: {stop}), and run this command on each"
             ),
+            Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected && self.seen.is_spare_machine() => {
+                "for a restore drill, leave the cluster running and add --as=copy. To replace the cluster, stop all members first".to_owned()
+            }
             Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
                 format!("stop all members first: {stop}. 'mainstay undo PREFIX' brings keys back without that")
             }

@@ -12,7 +12,7 @@ use crate::report::{Answer, Report, Running, Survey};
 /// moment, it can also happen within one cluster.
 const TWO_LEADERS_MAX: Duration = Duration::from_secs(5);
 
-/// How long a member with a quorum may need to hear from its peers that the operator has kept their cluster.
+/// How long news may take to travel between members that can reach each other.
 const NEWS_DELAY_MAX: Duration = Duration::from_secs(5);
 
 const QUESTIONS_MAX: usize = 32;
@@ -23,6 +23,8 @@ pub(crate) struct Sides {
     apart_since: BTreeMap<String, Duration>,
     /// The questions of this round, by the process that has asked.
     questions: BTreeMap<u64, Report>,
+    /// When each other process first asked a question in our own name.
+    namesakes: BTreeMap<u64, Duration>,
     /// Since when we have had a quorum while [`Standing::is_passed_over`] holds.
     passed_over_since: Option<Duration>,
 }
@@ -39,7 +41,7 @@ impl Sides {
 
     /// Takes the questions from the members of other clusters that haven't answered ours, each with a key for
     /// [`Fence::rivals`].
-    fn take_unreachable(&mut self, survey: &Survey, own: &Running) -> Vec<(String, Report)> {
+    fn take_unreachable(&mut self, survey: &Survey, own: &Running, now: Duration) -> Vec<(String, Report)> {
         let is_wanted = |other: &Running| {
             own.position()
                 .difference(&other.position())
@@ -52,10 +54,17 @@ impl Sides {
             Some(_) => (format!("another {}", report.url), report),
             None => (report.url.clone(), report),
         };
-        // A question in our own name may be a late one from before our restart.
-        let questions = std::mem::take(&mut self.questions).into_values();
-        questions
-            .filter(|report| report.name != survey.own.name && report.running().is_some_and(is_wanted))
+        if self.namesakes.len() >= QUESTIONS_MAX {
+            self.namesakes.clear();
+        }
+        // A question in our own name may be a late one from before our restart, unless its sender keeps asking.
+        let mut is_alive = |process| now >= *self.namesakes.entry(process).or_insert(now) + NEWS_DELAY_MAX;
+        std::mem::take(&mut self.questions)
+            .into_iter()
+            .filter(|(_, report)| report.running().is_some_and(is_wanted))
+            .filter_map(|(process, report)| {
+                (report.name != survey.own.name || is_alive(process)).then_some(report)
+            })
             .map(with_key)
             .collect()
     }
@@ -72,7 +81,7 @@ impl Sides {
         let before = fence.rivals.clone();
         forget_rivals(survey, own, fence);
         let mut strangers = BTreeSet::new();
-        let askers = self.take_unreachable(survey, own);
+        let askers = self.take_unreachable(survey, own, now);
         let askers = askers
             .iter()
             .filter_map(|(key, report)| Some((key, report, report.running()?)));

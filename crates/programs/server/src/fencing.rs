@@ -176,17 +176,17 @@ impl Fencing {
         .to_string()
     }
 
-    /// Takes the [`STANDING_HEADER`] from the address of the member `id`. This never waits for the disk.
-    pub fn hear_from(self: &Arc<Self>, id: MemberId, header: &str) {
+    /// Takes another member's [`STANDING_HEADER`], if we exchange Raft messages with it. This never waits for the disk.
+    pub fn hear(self: &Arc<Self>, header: &str) {
         let Ok((cluster_id, sender, theirs)) = serde_json::from_str::<(u64, MemberId, Standing)>(header)
         else {
             return;
         };
-        let is_peer =
-            (cluster_id, sender) == (self.shared.cluster_id, id) && self.shared.active_since(id).is_some();
+        let is_peer = cluster_id == self.shared.cluster_id && self.shared.active_since(sender).is_some();
         let mut merged = self.current().standing;
         merged.merge(&theirs);
-        if is_peer && merged != self.current().standing {
+        // The sender repeats its news, so we can skip it while a thread is still storing the previous news.
+        if is_peer && merged != self.current().standing && self.stored.try_lock().is_ok() {
             let this = self.clone();
             let _ =
                 std::thread::Builder::new().spawn(move || this.update(|fence| fence.standing.merge(&theirs)));

@@ -39,6 +39,9 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
     let path = request.path.as_str();
     let response = match path {
         "/version" => only("GET", &request, || {
+            if let Some(standing) = request.header(crate::fencing::STANDING_HEADER) {
+                front.common.fencing.hear(standing);
+            }
             let backup_format = backup::Settings::format(&front.common.config) as u64;
             let target = front
                 .common

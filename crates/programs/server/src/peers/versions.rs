@@ -49,7 +49,8 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
                 let (term, leader) = (shared.raft_status.term(), shared.raft_status.leader());
                 let cluster_info = shared.cluster_info();
                 let members: Vec<MemberId> = cluster_info.members.iter().map(|member| member.id).collect();
-                if leader != shared.member_id || members.len() < 2 {
+                let leads = leader == shared.member_id;
+                if members.len() < 2 || !leads && !shared.is_fenced() {
                     last_round = None;
                     continue;
                 }
@@ -59,11 +60,28 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
                     .is_none_or(|(before, at)| *before != state || at.elapsed() >= ROUND_INTERVAL);
                 if is_due {
                     last_round = Some((state, Instant::now()));
-                    request_versions(&driver, &peers);
+                    match leads {
+                        true => request_versions(&driver, &peers),
+                        false => warn_leader(&driver, &peers, leader),
+                    }
                 }
             }
         })
     })
+}
+
+/// Tells the leader what a fenced follower knows. The leader's own polls miss a follower whose name now leads elsewhere.
+fn warn_leader(driver: &Driver, peers: &Peers, leader: MemberId) {
+    let Some(transport) = driver.transport() else {
+        return;
+    };
+    for url in transport.urls_of(leader) {
+        let call = Call {
+            headers: vec![(STANDING_HEADER.to_owned(), peers.options.fencing.header())],
+            ..Call::get("/version", REQUEST_TIMEOUT)
+        };
+        transport.call(url, call, drop);
+    }
 }
 
 /// The versions received so far in one round of polling, and how many responses are still missing.
@@ -140,7 +158,7 @@ impl VersionRequest {
                 Ok(response) => match version_of(&response) {
                     Some(version) => {
                         self.fencing
-                            .hear_from(self.id, response.header(STANDING_HEADER).unwrap_or_default());
+                            .hear(response.header(STANDING_HEADER).unwrap_or_default());
                         return done(Some(version));
                     }
                     None => {

@@ -2,8 +2,7 @@
 //!
 //! The checks themselves do no I/O, so everything that reads `/proc`, cgroups, file permissions or certificate files
 //! lives here. A running member calls [`of_this_process`], `doctor --preflight` calls [`of_settings`], and `doctor
-//! --offline` calls [`of_directories`]. This crate only gathers facts and leaves their judgement to `doctor`. Only
-//! [`note_backups`] writes anything.
+//! --offline` calls [`of_directories`]. This crate only gathers facts and leaves their judgement to `doctor`.
 //!
 //! These functions can block on a disk, so never call them on a front thread.
 //!

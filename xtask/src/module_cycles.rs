@@ -7,10 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXCEPTIONS: &[&str] = &[
     // A bbolt snapshot creates cursors and streams, which in turn keep a reference to the snapshot.
     "crates/storage/bbolt/src/snapshot.rs",
-    // The help texts of `ctl` and `utl` refer to each other's commands.
-    "crates/programs/cli/src/utl/",
-    // The commands in `ops` share the connection and the flags of `ctl`, which dispatches to them.
-    "crates/programs/cli/src/ops/",
     // Faults and clients operate on the `Simulation` that owns them.
     "crates/testing/sim/src/",
 ];

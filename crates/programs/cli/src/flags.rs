@@ -569,6 +569,35 @@ impl Tool {
 /// A tip for users who mistake `--lease` for a TTL.
 pub(crate) const LEASE_TIP: &str = "'lease grant 60' prints the ID of a lease of 60 seconds, for '--lease'";
 
+/// The key and the range end that `--prefix`, `--from-key` and a second argument select.
+pub(crate) fn key_range(parsed: &Parsed, key: &str) -> Result<(bytes::Bytes, bytes::Bytes), Failure> {
+    let (prefix, from_key) = (parsed.is("prefix"), parsed.is("from-key"));
+    if prefix && from_key {
+        return Err(Failure::bad_args(
+            "`--prefix` and `--from-key` cannot be set at the same time, choose one",
+        ));
+    }
+    let mut key = key.as_bytes().to_vec();
+    let mut end = Vec::new();
+    if let Some(range_end) = parsed.args.get(1) {
+        if prefix || from_key {
+            return Err(Failure::bad_args(
+                "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
+            ));
+        }
+        end = range_end.as_bytes().to_vec();
+    }
+    if (prefix || from_key) && key.is_empty() {
+        key = vec![0];
+        end = vec![0];
+    } else if from_key {
+        end = vec![0];
+    } else if prefix {
+        end = client::prefix_end(&key);
+    }
+    Ok((key.into(), end.into()))
+}
+
 /// Parses a decimal number. The error messages match Go's.
 pub(crate) fn parse_int(value: &str) -> Result<i64, String> {
     parse_radix(value, 10)

@@ -3,10 +3,10 @@
 //! Existing scripts have to keep working when these tools replace etcd's, so their output, error messages and exit
 //! codes follow etcd, odd wording included. When we have advice to add, it goes into a separate tip on standard error.
 //!
-//! Start with `ctl` and `utl`, which hold the commands that etcd also has. Each begins with a table of its commands,
-//! from which `flags` builds the parser, the help and the shell completion. `ops` holds the commands that Mainstay
-//! adds, such as `undo`, `backup` and `doctor`, and `ctl::own` lists those that exist only under the name `mainstay`.
-//! The remaining modules are shared helpers, mostly for formatting output.
+//! Start with `tools`, whose tables list all commands, and from which `flags` builds the parser, the help and the shell
+//! completion. `ctl` and `utl` hold the commands that etcd also has, and `ops` those that Mainstay adds, such as `undo`,
+//! `backup` and `doctor`. Those only parse, ask and print, and leave the work to the crates of the `ops` layer. The
+//! remaining modules are shared helpers, mostly for formatting output.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -22,31 +22,67 @@ macro_rules! note {
 }
 
 mod completion;
+mod context;
 mod ctl;
+mod download;
+mod examples;
 mod flags;
 mod json;
 mod log;
 mod moment;
 mod ops;
+mod output;
 mod progress;
 mod table;
 mod terminal;
 mod text;
+mod tools;
 mod utl;
 
 use std::io::{self, StdoutLock, Write};
 use std::process::ExitCode;
 
-pub use ctl::own::SYNONYMS;
 pub use ctl::watchdog::{LAUNCH, launch};
+pub use tools::own::SYNONYMS;
 
 /// The name under which the client doesn't imitate etcdctl.
-pub const OWN_NAME: &str = "mainstay";
+const OWN_NAME: &str = "mainstay";
 
-/// Runs the client. `program` is the name that the user typed: `mainstay`, `mainstay ctl` or `etcdctl`.
-pub fn ctl(program: &str, args: &[String]) -> ExitCode {
-    let result = check_arguments().and_then(|()| ctl::run(program, args));
-    finish_with(result, |label| match program.starts_with(OWN_NAME) {
+/// The name by which the user has called the client. It decides how closely we imitate etcdctl.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Program {
+    /// `etcdctl` has etcdctl's output and exit codes, and none of our commands for daily work.
+    Etcdctl,
+    /// `mainstay ctl` has all commands, and etcdctl's output and exit codes for those that etcdctl has.
+    MainstayCtl,
+    /// `mainstay` has all commands, with output for people.
+    Mainstay,
+}
+
+impl Program {
+    fn name(self) -> &'static str {
+        match self {
+            Program::Etcdctl => "etcdctl",
+            Program::MainstayCtl => "mainstay ctl",
+            Program::Mainstay => OWN_NAME,
+        }
+    }
+
+    fn is_ours(self) -> bool {
+        self != Program::Etcdctl
+    }
+}
+
+impl std::fmt::Display for Program {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// Runs the client.
+pub fn ctl(program: Program, args: &[String]) -> ExitCode {
+    let result = check_arguments().and_then(|()| tools::run_client(program, args));
+    finish_with(result, |label| match program.is_ours() {
         true => terminal::paint_for(&io::stderr(), terminal::BAD, label),
         false => label.to_owned(),
     })
@@ -54,17 +90,17 @@ pub fn ctl(program: &str, args: &[String]) -> ExitCode {
 
 /// Whether the arguments of `mainstay` name one of the client's commands. Flags may come before the command.
 pub fn is_client_command(args: &[String]) -> bool {
-    ctl::own::OWN_TOOL.has_command(args)
+    tools::own::MAINSTAY.has_command(args)
 }
 
 /// The client's commands as they appear directly below `mainstay`, for its help and completion.
 pub fn client_commands() -> clap::Command {
-    ctl::own::OWN_TOOL.clap(OWN_NAME, true)
+    tools::own::MAINSTAY.clap(OWN_NAME, true)
 }
 
 /// Runs `etcdutl`. `program` is the name that the user typed: `etcdutl` or `mainstay utl`.
 pub fn utl(program: &str, args: &[String]) -> ExitCode {
-    finish(check_arguments().and_then(|()| utl::run(program, args)))
+    finish(check_arguments().and_then(|()| tools::run_etcdutl(program, args)))
 }
 
 /// Runs `mainstay certs`. `args` are the words after `certs`.
@@ -101,9 +137,9 @@ fn check_arguments() -> Result<(), Failure> {
 /// `ctl`, `utl` and `certs` as subcommands of `mainstay`, for its help and completion.
 pub fn commands() -> [clap::Command; 3] {
     [
-        (ctl::own::OWN_TOOL.clap("mainstay ctl", true).name("ctl"))
+        (tools::own::MAINSTAY.clap("mainstay ctl", true).name("ctl"))
             .about("Runs the client's commands with the output and exit codes of etcdctl"),
-        utl::TOOL.clap("mainstay utl", true).name("utl"),
+        tools::ETCDUTL.clap("mainstay utl", true).name("utl"),
         ops::certs::command(),
     ]
 }
@@ -184,6 +220,8 @@ enum Cause {
     /// A data file or a snapshot is damaged.
     DamagedFile,
     Other,
+    /// A member has responded with one of the errors in [`api::error`].
+    Refused(api::error::Status),
     TimedOut,
     LoginTimedOut,
     /// No endpoint accepted a connection in time. Holds the last endpoint and its error.
@@ -207,6 +245,11 @@ impl Failure {
             tip: String::new(),
             cause: Cause::Other,
         }
+    }
+
+    /// Whether a member has responded with this error.
+    fn is(&self, status: &api::error::Status) -> bool {
+        matches!(&self.cause, Cause::Refused(refusal) if refusal == status)
     }
 
     fn with_cause(self, cause: Cause) -> Failure {
@@ -309,9 +352,11 @@ impl From<api::error::Status> for Failure {
     /// Converts a gRPC status. For one of etcd's own errors, only the message is shown. Other errors are formatted as
     /// Go's gRPC client would print them.
     fn from(status: api::error::Status) -> Failure {
-        if api::error::from_message(&status.message).is_some() {
+        if let Some(known) = api::error::from_message(&status.message) {
             let tip = tip(&status.message);
-            Failure::new(EXIT_ERROR, status.message.into_owned()).with_tip(tip)
+            Failure::new(EXIT_ERROR, status.message.into_owned())
+                .with_tip(tip)
+                .with_cause(Cause::Refused(known))
         } else {
             Failure::new(EXIT_ERROR, status.to_string())
         }

@@ -145,10 +145,10 @@ fn main() -> ExitCode {
     let rest = args.get(1..).unwrap_or_default();
     let name = program.rsplit('/').next().unwrap_or_default();
     match (name, rest.first().map(String::as_str)) {
-        ("etcdctl", _) => cli::ctl(name, rest),
+        ("etcdctl", _) => cli::ctl(cli::Program::Etcdctl, rest),
         ("etcdutl", _) => cli::utl(name, rest),
         ("etcd", _) => serve(program, rest),
-        (_, Some("ctl")) => cli::ctl("mainstay ctl", &rest[1..]),
+        (_, Some("ctl")) => cli::ctl(cli::Program::MainstayCtl, &rest[1..]),
         (_, Some(cli::LAUNCH)) => cli::launch(&rest[1..]),
         (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
         (_, Some("certs")) => cli::certs(&rest[1..]),
@@ -169,7 +169,7 @@ fn main() -> ExitCode {
         (_, Some("-h" | "--help" | "help" | "completion")) => explain(rest),
         // Looking for a command means building the client's tables, which a server with only flags can skip.
         _ if rest.iter().any(|arg| !arg.starts_with('-')) && cli::is_client_command(rest) => {
-            cli::ctl(cli::OWN_NAME, rest)
+            cli::ctl(cli::Program::Mainstay, rest)
         }
         (_, Some(word)) if !word.starts_with('-') => explain(rest),
         _ => serve(program, rest),

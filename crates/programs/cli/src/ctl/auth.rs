@@ -6,21 +6,22 @@ use api::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message;
 
-use super::print::Format;
-use super::{Context, decode, password, prefix_end};
 use crate::Failure;
+use crate::context::print::Format;
+use crate::context::{Context, decode, password};
 use crate::flags::{Command, Flag, Kind, command, flag, switch, text_flag};
 use crate::text::quote;
 use client::Client;
+use client::prefix_end;
 
-pub(super) const ENABLE: Command = command(
+pub(crate) const ENABLE: Command = command(
     &["auth", "enable"],
     "",
     "Turns on authentication. Create the root user first",
 );
-pub(super) const DISABLE: Command = command(&["auth", "disable"], "", "Turns off authentication");
-pub(super) const STATUS: Command = command(&["auth", "status"], "", "Shows whether authentication is on");
-pub(super) const USER_ADD: Command = command(
+pub(crate) const DISABLE: Command = command(&["auth", "disable"], "", "Turns off authentication");
+pub(crate) const STATUS: Command = command(&["auth", "status"], "", "Shows whether authentication is on");
+pub(crate) const USER_ADD: Command = command(
     &["user", "add"],
     "<user name or user:password> [options]",
     "Creates a user",
@@ -36,42 +37,42 @@ pub(super) const USER_ADD: Command = command(
         "Create a user without a password, who can log in only with a client certificate",
     ),
 ]);
-pub(super) const USER_DELETE: Command = command(&["user", "delete"], "<user name>", "Deletes a user");
-pub(super) const USER_GET: Command = command(
+pub(crate) const USER_DELETE: Command = command(&["user", "delete"], "<user name>", "Deletes a user");
+pub(crate) const USER_GET: Command = command(
     &["user", "get"],
     "<user name> [options]",
     "Shows the roles of a user",
 )
 .flags(&[switch("detail", "Also show the permissions of each role")]);
-pub(super) const USER_LIST: Command = command(&["user", "list"], "", "Lists all users");
-pub(super) const USER_PASSWD: Command = command(
+pub(crate) const USER_LIST: Command = command(&["user", "list"], "", "Lists all users");
+pub(crate) const USER_PASSWD: Command = command(
     &["user", "passwd"],
     "<user name> [options]",
     "Changes a user's password",
 )
 .flags(&[INTERACTIVE]);
-pub(super) const USER_GRANT_ROLE: Command = command(
+pub(crate) const USER_GRANT_ROLE: Command = command(
     &["user", "grant-role"],
     "<user name> <role name>",
     "Grants a role to a user",
 );
-pub(super) const USER_REVOKE_ROLE: Command = command(
+pub(crate) const USER_REVOKE_ROLE: Command = command(
     &["user", "revoke-role"],
     "<user name> <role name>",
     "Revokes a role from a user",
 );
-pub(super) const ROLE_ADD: Command = command(&["role", "add"], "<role name>", "Creates a role");
-pub(super) const ROLE_DELETE: Command = command(&["role", "delete"], "<role name>", "Deletes a role");
-pub(super) const ROLE_GET: Command =
+pub(crate) const ROLE_ADD: Command = command(&["role", "add"], "<role name>", "Creates a role");
+pub(crate) const ROLE_DELETE: Command = command(&["role", "delete"], "<role name>", "Deletes a role");
+pub(crate) const ROLE_GET: Command =
     command(&["role", "get"], "<role name>", "Shows the permissions of a role");
-pub(super) const ROLE_LIST: Command = command(&["role", "list"], "", "Lists all roles");
-pub(super) const ROLE_GRANT: Command = command(
+pub(crate) const ROLE_LIST: Command = command(&["role", "list"], "", "Lists all roles");
+pub(crate) const ROLE_GRANT: Command = command(
     &["role", "grant-permission"],
     "[options] <role name> <permission type> <key> [endkey]",
     "Gives a role read, write or readwrite access to a key or a range of keys",
 )
 .flags(&[PREFIX, FROM_KEY]);
-pub(super) const ROLE_REVOKE: Command = command(
+pub(crate) const ROLE_REVOKE: Command = command(
     &["role", "revoke-permission"],
     "<role name> <key> [endkey]",
     "Takes away a role's access to a key or a range of keys",
@@ -96,14 +97,14 @@ async fn ask(client: &Client, method: &str, request: &impl Message) -> Result<By
     client.unary(&method, request).await.map_err(Failure::from)
 }
 
-pub(super) async fn auth(context: &Context, what: &str) -> Result<(), Failure> {
+pub(crate) async fn auth(context: &Context, what: &str) -> Result<(), Failure> {
     if !context.args().is_empty() {
         return Err(Failure::bad_args(format!(
             "auth {what} command does not accept any arguments"
         )));
     }
     let client = context.connect().await?;
-    super::within(context.timeout(), async {
+    crate::context::within(context.timeout(), async {
         match what {
             "enable" => {
                 enable(&client).await?;
@@ -142,7 +143,7 @@ async fn enable(client: &Client) -> Result<(), Failure> {
     {
         match ask(client, "RoleAdd", &pb::AuthRoleAddRequest { name: name.clone() }).await {
             // The role can already exist, for example if the user was deleted and added again.
-            Err(failure) if failure.text == ROLE_ALREADY_EXIST.message => {}
+            Err(failure) if failure.is(&ROLE_ALREADY_EXIST) => {}
             other => drop(other?),
         }
         let request = pb::AuthUserGrantRoleRequest {
@@ -152,7 +153,7 @@ async fn enable(client: &Client) -> Result<(), Failure> {
         ask(client, "UserGrantRole", &request).await?;
     }
     match ask(client, "AuthEnable", &pb::AuthEnableRequest {}).await {
-        Err(failure) if failure.text == ROOT_USER_NOT_EXIST.message => {
+        Err(failure) if failure.is(&ROOT_USER_NOT_EXIST) => {
             Err(failure.with_tip("create the user first, with 'user add root'"))
         }
         other => other.map(drop),
@@ -211,7 +212,7 @@ fn only<'a>(context: &'a Context, what: &str) -> Result<&'a str, Failure> {
     }
 }
 
-pub(super) async fn user(context: &Context, what: &str) -> Result<(), Failure> {
+pub(crate) async fn user(context: &Context, what: &str) -> Result<(), Failure> {
     match what {
         "add" => user_add(context).await,
         "get" => user_get(context).await,
@@ -323,7 +324,7 @@ async fn user_get(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn role(context: &Context, what: &str) -> Result<(), Failure> {
+pub(crate) async fn role(context: &Context, what: &str) -> Result<(), Failure> {
     let named = || {
         only(
             context,
@@ -482,12 +483,10 @@ async fn grant(context: &Context) -> Result<(), Failure> {
         format!("Role {role} updated"),
     )
     .await
-    .map_err(
-        |failure| match failure.text == api::error::INVALID_AUTH_MGMT.message {
-            true => failure.with_tip("the end of the range must sort after its key"),
-            false => failure,
-        },
-    )
+    .map_err(|failure| match failure.is(&api::error::INVALID_AUTH_MGMT) {
+        true => failure.with_tip("the end of the range must sort after its key"),
+        false => failure,
+    })
 }
 
 async fn revoke(context: &Context) -> Result<(), Failure> {

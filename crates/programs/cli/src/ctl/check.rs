@@ -14,14 +14,15 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
-use super::{Context, decode, prefix_end};
+use crate::context::{Context, decode};
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::text::quote;
 use crate::{EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, Failure};
 use client::Client;
+use client::prefix_end;
 use types::Revision;
 
-pub(super) const PERF: Command = command(
+pub(crate) const PERF: Command = command(
     &["check", "perf"],
     "[options]",
     "Writes at a fixed rate for a minute, and reports whether the cluster keeps up",
@@ -37,7 +38,7 @@ pub(super) const PERF: Command = command(
     COMPACT,
     DEFRAG,
 ]);
-pub(super) const DATASCALE: Command = command(
+pub(crate) const DATASCALE: Command = command(
     &["check", "datascale"],
     "[options]",
     "Writes many test keys, and reports how much memory the member needs for them",
@@ -238,7 +239,7 @@ impl Run {
             range_end: prefix_end(self.prefix.as_bytes()).into(),
             ..Default::default()
         };
-        super::within(CLEANUP_MAX, async {
+        crate::context::within(CLEANUP_MAX, async {
             let answer = self.clients[0]
                 .unary("/etcdserverpb.KV/DeleteRange", &request)
                 .await?;
@@ -256,7 +257,7 @@ impl Run {
                 revision: revision.0,
                 physical: true,
             };
-            super::within(CLEANUP_MAX, async {
+            crate::context::within(CLEANUP_MAX, async {
                 Ok(self.clients[0]
                     .unary("/etcdserverpb.KV/Compact", &request)
                     .await?)
@@ -270,7 +271,7 @@ impl Run {
                 say!("Defragmenting {shown}");
                 let client = context.connect_to(vec![endpoint]).await?;
                 let path = "/etcdserverpb.Maintenance/Defragment";
-                super::within(CLEANUP_MAX, async {
+                crate::context::within(CLEANUP_MAX, async {
                     Ok(client.unary(path, &pb::DefragmentRequest {}).await?)
                 })
                 .await?;
@@ -290,7 +291,7 @@ fn progress(done: u32, of: u32) {
     }
 }
 
-pub(super) async fn perf(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn perf(context: &Context) -> Result<(), Failure> {
     let load = load(context.parsed.text("load"), &PERF_LOADS)?;
     let prefix = context.parsed.text("prefix");
     let mut run = Run::begin(context, load, &format!("'etcdctl del --prefix {prefix}'")).await?;
@@ -381,7 +382,7 @@ fn judge(outcome: &Outcome, took: Duration, limit: u32) -> Result<(), Failure> {
     }
 }
 
-pub(super) async fn datascale(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn datascale(context: &Context) -> Result<(), Failure> {
     let load = load(context.parsed.text("load"), &DATASCALE_LOADS)?;
     let prefix = context.parsed.text("prefix");
     let mut run = Run::begin(context, load, &format!("etcdctl del --prefix {prefix}")).await?;
@@ -430,7 +431,7 @@ async fn memory(context: &Context, when: &str) -> Result<f64, Failure> {
     let endpoint = context.endpoints().into_iter().next().unwrap_or_default();
     let config = context.config(vec![endpoint]);
     let page = async { Ok(client::page::get(&config, "/metrics").await?) };
-    let found = match super::within(context.timeout(), page).await {
+    let found = match crate::context::within(context.timeout(), page).await {
         Ok(page) => page
             .lines()
             .find_map(|line| line.strip_prefix(NAME)?.trim().parse().ok()),

@@ -8,16 +8,16 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::print::Format;
-use super::{Context, decode, within};
+use crate::context::print::Format;
+use crate::context::{Context, decode, within};
 use crate::flags::{Command, Flag, Kind, command, flag, parse_id, switch, text_flag};
 use crate::text::{self, duration, quote};
 use crate::{EXIT_ERROR, Failure, json};
 use client::Client;
 
-pub(super) const ALARM_LIST: Command = command(&["alarm", "list"], "", "Lists the active alarms");
-pub(super) const ALARM_DISARM: Command = command(&["alarm", "disarm"], "", "Clears all alarms");
-pub(super) const DEFRAG: Command = command(
+pub(crate) const ALARM_LIST: Command = command(&["alarm", "list"], "", "Lists the active alarms");
+pub(crate) const ALARM_DISARM: Command = command(&["alarm", "disarm"], "", "Clears all alarms");
+pub(crate) const DEFRAG: Command = command(
     &["defrag"],
     "",
     "Returns the free space in each endpoint's data file to the file system",
@@ -29,19 +29,19 @@ pub(super) const DEFRAG: Command = command(
         "Defragment this data directory of a stopped member instead, as etcdutl does",
     ),
 ]);
-pub(super) const HEALTH: Command = command(
+pub(crate) const HEALTH: Command = command(
     &["endpoint", "health"],
     "",
     "Checks that each endpoint can serve a linearizable read and has no alarm",
 )
 .flags(&[CLUSTER]);
-pub(super) const STATUS: Command = command(
+pub(crate) const STATUS: Command = command(
     &["endpoint", "status"],
     "",
     "Shows each endpoint's version, database size, role and raft position",
 )
 .flags(&[CLUSTER]);
-pub(super) const HASHKV: Command = command(
+pub(crate) const HASHKV: Command = command(
     &["endpoint", "hashkv"],
     "",
     "Prints a hash of each endpoint's keys and their history, for comparing members",
@@ -55,22 +55,22 @@ pub(super) const HASHKV: Command = command(
         "Hash the history up to this revision (default: the latest)",
     ),
 ]);
-pub(super) const MOVE_LEADER: Command = command(
+pub(crate) const MOVE_LEADER: Command = command(
     &["move-leader"],
     "<transferee-member-id>",
     "Makes another member the leader. The current leader must be in --endpoints",
 );
-pub(super) const DOWNGRADE_VALIDATE: Command = command(
+pub(crate) const DOWNGRADE_VALIDATE: Command = command(
     &["downgrade", "validate"],
     "<TARGET_VERSION>",
     "Checks whether the cluster can be downgraded to a version",
 );
-pub(super) const DOWNGRADE_ENABLE: Command = command(
+pub(crate) const DOWNGRADE_ENABLE: Command = command(
     &["downgrade", "enable"],
     "<TARGET_VERSION>",
     "Starts downgrading the cluster to a version",
 );
-pub(super) const DOWNGRADE_CANCEL: Command = command(
+pub(crate) const DOWNGRADE_CANCEL: Command = command(
     &["downgrade", "cancel"],
     "",
     "Cancels a downgrade that is in progress",
@@ -81,7 +81,7 @@ const CLUSTER: Flag = switch(
     "Use all members of the cluster, instead of only those in --endpoints",
 );
 
-pub(super) async fn alarm_list(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn alarm_list(context: &Context) -> Result<(), Failure> {
     if !context.args().is_empty() {
         return Err(Failure::bad_args("alarm list command accepts no arguments"));
     }
@@ -95,7 +95,7 @@ async fn alarms(context: &Context, client: &Client) -> Result<Bytes, Failure> {
     context.call(client, "Maintenance/Alarm", &request).await
 }
 
-pub(super) async fn alarm_disarm(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn alarm_disarm(context: &Context) -> Result<(), Failure> {
     if !context.args().is_empty() {
         return Err(Failure::bad_args("alarm disarm command accepts no arguments"));
     }
@@ -163,7 +163,7 @@ async fn endpoints(context: &Context) -> Result<Vec<String>, Failure> {
         .collect())
 }
 
-pub(super) async fn defrag(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn defrag(context: &Context) -> Result<(), Failure> {
     let mut failed = None;
     for endpoint in endpoints(context).await? {
         let start = Instant::now();
@@ -200,7 +200,7 @@ struct Health {
     tip: String,
 }
 
-pub(super) async fn health(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn health(context: &Context) -> Result<(), Failure> {
     let probes = endpoints(context).await?.into_iter();
     let found = join_all(probes.map(|endpoint| probe(context, endpoint))).await;
     let is_healthy = found.iter().all(|h| h.error.is_empty());
@@ -358,7 +358,7 @@ const STATUS_HEAD: [&str; 16] = [
 /// The columns of [`STATUS_HEAD`] that etcdctl 3.5 prints.
 const STATUS_COLUMNS_3_5: [usize; 10] = [0, 1, 2, 4, 8, 9, 10, 11, 12, 13];
 
-pub(super) async fn status(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
     let request = pb::StatusRequest {};
     let (answers, failed) = ask_each(context, "Maintenance/Status", &request, "status").await?;
     if context.printer.format == Format::Protobuf {
@@ -443,7 +443,7 @@ fn status_fields(context: &Context, endpoint: &str, status: &pb::StatusResponse)
     say!("\"DowngradeEnabled\" : {}\n", downgrade.enabled);
 }
 
-pub(super) async fn hashkv(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn hashkv(context: &Context) -> Result<(), Failure> {
     let request = pb::HashKvRequest {
         revision: context.parsed.int("rev"),
     };
@@ -484,7 +484,7 @@ pub(super) async fn hashkv(context: &Context) -> Result<(), Failure> {
 }
 
 /// Looks for the leader among the endpoints and asks it for a leadership transfer.
-pub(super) async fn move_leader(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn move_leader(context: &Context) -> Result<(), Failure> {
     let [target] = context.args() else {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
     };
@@ -517,7 +517,7 @@ pub(super) async fn move_leader(context: &Context) -> Result<(), Failure> {
 }
 
 /// Runs `downgrade validate`, `downgrade enable` or `downgrade cancel`.
-pub(super) async fn downgrade(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn downgrade(context: &Context) -> Result<(), Failure> {
     use pb::downgrade_request::DowngradeAction;
     let (action, word) = match context.parsed.command.path {
         ["downgrade", "validate"] => (DowngradeAction::Validate, "validate"),

@@ -10,8 +10,8 @@ use client::Client;
 use prost::Message;
 use tokio::sync::{Mutex, Notify};
 
-use super::{Context, decode};
 use crate::Failure;
+use crate::context::{Context, decode};
 
 /// Why a request failed.
 pub(super) enum CallError {

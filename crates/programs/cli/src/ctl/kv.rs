@@ -6,12 +6,14 @@ use std::time::Duration;
 use api::etcdserverpb::{self as pb, request_op::Request};
 
 use super::lease;
-use super::print::Format;
-use super::{Context, prefix_end};
-use crate::flags::{Command, Kind, LEASE_TIP, Parsed, command, flag, parse_int, switch, text_flag};
+use crate::context::Context;
+use crate::context::print::Format;
+use crate::flags::{
+    Command, Kind, LEASE_TIP, Parsed, command, flag, key_range, parse_int, switch, text_flag,
+};
 use crate::{EXIT_BAD_FEATURE, EXIT_ERROR, Failure};
 
-pub(super) const GET: Command = command(
+pub(crate) const GET: Command = command(
     &["get"],
     "[options] <key> [range_end]",
     "Reads a key or a range of keys",
@@ -73,7 +75,7 @@ pub(super) const GET: Command = command(
     ),
 ]);
 
-pub(super) const PUT: Command = command(
+pub(crate) const PUT: Command = command(
     &["put"],
     "[options] <key> [value]",
     "Writes a key. If you leave out the value, it is read from standard input",
@@ -90,7 +92,7 @@ pub(super) const PUT: Command = command(
     switch("ignore-lease", "Keep the key's current lease"),
 ]);
 
-pub(super) const DEL: Command = command(
+pub(crate) const DEL: Command = command(
     &["del"],
     "[options] <key> [range_end]",
     "Deletes a key, or all keys from key up to but not including range_end",
@@ -105,7 +107,7 @@ pub(super) const DEL: Command = command(
     ),
 ]);
 
-pub(super) const COMPACTION: Command = command(
+pub(crate) const COMPACTION: Command = command(
     &["compaction"],
     "[options] <revision>",
     "Discards the history before a revision",
@@ -115,12 +117,12 @@ pub(super) const COMPACTION: Command = command(
     "Wait until the old revisions have been removed from the data file",
 )]);
 
-pub(super) async fn get(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn get(context: &Context) -> Result<(), Failure> {
     let parsed = &context.parsed;
     let request = get_request(parsed)?;
     let answer = if parsed.is("stream") {
         let client = context.connect().await?;
-        super::within(context.timeout(), async {
+        crate::context::within(context.timeout(), async {
             Ok(get_stream(&client, &request).await?)
         })
         .await?
@@ -253,39 +255,10 @@ pub(super) fn serializable(text: &str) -> Result<bool, Failure> {
     }
 }
 
-/// The key and the range end that `--prefix`, `--from-key` and a second argument select.
-pub(crate) fn key_range(parsed: &Parsed, key: &str) -> Result<(bytes::Bytes, bytes::Bytes), Failure> {
-    let (prefix, from_key) = (parsed.is("prefix"), parsed.is("from-key"));
-    if prefix && from_key {
-        return Err(Failure::bad_args(
-            "`--prefix` and `--from-key` cannot be set at the same time, choose one",
-        ));
-    }
-    let mut key = key.as_bytes().to_vec();
-    let mut end = Vec::new();
-    if let Some(range_end) = parsed.args.get(1) {
-        if prefix || from_key {
-            return Err(Failure::bad_args(
-                "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
-            ));
-        }
-        end = range_end.as_bytes().to_vec();
-    }
-    if (prefix || from_key) && key.is_empty() {
-        key = vec![0];
-        end = vec![0];
-    } else if from_key {
-        end = vec![0];
-    } else if prefix {
-        end = prefix_end(&key);
-    }
-    Ok((key.into(), end.into()))
-}
-
-pub(super) async fn put(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn put(context: &Context) -> Result<(), Failure> {
     let request = put_request(&context.parsed)?;
     let answer = context.ask("KV/Put", &request).await.map_err(|failure| {
-        match failure.text == api::error::LEASE_NOT_FOUND.message {
+        match failure.is(&api::error::LEASE_NOT_FOUND) {
             true => failure.with_tip(LEASE_TIP),
             false => failure,
         }
@@ -329,9 +302,9 @@ pub(super) fn put_request(parsed: &Parsed) -> Result<pb::PutRequest, Failure> {
     })
 }
 
-pub(super) async fn del(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn del(context: &Context) -> Result<(), Failure> {
     let request = del_request(&context.parsed)?;
-    if context.program.starts_with(crate::OWN_NAME) {
+    if context.program.is_ours() {
         super::own::confirm_deletion(context, &request).await?;
     }
     if let [from, to, ..] = context.args()
@@ -370,7 +343,7 @@ pub(super) fn operation(parsed: &Parsed) -> Result<Request, Failure> {
     })
 }
 
-pub(super) async fn compaction(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn compaction(context: &Context) -> Result<(), Failure> {
     let [revision] = context.args() else {
         let tip = format!(
             "the argument is a revision; '{} endpoint status -w json' shows the current one",

@@ -10,25 +10,25 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::connection::{CallError, Connection};
-use super::print::Format;
-use super::{Context, decode};
+use crate::context::print::Format;
+use crate::context::{Context, decode};
 use crate::flags::{Command, command, parse_int, parse_radix, switch};
 use crate::text::hex_lease_id;
 use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};
 use client::{Client, Identity};
 use types::LeaseId;
 
-pub(super) const GRANT: Command = command(
+pub(crate) const GRANT: Command = command(
     &["lease", "grant"],
     "<ttl>",
     "Creates a lease with a time to live (TTL) in seconds, and prints its ID",
 );
-pub(super) const REVOKE: Command = command(
+pub(crate) const REVOKE: Command = command(
     &["lease", "revoke"],
     "<leaseID>",
     "Ends a lease and deletes its keys",
 );
-pub(super) const TIME_TO_LIVE: Command = command(
+pub(crate) const TIME_TO_LIVE: Command = command(
     &["lease", "timetolive"],
     "<leaseID> [options]",
     "Shows how much time a lease has left",
@@ -37,8 +37,8 @@ pub(super) const TIME_TO_LIVE: Command = command(
     "keys",
     "Also list the keys that are attached to the lease",
 )]);
-pub(super) const LIST: Command = command(&["lease", "list"], "", "Lists all active leases");
-pub(super) const KEEP_ALIVE: Command = command(
+pub(crate) const LIST: Command = command(&["lease", "list"], "", "Lists all active leases");
+pub(crate) const KEEP_ALIVE: Command = command(
     &["lease", "keep-alive"],
     "[options] <leaseID>",
     "Keeps renewing a lease until you stop the command",
@@ -81,7 +81,7 @@ fn raw(
     }
 }
 
-pub(super) async fn grant(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn grant(context: &Context) -> Result<(), Failure> {
     let [ttl] = context.args() else {
         return Err(Failure::bad_args("lease grant command needs TTL argument"));
     };
@@ -111,7 +111,7 @@ pub(super) async fn grant(context: &Context) -> Result<(), Failure> {
     )
 }
 
-pub(super) async fn revoke(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn revoke(context: &Context) -> Result<(), Failure> {
     let [id] = context.args() else {
         return Err(Failure::bad_args("lease revoke command needs 1 argument"));
     };
@@ -133,7 +133,7 @@ pub(super) async fn revoke(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn time_to_live(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn time_to_live(context: &Context) -> Result<(), Failure> {
     let [id] = context.args() else {
         return Err(Failure::bad_args(
             "lease timetolive command needs lease ID as argument",
@@ -190,7 +190,7 @@ pub(super) async fn time_to_live(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn list(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn list(context: &Context) -> Result<(), Failure> {
     let client = context.connect().await?;
     let answer = context
         .call(&client, "Lease/LeaseLeases", &pb::LeaseLeasesRequest {})
@@ -215,7 +215,7 @@ pub(super) async fn list(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn keep_alive(context: &Context) -> Result<(), Failure> {
     let [id] = context.args() else {
         return Err(Failure::bad_args(
             "lease keep-alive command needs lease ID as argument",
@@ -226,7 +226,7 @@ pub(super) async fn keep_alive(context: &Context) -> Result<(), Failure> {
     if context.parsed.is("once") {
         let client = connection.client().await;
         let once = async { renew(&client, id).await.map_err(Failure::from) };
-        let lease = super::within(context.timeout(), once)
+        let lease = crate::context::within(context.timeout(), once)
             .await
             .map_err(|failure| failure.with_code(EXIT_BAD_CONNECTION))?
             .ok_or_else(|| Failure::from(api::error::LEASE_NOT_FOUND).with_code(EXIT_BAD_CONNECTION))?;

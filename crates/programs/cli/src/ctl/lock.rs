@@ -13,12 +13,13 @@ use tokio::sync::oneshot;
 use types::Revision;
 
 use super::connection::Connection;
+use super::process_tree;
 use super::queue::{self, QueueEntry, Session};
-use super::{Context, process_tree};
+use crate::context::Context;
 use crate::flags::{Command, Kind, command, flag, switch};
 use crate::{EXIT_ERROR, Failure};
 
-pub(super) const LOCK: Command = command(
+pub(crate) const LOCK: Command = command(
     &["lock"],
     "<lockname> [-- exec-command arg1 arg2 ...]",
     "Acquires a lock and holds it until Ctrl-C, or while a command runs",
@@ -29,7 +30,7 @@ pub(super) const LOCK: Command = command(
     "10",
     "TTL of the lock's lease, in seconds. If this process dies, the lock is released when the lease expires",
 )]);
-pub(super) const ELECT: Command = command(
+pub(crate) const ELECT: Command = command(
     &["elect"],
     "<election-name> [proposal]",
     "Takes part in a leader election, or follows its results",
@@ -42,7 +43,7 @@ pub(super) const SESSION_SECONDS: i64 = 60;
 /// How long a command that has lost its lock may take to exit before it is killed.
 pub(super) const STOP_MAX: Duration = Duration::from_secs(5);
 
-pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn lock(context: &Context) -> Result<(), Failure> {
     let Some((name, command)) = context.args().split_first() else {
         return Err(Failure::bad_args(
             "lock takes a lock name argument and an optional command to execute",
@@ -73,7 +74,7 @@ pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
         // Keep trying to release the lock for up to one lease TTL, after which the lock expires anyway. If releasing
         // fails we only print a warning, because our exit code must be that of the command that we ran.
         let left = tokio::select! {
-            left = super::within(session.ttl, entry.leave(&connection)) => left,
+            left = crate::context::within(session.ttl, entry.leave(&connection)) => left,
             _ = signal => leave(context, &connection, &entry).await,
         };
         if let Err(failure) = left {
@@ -124,7 +125,7 @@ pub(super) async fn hold(
 /// Deletes our key from the queue of the lock or election, within `--command-timeout`. If that fails, the key remains
 /// until our lease expires.
 async fn leave(context: &Context, connection: &Connection<'_>, entry: &QueueEntry) -> Result<(), Failure> {
-    super::within(context.timeout(), entry.leave(connection)).await
+    crate::context::within(context.timeout(), entry.leave(connection)).await
 }
 
 /// Runs the user's command while we hold the lock, and returns its exit status. The future `lost` completes if our
@@ -192,7 +193,7 @@ pub(super) fn judge(status: ExitStatus) -> Result<(), Failure> {
     }
 }
 
-pub(super) async fn elect(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn elect(context: &Context) -> Result<(), Failure> {
     let listen = context.parsed.is("listen");
     match (context.args(), listen) {
         ([name], true) => observe(context, name).await,

@@ -5,13 +5,14 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use types::MemberId;
 
-use super::print::Format;
-use super::{Context, decode, kv};
+use super::kv;
+use crate::context::print::Format;
+use crate::context::{Context, decode};
 use crate::flags::{Command, Flag, Kind, command, flag, parse_id, switch, text_flag};
 use crate::text::quote;
 use crate::{EXIT_ERROR, Failure, json};
 
-pub(super) const LIST: Command =
+pub(crate) const LIST: Command =
     command(&["member", "list"], "", "Lists the members of the cluster").flags(&[flag(
         "consistency",
         Kind::Text,
@@ -19,7 +20,7 @@ pub(super) const LIST: Command =
         "Consistency of the read: l (linearizable), or s (serializable), which works without a leader",
     )]);
 
-pub(super) const ADD: Command = command(
+pub(crate) const ADD: Command = command(
     &["member", "add"],
     "<memberName> [options]",
     "Adds a member to the cluster, and prints the settings to start it with",
@@ -31,18 +32,18 @@ pub(super) const ADD: Command = command(
         "Add the member as a learner, which doesn't vote until it is promoted",
     ),
 ]);
-pub(super) const REMOVE: Command = command(
+pub(crate) const REMOVE: Command = command(
     &["member", "remove"],
     "<memberID>",
     "Removes a member from the cluster",
 );
-pub(super) const UPDATE: Command = command(
+pub(crate) const UPDATE: Command = command(
     &["member", "update"],
     "<memberID> [options]",
     "Changes a member's peer URLs",
 )
 .flags(&[PEER_URLS]);
-pub(super) const PROMOTE: Command = command(
+pub(crate) const PROMOTE: Command = command(
     &["member", "promote"],
     "<memberID>",
     "Promotes a learner to a voting member",
@@ -50,7 +51,7 @@ pub(super) const PROMOTE: Command = command(
 
 const PEER_URLS: Flag = text_flag("peer-urls", "The member's peer URLs, separated by commas");
 
-pub(super) async fn add(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn add(context: &Context) -> Result<(), Failure> {
     let name = match context.args() {
         [] => return Err(Failure::bad_args("member name not provided")),
         [name] => name,
@@ -119,7 +120,7 @@ fn too_many(args: &[String]) -> String {
     text
 }
 
-pub(super) async fn remove(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn remove(context: &Context) -> Result<(), Failure> {
     let id = only_id(context)?;
     change(
         context,
@@ -130,7 +131,7 @@ pub(super) async fn remove(context: &Context) -> Result<(), Failure> {
     .await
 }
 
-pub(super) async fn update(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn update(context: &Context) -> Result<(), Failure> {
     let id = only_id(context)?;
     let peer_ur_ls = peer_urls(context)?;
     let request = pb::MemberUpdateRequest { id: id.0, peer_ur_ls };
@@ -140,7 +141,7 @@ pub(super) async fn update(context: &Context) -> Result<(), Failure> {
     .await
 }
 
-pub(super) async fn promote(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn promote(context: &Context) -> Result<(), Failure> {
     let id = only_id(context)?;
     change(
         context,
@@ -194,7 +195,7 @@ fn peer_urls(context: &Context) -> Result<Vec<String>, Failure> {
     }
 }
 
-pub(super) async fn list(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn list(context: &Context) -> Result<(), Failure> {
     let linearizable = !kv::serializable(context.parsed.text("consistency"))?;
     let request = pb::MemberListRequest { linearizable };
     let answer = context.ask("Cluster/MemberList", &request).await?;

@@ -17,12 +17,13 @@ use tokio::time::Instant;
 use types::Revision;
 
 use super::connection::Connection;
-use super::{Context, password, prefix_end};
+use crate::context::{Context, password};
 use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
 use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure};
+use client::prefix_end;
 
-pub(super) const MAKE_MIRROR: Command = command(
+pub(crate) const MAKE_MIRROR: Command = command(
     &["make-mirror"],
     "[options] <destination>",
     "Copies keys to another cluster, and then keeps copying their changes",
@@ -90,7 +91,7 @@ fn of_destination(parsed: &Parsed) -> Security {
     }
 }
 
-pub(super) async fn make_mirror(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn make_mirror(context: &Context) -> Result<(), Failure> {
     let [destination] = context.args() else {
         return Err(Failure::bad_args("make-mirror takes one destination argument"));
     };
@@ -150,7 +151,7 @@ async fn connect(context: &Context, destination: &Config) -> Result<Client, Fail
             connected => return Ok(connected?),
         };
         note!("{reason}; connecting to the destination again");
-        tokio::time::sleep(super::RECONNECT_PAUSE).await;
+        tokio::time::sleep(crate::context::RECONNECT_PAUSE).await;
     }
 }
 

@@ -18,9 +18,11 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::connection::{CallError, Connection};
+use super::lease;
 use super::watch::next_revision;
-use super::{decode, lease, prefix_end};
+use crate::context::decode;
 use crate::{EXIT_ERROR, Failure};
+use client::prefix_end;
 use client::{Client, Stream};
 use types::{LeaseId, Revision};
 
@@ -110,7 +112,7 @@ impl QueueEntry {
                     Ok(_) => {}
                     // After a failover, the watch may try to resume at a revision that has been compacted. In that
                     // case, start over by reading the queue again.
-                    Err(failure) if failure.text == api::error::COMPACTED.message => break,
+                    Err(failure) if failure.is(&api::error::COMPACTED) => break,
                     Err(failure) => return Err(failure),
                 }
             }
@@ -146,7 +148,7 @@ impl QueueEntry {
                 Ok(own) => seen = Revision(own.header.unwrap_or_default().revision),
                 Err(_) => {}
             }
-            tokio::time::sleep(super::RECONNECT_PAUSE).await;
+            tokio::time::sleep(crate::context::RECONNECT_PAUSE).await;
         }
     }
 

@@ -24,11 +24,12 @@ use super::lock::{self, STOP_MAX};
 use super::process_tree::{POLL_EVERY, Spared};
 use super::queue::{QueueEntry, Session};
 use super::watchdog::{STILL_RUNNING, Watchdog};
-use super::{Context, lease, process_tree};
+use super::{lease, process_tree};
 use crate::Failure;
+use crate::context::Context;
 use crate::flags::{Flag, Kind, flag};
 
-pub(super) const TTL: Flag = flag(
+pub(crate) const TTL: Flag = flag(
     "ttl",
     Kind::Seconds,
     "10",
@@ -38,14 +39,14 @@ pub(super) const TTL: Flag = flag(
 /// The exit code after the lock or the leadership was lost (`EX_TEMPFAIL` in sysexits.h).
 const EXIT_LOST: u8 = 75;
 
-pub(super) async fn lock(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn lock(context: &Context) -> Result<(), Failure> {
     let Some((name, command)) = context.args().split_first() else {
         return Err(Failure::bad_args("give the name of the lock"));
     };
     hold(context, "lock", name, "", command).await
 }
 
-pub(super) async fn elect(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn elect(context: &Context) -> Result<(), Failure> {
     let (args, command) = (context.args()).split_at(context.parsed.separator.unwrap_or(context.args().len()));
     match args {
         [name, proposal] => hold(context, "leadership", name, proposal, command).await,
@@ -130,7 +131,7 @@ async fn hold(
     // A renewal that is no longer polled could hold the connection's mutex.
     drop(renewals);
     let status = outcome.map_err(lost)?;
-    if let Err(failure) = super::within(context.timeout(), entry.leave(&connection)).await {
+    if let Err(failure) = crate::context::within(context.timeout(), entry.leave(&connection)).await {
         note!("Warning: the {what} stays until its lease ends: {}", failure.text);
     }
     // Report the command's end as a shell would.

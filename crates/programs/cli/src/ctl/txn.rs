@@ -4,19 +4,20 @@ use std::io::{BufRead, IsTerminal};
 
 use api::etcdserverpb::{self as pb, compare::*};
 
-use super::{Context, TOOL, kv};
+use super::{INPUT_LINES, kv};
+use crate::context::Context;
 use crate::flags::{Command, command, parse_int, parse_radix, switch};
 use crate::text::{split_words, unquote};
 use crate::{EXIT_INVALID_INPUT, Failure};
 
-pub(super) const TXN: Command = command(
+pub(crate) const TXN: Command = command(
     &["txn"],
     "[options]",
     "Runs a transaction that it reads from standard input",
 )
 .flags(&[switch("interactive", "Prompt for each part of the transaction").short('i')]);
 
-pub(super) async fn txn(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn txn(context: &Context) -> Result<(), Failure> {
     if !context.args().is_empty() {
         return Err(Failure::bad_args("txn command does not accept argument"));
     }
@@ -74,7 +75,9 @@ fn parse_operation(line: &str) -> Result<pb::RequestOp, Failure> {
     if !["get", "put", "del"].contains(&words[0].as_str()) {
         return Err(invalid());
     }
-    let parsed = TOOL.parse(TOOL.name, &words).map_err(|_| invalid())?;
+    let parsed = INPUT_LINES
+        .parse(INPUT_LINES.name, &words)
+        .map_err(|_| invalid())?;
     // Without a value, `put` would read one from standard input and swallow the rest of the transaction.
     if parsed.command.path == ["put"] && parsed.args.len() < 2 && !parsed.is("ignore-value") {
         return Err(invalid().with_tip("write put KEY VALUE"));

@@ -9,15 +9,17 @@ use api::error::{NO_LEADER, Status};
 use api::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
+use super::INPUT_LINES;
 use super::connection::CallError;
-use super::{Context, TOOL, decode, prefix_end};
+use crate::context::{Context, decode};
 use crate::flags::{Command, Kind, Parsed, command, flag, switch};
 use crate::text::{quote, split_words};
 use crate::{EXIT_BAD_ARGS, EXIT_ERROR, EXIT_INTERRUPTED, EXIT_INVALID_INPUT, Failure};
+use client::prefix_end;
 use client::{Client, REQUIRE_LEADER, Stream};
 use types::Revision;
 
-pub(super) const WATCH: Command = command(
+pub(crate) const WATCH: Command = command(
     &["watch"],
     "[options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
     "Prints changes to keys as they happen, and can run a command for each change",
@@ -47,7 +49,7 @@ pub(super) const WATCH: Command = command(
 
 const PATH: &str = "/etcdserverpb.Watch/Watch";
 
-pub(super) async fn watch(context: &Context) -> Result<(), Failure> {
+pub(crate) async fn watch(context: &Context) -> Result<(), Failure> {
     let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let (key, range_end) = (env("ETCDCTL_WATCH_KEY"), env("ETCDCTL_WATCH_RANGE_END"));
     if let (None, Some(range_end)) = (&key, &range_end) {
@@ -314,7 +316,7 @@ fn interactive_line(line: &str, from_env: &[String]) -> Result<LineRequest, Fail
             note!("Invalid command {line} (command type or key is not provided)");
         }
         Some("watch") => {
-            let parsed = match TOOL.parse(TOOL.name, &words) {
+            let parsed = match INPUT_LINES.parse(INPUT_LINES.name, &words) {
                 Ok(parsed) => parsed,
                 Err(error) if !error.use_stderr() => {
                     let _ = error.print();

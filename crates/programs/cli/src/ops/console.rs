@@ -26,7 +26,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 
-use crate::ctl::Context;
+use crate::context::Context;
 use crate::flags::{Command, Kind, command, flag};
 use crate::{EXIT_ERROR, Failure};
 

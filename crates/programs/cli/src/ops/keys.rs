@@ -6,7 +6,7 @@ use bytes::Bytes;
 use client::{Client, prefix_end};
 
 use crate::Failure;
-use crate::ctl::{Context, decode};
+use crate::context::{Context, decode};
 use crate::progress::Progress;
 
 /// With values of the largest default size, a page still fits in a response.

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use types::LeaseId;
 
 use super::keys;
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::terminal::{self, FAINT, NAME, brief, count, paint, shown};
 use crate::text::{bytes, hex_lease_id};

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use console_values::{Mask, Value};
 use serde_json::{Map, json};
 
-use crate::ctl::print::Format;
-use crate::ctl::{Context, decode};
+use crate::context::print::Format;
+use crate::context::{Context, decode};
 use crate::flags::{Flag, switch};
 use crate::progress::Progress;
 use crate::terminal::{self, BAD, FAINT, GOOD, WARNING, brief, confirm, count, fit, paint, shown};
@@ -319,7 +319,7 @@ impl Plan {
             let may_split = |failure: &Failure| {
                 [TOO_MANY_OPS, REQUEST_TOO_LARGE, LEASE_NOT_FOUND]
                     .iter()
-                    .any(|error| failure.text == error.message)
+                    .any(|error| failure.is(error))
             };
             match (context.call(&client, "KV/Txn", &request).await, batch) {
                 (Ok(response), batch) => {
@@ -334,7 +334,7 @@ impl Plan {
                     }
                     progress.add(length as u64);
                 }
-                (Err(failure), [step]) if failure.text == LEASE_NOT_FOUND.message => {
+                (Err(failure), [step]) if failure.is(&LEASE_NOT_FOUND) => {
                     step.outcome = Outcome::Skipped(LEASE_ENDED);
                 }
                 (Err(failure), batch @ [_, _, ..]) if may_split(&failure) => {

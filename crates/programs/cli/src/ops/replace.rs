@@ -9,8 +9,8 @@ use membership::{Admin, Error, Member, Observation, PAUSE};
 use serde_json::json;
 use types::MemberId;
 
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Command, Kind, command, flag, switch, text_flag};
 use crate::text::duration;
 use crate::{EXIT_BAD_CONNECTION, EXIT_ERROR, Failure, json};

@@ -7,8 +7,8 @@ use std::time::Duration;
 use client::{Config, Identity, page};
 use serde_json::{Value, json};
 
-use crate::ctl::print::Format;
-use crate::ctl::{Context, within};
+use crate::context::print::Format;
+use crate::context::{Context, within};
 use crate::flags::{Command, Kind, command, flag, text_flag};
 use crate::{EXIT_ERROR, Failure, json, table, text};
 

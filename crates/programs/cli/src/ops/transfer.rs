@@ -11,9 +11,9 @@ use super::document::Document;
 use super::keys;
 use super::locks::{OF_LOCK, is_held};
 use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Plan, YES};
-use crate::ctl::Context;
-use crate::ctl::snapshot::{file_to_replace, open_stream};
+use crate::context::Context;
 use crate::flags::{Command, command, switch, text_flag};
+use crate::output::{file_to_replace, open_stream};
 use crate::terminal::{count, shown};
 use crate::{EXIT_ERROR, EXIT_INVALID_INPUT, Failure, write_stdout};
 

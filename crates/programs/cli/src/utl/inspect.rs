@@ -11,8 +11,8 @@ use serde_json::{Map, Value, json};
 use wal::{Record, Salvaged};
 
 use super::{failed, one_file};
-use crate::ctl::snapshot::Output;
 use crate::flags::{Command, Parsed, command, text_flag};
+use crate::output::Output;
 use crate::{Failure, json};
 
 pub(super) const INSPECT: Command = command(

@@ -21,95 +21,53 @@ use mvcc::schema;
 use serde_json::json;
 use types::Revision;
 
-use crate::completion::{self, COMPLETION};
-use crate::flags::{Command, Kind, Parsed, Tool, WRITE_OUT, command, flag, text_flag};
+use crate::completion::COMPLETION;
+use crate::flags::{Command, Flag, Kind, Parsed, WRITE_OUT, command, flag, text_flag};
 use crate::progress::Progress;
 use crate::text::{bytes, duration};
-use crate::{Cause, EXIT_BAD_FEATURE, EXIT_ERROR, Failure, ctl, json, log, table};
+use crate::{Cause, EXIT_BAD_FEATURE, EXIT_ERROR, Failure, json, log, table};
 
-pub(crate) static TOOL: Tool = Tool {
-    name: "etcdutl",
-    about: "Inspects and restores snapshots, and maintains the files of a stopped member",
-    examples: &[
-        (
-            "",
-            "  etcdutl snapshot status backup.db -w table
-  etcdutl snapshot restore backup.db --data-dir=restored.etcd
-  etcdutl check /var/lib/etcd
-  etcdutl defrag --data-dir=/var/lib/etcd",
-        ),
-        ("check", "  etcdutl check /var/lib/etcd"),
-        (
-            "inspect",
-            "  etcdutl inspect /var/lib/etcd/before-20260314092653 --save=copy.db",
-        ),
-        (
-            "snapshot restore",
-            "  etcdutl snapshot restore backup.db --data-dir=restored.etcd
+pub(crate) const FLAGS: &[Flag] = &[
+    WRITE_OUT,
+    flag(
+        "timeout",
+        Kind::Duration,
+        "10s",
+        "How long to wait if another process has locked the data file, or 0 to wait forever",
+    ),
+];
 
-  For a cluster, restore the same file on each machine, with that member's own name and URL:
-
-  etcdutl snapshot restore backup.db --data-dir=/var/lib/etcd --name=m1 \\
-      --initial-advertise-peer-urls=http://10.0.0.1:2380 \\
-      --initial-cluster=m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380
-
-  If clients watch keys, as Kubernetes does, raise the revision so that they notice the restore:
-
-  etcdutl snapshot restore backup.db --data-dir=/var/lib/etcd \\
-      --bump-revision=1000000000 --mark-compacted",
-        ),
-        (
-            "migrate",
-            "  etcdutl migrate --data-dir=/var/lib/etcd --target-version=3.6",
-        ),
-        ("hashkv", "  etcdutl hashkv /var/lib/etcd/member/snap/db"),
-    ],
-    env_prefix: None,
-    synonyms: &[],
-    flags_override: false,
-    values: &[],
-    sibling: &ctl::TOOL,
-    globals: &[
-        WRITE_OUT,
-        flag(
-            "timeout",
-            Kind::Duration,
-            "10s",
-            "How long to wait if another process has locked the data file, or 0 to wait forever",
-        ),
-    ],
-    commands: &[
-        check::CHECK,
-        inspect::INSPECT,
-        DEFRAG,
-        STATUS,
-        restore::RESTORE,
-        HASHKV,
-        migrate::MIGRATE,
-        data_file::CHECK,
-        data_file::INFO,
-        data_file::STATS,
-        data_file::PAGES,
-        data_file::PAGE,
-        data_file::PAGE_ITEM,
-        data_file::DUMP,
-        data_file::BUCKETS,
-        data_file::KEYS,
-        data_file::GET,
-        data_file::INSPECT,
-        data_file::COMPACT,
-        data_file::REVERT_META,
-        data_file::COPY_PAGE,
-        data_file::CLEAR_PAGE,
-        data_file::CLEAR_ELEMENTS,
-        data_file::ABANDON_FREELIST,
-        data_file::REBUILD_FREELIST,
-        data_file::VALIDATE_META,
-        data_file::UPDATE_META,
-        COMPLETION,
-        VERSION,
-    ],
-};
+pub(crate) const COMMANDS: &[Command] = &[
+    check::CHECK,
+    inspect::INSPECT,
+    DEFRAG,
+    STATUS,
+    restore::RESTORE,
+    HASHKV,
+    migrate::MIGRATE,
+    data_file::CHECK,
+    data_file::INFO,
+    data_file::STATS,
+    data_file::PAGES,
+    data_file::PAGE,
+    data_file::PAGE_ITEM,
+    data_file::DUMP,
+    data_file::BUCKETS,
+    data_file::KEYS,
+    data_file::GET,
+    data_file::INSPECT,
+    data_file::COMPACT,
+    data_file::REVERT_META,
+    data_file::COPY_PAGE,
+    data_file::CLEAR_PAGE,
+    data_file::CLEAR_ELEMENTS,
+    data_file::ABANDON_FREELIST,
+    data_file::REBUILD_FREELIST,
+    data_file::VALIDATE_META,
+    data_file::UPDATE_META,
+    COMPLETION,
+    VERSION,
+];
 
 pub(crate) const STATUS: Command = command(
     &["snapshot", "status"],
@@ -139,11 +97,6 @@ const VERSION: Command = command(
     "Prints the etcdutl version that this tool is compatible with",
 );
 
-/// Runs one command line.
-pub(crate) fn run(program: &str, args: &[String]) -> Result<(), Failure> {
-    execute(program, &TOOL.parse(program, args)?)
-}
-
 /// Runs a parsed command. `etcdctl` also calls this, for the offline commands that it had in 3.5.
 pub(crate) fn execute(program: &str, parsed: &Parsed) -> Result<(), Failure> {
     let done = match parsed.command.path {
@@ -155,11 +108,7 @@ pub(crate) fn execute(program: &str, parsed: &Parsed) -> Result<(), Failure> {
         ["check"] => check::check(parsed),
         ["inspect"] => inspect::inspect(parsed),
         ["bbolt", words @ ..] => data_file::run(words, parsed),
-        ["completion"] => completion::print(TOOL.clap(TOOL.name, true), &parsed.args),
-        _ => {
-            TOOL.say_version();
-            Ok(())
-        }
+        path => Err(failed(format!("no command {path:?}"))),
     };
     done.map_err(|failure| failure.with_help(program, &parsed.command))
 }
@@ -473,7 +422,7 @@ mod tests {
         write(&leftover, "b");
 
         let args = ["defrag", "--data-dir", dir.path().to_str().unwrap()].map(String::from);
-        run(TOOL.name, &args).unwrap();
+        crate::tools::run_etcdutl("etcdutl", &args).unwrap();
 
         let db = Db::open(&RealDisk::shared(), &snap_dir.join("db"), Options::default()).unwrap();
         let snapshot = db.snapshot();

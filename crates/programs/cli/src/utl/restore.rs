@@ -642,7 +642,7 @@ mod tests {
                     "--wal-dir",
                     &wal,
                 ];
-                super::super::TOOL
+                crate::tools::ETCDUTL
                     .parse("etcdutl", &args.map(String::from))
                     .unwrap()
             };
@@ -672,7 +672,7 @@ mod tests {
         let path = dir.to_string_lossy().into_owned();
         for source in ["/nowhere", "/dev/null"] {
             let args = ["snapshot", "restore", source, "--data-dir", &path].map(String::from);
-            let parsed = super::super::TOOL.parse("etcdutl", &args).unwrap();
+            let parsed = crate::tools::ETCDUTL.parse("etcdutl", &args).unwrap();
             assert!(super::restore(&parsed).is_err());
             assert!(!dir.exists(), "{source}");
         }

@@ -15,8 +15,8 @@ use super::{
     target_url,
 };
 use crate::Failure;
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Command, command, switch, text_flag};
 use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
 use crate::text::bytes;

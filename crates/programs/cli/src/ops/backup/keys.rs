@@ -14,8 +14,8 @@ use types::Revision;
 
 use super::{Backups, CLUSTER_ID, FROM, IDENTITY, TARGET, WORK_DIR, failed, print_rows};
 use crate::Failure;
-use crate::ctl::kv::key_range;
-use crate::ctl::{Context, decode};
+use crate::context::{Context, decode};
+use crate::flags::key_range;
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
 use crate::ops::plan::{ALLOW_EMPTY, check_empty};

@@ -17,8 +17,8 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use types::Revision;
 
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Flag, Kind, flag, text_flag};
 use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure, json, table};

@@ -17,7 +17,7 @@ use super::{
     EXIT_UNVERIFIED, TARGET, WORK_DIR, encrypt_to, failed, location, print, progress, rate_limit, work_dir,
 };
 use crate::Failure;
-use crate::ctl::{Context, decode, within};
+use crate::context::{Context, decode, within};
 use crate::flags::{Command, command, text_flag};
 use crate::progress::Progress;
 use crate::text::bytes;
@@ -238,7 +238,7 @@ impl<'a> Remote<'a> {
 impl Cluster for Remote<'_> {
     fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
         let client = self.wait(self.connect(&self.source))?;
-        let mut stream = self.wait(crate::ctl::snapshot::request(&client))?;
+        let mut stream = self.wait(crate::download::request(&client))?;
         let (mut progress, mut done) = (Progress::of_bytes("copying", 0), 0u64);
         while let Some(chunk) = self.wait(async {
             stream

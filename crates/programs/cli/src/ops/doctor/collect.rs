@@ -20,8 +20,8 @@ use types::{MemberId, Revision};
 
 use super::reach::{self, Contact};
 use super::{installed, pages};
-use crate::ctl::print::Format;
-use crate::ctl::{Context, within};
+use crate::context::print::Format;
+use crate::context::{Context, within};
 use crate::{Cause, EXIT_ERROR, Failure};
 
 /// How long a member may take to respond, unless `--command-timeout` is given. During an outage, the whole command

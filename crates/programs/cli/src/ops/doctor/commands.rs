@@ -3,7 +3,7 @@
 use client::Identity;
 use installation::quote;
 
-use crate::ctl::Context;
+use crate::context::Context;
 
 /// The global flags that say how to reach the cluster, which are copied into suggested commands. Passwords and tokens
 /// are never copied.
@@ -23,7 +23,7 @@ const CONNECTION_FLAGS: [&str; 9] = [
 /// operator typed, and the operator's connection settings are added.
 pub(super) fn complete(context: &Context, command: &str) -> String {
     let typed = quote(&std::env::args().next().unwrap_or_default());
-    let is_mainstay = context.program.starts_with(crate::OWN_NAME);
+    let is_mainstay = context.program.is_ours();
     let Some((before, rest)) = doctor::split_ctl(command) else {
         return match command.strip_prefix("mainstay ").filter(|_| is_mainstay) {
             Some(rest) => format!("{typed} {rest}"),

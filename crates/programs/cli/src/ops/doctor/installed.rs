@@ -8,7 +8,7 @@ use installation::{Error, Installation, Search};
 use state_machine::Member;
 
 use super::preflight;
-use crate::ctl::Context;
+use crate::context::Context;
 use crate::{EXIT_ERROR, Failure};
 
 /// Finds the member installed on this machine, if any, and tells the operator where its settings came from.

@@ -16,8 +16,8 @@ use serde_json::json;
 
 use super::collect::{self, Pace};
 use super::{EXIT_FINDINGS, commands, installed, pages, preflight};
-use crate::ctl::print::Format;
-use crate::ctl::{Context, decode};
+use crate::context::print::Format;
+use crate::context::{Context, decode};
 use crate::flags::{Command, command};
 use crate::{EXIT_ERROR, Failure, json};
 

@@ -22,8 +22,8 @@ use clap::builder::styling::Style;
 use doctor::{Check, Cluster, Finding, Member, Report, Scope, Severity, Step};
 use serde_json::json;
 
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Command, Flag, Kind, Parsed, command, flag, switch, text_flag};
 use crate::terminal::{BAD, WARNING, fit, paint};
 use crate::{EXIT_ERROR, Failure, json, utl};

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use types::{LogIndex, MemberId};
 
 use crate::Failure;
-use crate::ctl::{Context, within};
+use crate::context::{Context, within};
 
 /// How many times we read a server's `Date` header to measure its clock. The header only has whole seconds, so we need
 /// several readings to find the moment when the second changes.

@@ -19,7 +19,7 @@ use journal_protocol::Engine;
 use rustix::fs::{Access, FallocateFlags};
 
 use super::pages;
-use crate::ctl::Context;
+use crate::context::Context;
 use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure};
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use types::MemberId;
 
 use super::pages;
-use crate::ctl::{Context, decode};
+use crate::context::{Context, decode};
 use crate::{Cause, EXIT_BAD_CONNECTION, EXIT_ERROR, Failure};
 
 /// The maximum number of times that we request a page. We retry when the response comes from a different member than
@@ -286,7 +286,7 @@ impl Contact {
     }
 
     async fn examine(&self, identity: Option<&Identity>) -> Result<Value, Failure> {
-        let authorization = identity.map(crate::ctl::authorization);
+        let authorization = identity.map(crate::context::authorization);
         let metadata = Vec::from_iter(authorization.as_deref().map(|value| ("authorization", value)));
         let page = self.call(EXAMINE_METHOD, &(), &metadata).await?;
         let page = serde_json::from_slice::<Value>(&page)

@@ -9,8 +9,8 @@ use doctor::{Cluster, Member};
 use serde_json::{Value, json};
 
 use super::{EXIT_FINDINGS, collect, installed};
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Command, command};
 use crate::terminal::{BAD, FAINT, GOOD, WARNING, ago, count, paint, wrap};
 use crate::text::bytes;

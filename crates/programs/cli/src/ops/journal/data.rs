@@ -13,8 +13,8 @@ use recovery::new_cluster;
 use types::{LeaseId, LogIndex, Revision, Term};
 
 use crate::Failure;
-use crate::ctl::snapshot::Output;
 use crate::ops::backup::failed;
+use crate::output::Output;
 use crate::progress::Progress;
 use crate::text::of_system;
 use crate::utl::restore;

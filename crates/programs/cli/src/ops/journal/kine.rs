@@ -16,9 +16,9 @@ use types::Revision;
 
 use super::data::Scratch;
 use crate::Failure;
-use crate::ctl::decode;
-use crate::ctl::snapshot::Output;
+use crate::context::decode;
 use crate::ops::backup::failed;
+use crate::output::Output;
 use crate::progress::Progress;
 
 /// kine can't list all keys at once, because it passes the bounds to SQL as text. Before 0.16 it also derives a prefix

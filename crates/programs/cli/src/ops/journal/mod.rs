@@ -25,10 +25,10 @@ use tokio::runtime::Runtime;
 
 use super::backup::{failed, print};
 use crate::Failure;
-use crate::ctl::Context;
-use crate::ctl::print::Format;
-use crate::ctl::snapshot::Output;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Command, Flag, Kind, command, flag, switch, text_flag};
+use crate::output::Output;
 use crate::text::bytes;
 use data::{FirstSnapshot, Scratch};
 use import::Outcome;

@@ -13,8 +13,8 @@ use types::Revision;
 use super::data::FirstSnapshot;
 use super::export::{self, Exported};
 use crate::Failure;
-use crate::ctl::snapshot::Output;
 use crate::ops::backup::failed;
+use crate::output::Output;
 use crate::text::quote;
 
 /// The value of `--save-old` with which the operator gives up the journal's data.

@@ -10,7 +10,8 @@ use client::Client;
 
 use super::data::{FirstSnapshot, Scratch, of_scratch};
 use crate::Failure;
-use crate::ctl::{Context, decode, snapshot, within};
+use crate::context::{Context, decode, within};
+use crate::download;
 use crate::ops::backup::failed;
 use crate::utl::restore::DIGEST_BYTES;
 
@@ -40,7 +41,7 @@ impl Source {
         }
         let auth = auth(context, &client).await?;
         let mut scratch = Scratch::new()?;
-        let (size, _) = snapshot::fetch(&client, &mut scratch.file, of_scratch).await?;
+        let (size, _) = download::fetch(&client, &mut scratch.file, of_scratch).await?;
         scratch.file.set_len(size - DIGEST_BYTES).map_err(of_scratch)?;
         Ok((scratch, Source { endpoints, auth }))
     }

@@ -5,8 +5,8 @@ use journal_protocol::{Description, Engine, Halt, MemberRow};
 use serde_json::{Value, json};
 
 use super::export::lost_writes;
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::ops::backup::print;
 use crate::text::bytes;
 use crate::{Failure, table};

@@ -18,7 +18,7 @@ use super::export::{self, Exported};
 use super::replace::{Replacement, revision_floor};
 use super::{import, kine, source, status};
 use crate::Failure;
-use crate::ctl::snapshot::Output;
+use crate::output::Output;
 
 /// Calls `hook` before each request with the method's name, and again afterwards with the name `"reply"`. An error
 /// from the hook takes the place of the response.

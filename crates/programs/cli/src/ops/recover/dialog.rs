@@ -13,7 +13,7 @@ use types::Term;
 
 use super::Recovery;
 use crate::Failure;
-use crate::ctl::print::Format;
+use crate::context::print::Format;
 use crate::ops::backup::failed;
 
 pub(super) const GIVE_SETTINGS: &str = "give the settings of this member: export its ETCD_ variables, or add its flags or its --config-file after --";

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use crate::Failure;
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::ops::backup::failed;
 
 pub(super) async fn run(context: &Context) -> Result<(), Failure> {

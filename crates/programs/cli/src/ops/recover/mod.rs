@@ -30,8 +30,8 @@ use tokio::runtime::Runtime;
 use types::{Lookup, MemberId};
 
 use super::backup::{CLUSTER_ID, IDENTITY, TARGET, failed};
-use crate::ctl::Context;
-use crate::ctl::print::Format;
+use crate::context::Context;
+use crate::context::print::Format;
 use crate::flags::{Command, Kind, command, flag, switch, text_flag};
 use crate::progress::Progress;
 use crate::{Failure, moment};

@@ -12,7 +12,7 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::Recovery;
-use crate::ctl::within;
+use crate::context::within;
 use crate::ops::doctor::{pages, preflight};
 use crate::text::of_system;
 

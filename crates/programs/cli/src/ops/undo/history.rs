@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use types::Revision;
 
 use crate::Failure;
-use crate::ctl::{Context, decode};
+use crate::context::{Context, decode};
 use crate::ops::backup::{Backups, CLUSTER_ID, failed};
 use crate::ops::keys;
 use crate::ops::locks::is_lock;
@@ -177,8 +177,8 @@ impl<'a> History<'a> {
         };
         if !self.is_foreign() {
             match self.live(request.clone(), filter) {
-                Err(failure) if failure.text == COMPACTED.message => {}
-                Err(failure) if failure.text == FUTURE_REV.message => {
+                Err(failure) if failure.is(&COMPACTED) => {}
+                Err(failure) if failure.is(&FUTURE_REV) => {
                     return Err(failed(format!("the cluster hasn't reached revision {revision}"))
                         .with_tip("'mainstay status' shows the current revision"));
                 }
@@ -230,7 +230,7 @@ impl<'a> History<'a> {
                 .await
             };
             let revision = match sample(&[]).await {
-                Err(failure) if failure.text == PERMISSION_DENIED.message => sample(&self.prefix).await?,
+                Err(failure) if failure.is(&PERMISSION_DENIED) => sample(&self.prefix).await?,
                 revision => revision?,
             };
             let mut live = Vec::new();

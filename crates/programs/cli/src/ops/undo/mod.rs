@@ -18,7 +18,7 @@ use super::backup::{CLUSTER_ID, IDENTITY, TARGET, WORK_DIR, failed};
 use super::keys;
 use super::locks::{OF_LOCK, is_held, is_lock};
 use super::plan::{self, ALLOW_EMPTY, DRY_RUN, LEASE_ENDED, Plan, YES};
-use crate::ctl::Context;
+use crate::context::Context;
 use crate::flags::{Command, command, switch, text_flag};
 use crate::terminal::{ago, count, shown};
 use crate::{Failure, moment};

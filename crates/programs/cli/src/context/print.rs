@@ -28,14 +28,14 @@ pub(crate) enum Format {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Printer {
     pub(crate) format: Format,
-    pub(super) hex: bool,
-    pub(super) value_only: bool,
+    pub(crate) hex: bool,
+    pub(crate) value_only: bool,
     /// Whether to print readable JSON and to use colour, instead of matching etcdctl byte for byte.
     is_friendly: bool,
 }
 
 impl Printer {
-    pub(super) fn new(parsed: &Parsed, is_native: bool) -> Result<Printer, Failure> {
+    pub(crate) fn new(parsed: &Parsed, is_native: bool) -> Result<Printer, Failure> {
         let format = match parsed.text("write-out") {
             "simple" => Format::Simple,
             "fields" => Format::Fields,
@@ -66,7 +66,7 @@ impl Printer {
 
     /// Prints a response as JSON or protobuf, which needs no command-specific code. Returns `false` for `simple` and
     /// `fields`, which the caller prints itself.
-    pub(super) fn raw(&self, name: &str, answer: &[u8]) -> Result<bool, Failure> {
+    pub(crate) fn raw(&self, name: &str, answer: &[u8]) -> Result<bool, Failure> {
         match self.format {
             Format::Json => self.json(json::message(name, answer)?),
             Format::Protobuf => write_stdout(|stdout| stdout.write_all(answer)),
@@ -89,7 +89,7 @@ impl Printer {
             .with_tip("simple, fields and json work with most commands")
     }
 
-    pub(super) fn put(&self, answer: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn put(&self, answer: &[u8]) -> Result<(), Failure> {
         if self.raw("PutResponse", answer)? {
             return Ok(());
         }
@@ -125,7 +125,7 @@ impl Printer {
         range.kvs.iter().for_each(|kv| self.kv(kv));
     }
 
-    pub(super) fn del(&self, answer: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn del(&self, answer: &[u8]) -> Result<(), Failure> {
         if self.raw("DeleteRangeResponse", answer)? {
             return Ok(());
         }
@@ -144,7 +144,7 @@ impl Printer {
         del.prev_kvs.iter().for_each(|kv| self.kv(kv));
     }
 
-    pub(super) fn txn(&self, answer: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn txn(&self, answer: &[u8]) -> Result<(), Failure> {
         if self.format == Format::Json {
             let txn: pb::TxnResponse = decode(answer)?;
             self.json(txn_json(&txn)?);
@@ -174,7 +174,7 @@ impl Printer {
         Ok(())
     }
 
-    pub(super) fn watch(&self, answer: &[u8], message: &pb::WatchResponse) -> Result<(), Failure> {
+    pub(crate) fn watch(&self, answer: &[u8], message: &pb::WatchResponse) -> Result<(), Failure> {
         match self.format {
             Format::Protobuf => write_stdout(|stdout| stdout.write_all(answer)),
             Format::Table => return Err(self.unsupported()),
@@ -242,7 +242,7 @@ impl Printer {
     }
 
     /// Formats a lease ID for the `fields` output format.
-    pub(super) fn lease_id(&self, id: LeaseId) -> String {
+    pub(crate) fn lease_id(&self, id: LeaseId) -> String {
         if self.hex {
             hex_lease_id(id)
         } else {
@@ -259,7 +259,7 @@ impl Printer {
         }
     }
 
-    pub(super) fn header(&self, header: Option<&ResponseHeader>) {
+    pub(crate) fn header(&self, header: Option<&ResponseHeader>) {
         let none = ResponseHeader::default();
         let header = header.unwrap_or(&none);
         say!("\"ClusterID\" : {}", self.id(header.cluster_id));

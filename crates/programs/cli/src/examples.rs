@@ -1,7 +1,7 @@
 //! The examples shown in `--help`, keyed by command name. The empty name stands for `etcdctl` itself.
 
 /// Examples for the name `mainstay`, which take precedence over those below.
-pub(super) const OWN_EXAMPLES: &[(&str, &str)] = &[
+pub(crate) const OWN_EXAMPLES: &[(&str, &str)] = &[
     (
         "status",
         "  etcdctl status
@@ -75,7 +75,7 @@ stopped and the exit code is 75.",
     ),
 ];
 
-pub(super) const EXAMPLES: &[(&str, &str)] = &[
+pub(crate) const EXAMPLES: &[(&str, &str)] = &[
     (
         "",
         "  etcdctl put greeting hello
@@ -236,4 +236,40 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
         "  etcdctl role grant-permission reader read app/ --prefix
   etcdctl role grant-permission writer readwrite greeting",
     ),
+];
+
+/// The examples of `etcdutl`.
+pub(crate) const UTL_EXAMPLES: &[(&str, &str)] = &[
+    (
+        "",
+        "  etcdutl snapshot status backup.db -w table
+  etcdutl snapshot restore backup.db --data-dir=restored.etcd
+  etcdutl check /var/lib/etcd
+  etcdutl defrag --data-dir=/var/lib/etcd",
+    ),
+    ("check", "  etcdutl check /var/lib/etcd"),
+    (
+        "inspect",
+        "  etcdutl inspect /var/lib/etcd/before-20260314092653 --save=copy.db",
+    ),
+    (
+        "snapshot restore",
+        "  etcdutl snapshot restore backup.db --data-dir=restored.etcd
+
+  For a cluster, restore the same file on each machine, with that member's own name and URL:
+
+  etcdutl snapshot restore backup.db --data-dir=/var/lib/etcd --name=m1 \\
+      --initial-advertise-peer-urls=http://10.0.0.1:2380 \\
+      --initial-cluster=m1=http://10.0.0.1:2380,m2=http://10.0.0.2:2380,m3=http://10.0.0.3:2380
+
+  If clients watch keys, as Kubernetes does, raise the revision so that they notice the restore:
+
+  etcdutl snapshot restore backup.db --data-dir=/var/lib/etcd \\
+      --bump-revision=1000000000 --mark-compacted",
+    ),
+    (
+        "migrate",
+        "  etcdutl migrate --data-dir=/var/lib/etcd --target-version=3.6",
+    ),
+    ("hashkv", "  etcdutl hashkv /var/lib/etcd/member/snap/db"),
 ];

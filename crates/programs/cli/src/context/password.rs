@@ -13,7 +13,7 @@ const BYTES_MAX: u64 = 4096;
 ///
 /// Returns `None` if the name or password ends up empty, because etcd's client skips the login in that case
 /// (client/v3/client.go getToken).
-pub(super) fn identity(user: &str, password: &str, prompt: &str) -> Result<Option<Identity>, Failure> {
+pub(crate) fn identity(user: &str, password: &str, prompt: &str) -> Result<Option<Identity>, Failure> {
     let (name, password) = match (user.split_once(':'), password) {
         (Some((name, password)), "") => (name, password.to_string()),
         _ if user.is_empty() => return Ok(None),
@@ -25,7 +25,7 @@ pub(super) fn identity(user: &str, password: &str, prompt: &str) -> Result<Optio
 }
 
 /// Asks twice for a new password.
-pub(super) fn ask_twice(name: &str) -> Result<String, Failure> {
+pub(crate) fn ask_twice(name: &str) -> Result<String, Failure> {
     let failed = |error| Failure::bad_args(format!("failed to ask password: {error}"));
     let first = ask(&format!("Password of {name}: ")).map_err(failed)?;
     if first.is_empty() {
@@ -40,7 +40,7 @@ pub(super) fn ask_twice(name: &str) -> Result<String, Failure> {
 
 /// Reads a password from the first line of standard input. etcd's etcdctl takes only the first word, which silently
 /// weakens a passphrase, so we deliberately take the whole line.
-pub(super) fn from_input() -> Result<String, Failure> {
+pub(crate) fn from_input() -> Result<String, Failure> {
     match read_line(std::io::stdin().lock()) {
         Ok(line) if line.is_empty() => Err(Failure::bad_args("empty password")
             .with_tip("write the password to standard input, as its first line")),

@@ -45,6 +45,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod apply;
+mod availability;
 mod backend_stage;
 mod catch_up_reader;
 mod compaction_guard;
@@ -92,6 +93,7 @@ pub mod journal {
 }
 
 pub use apply::ApplyStage;
+pub use availability::Availability;
 pub use backend_stage::BackendStage;
 pub use config::{AutoCompaction, Config, InitialMember, Join};
 pub use error::{Error, Fatal};

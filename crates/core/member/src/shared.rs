@@ -23,6 +23,7 @@ use state_machine::Machine;
 pub use state_machine::Member as MemberInfo;
 use types::{LogIndex, MemberId};
 
+use crate::availability::Availability;
 use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
 use crate::inflight_commit::InflightCommit;
@@ -339,6 +340,28 @@ impl Shared {
     /// unable to catch up for a while, for example because it has no leader or no disk space.
     pub fn is_readable(&self) -> bool {
         self.readable.load(Ordering::SeqCst)
+    }
+
+    /// Whether the member can accept writes at the moment.
+    pub fn availability(&self) -> Availability {
+        let (raft, journal) = (&self.raft_status, self.journal.as_ref());
+        let has_leader = raft.leader() != MemberId::NONE;
+        if journal.is_some_and(|journal| journal.status().halt.is_some()) {
+            Availability::JournalHalted
+        } else if journal.is_some() && !has_leader {
+            // The journal stage names a leader for exactly as long as the journal confirms its rounds.
+            Availability::JournalUnreachable
+        } else if raft.wal_is_stalled() {
+            Availability::WalStalled
+        } else if !has_leader && raft.wal_is_full() {
+            Availability::WalFull
+        } else if !has_leader {
+            Availability::NoLeader
+        } else if raft.a_disk_is_full() {
+            Availability::DiskFull
+        } else {
+            Availability::Available
+        }
     }
 
     /// Returns the error for clients if this member may only report its status.

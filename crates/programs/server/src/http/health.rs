@@ -7,7 +7,7 @@ use api::error::{self, Status};
 use api::etcdserverpb::RangeRequest;
 use api::method::Method;
 use http::{HeaderValue, Request, Response, StatusCode};
-use member::Shared;
+use member::Availability;
 use member::frontend::Context;
 use prost::Message;
 use types::MemberId;
@@ -18,10 +18,6 @@ use crate::front_thread::{Front, call};
 
 const NOSPACE: i32 = 1;
 const CORRUPT: i32 = 2;
-
-const WAL_STALLED: &str = "the WAL disk does not respond";
-const JOURNAL_HALTED: &str = "the journal is halted; run mainstay doctor to see what to do";
-const JOURNAL_UNAVAILABLE: &str = "the journal is unavailable; run mainstay doctor to see why";
 
 /// `/health`, with `?serializable=true` and `?exclude=NOSPACE`.
 pub async fn health(front: &Rc<Front>, request: &Request<Inbound>) -> Response<Body> {
@@ -71,19 +67,19 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
     if !serializable && shared.is_fenced() {
         return Some(format!("FENCED: {}", error::FENCED.message));
     }
-    if !serializable && shared.raft_status.leader() == MemberId::NONE {
-        return Some(match wal_failure(shared).or_else(|| journal_failure(shared)) {
-            Some(failure) => format!("RAFT NO LEADER: {failure}"),
-            None => "RAFT NO LEADER".to_string(),
-        });
-    }
-    if !serializable && shared.raft_status.wal_is_stalled() {
-        return Some(WAL_STALLED.to_string());
-    }
-    // A full disk makes writes fail just as the NOSPACE alarm does, so we report it in the same way. It can't raise the
-    // real alarm, because raising an alarm is itself a write.
-    if !serializable && shared.raft_status.a_disk_is_full() && !excluded.contains(&"NOSPACE") {
-        return Some("NOSPACE: a disk of this member is full".to_string());
+    let availability = shared.availability();
+    let has_leader = shared.raft_status.leader() != MemberId::NONE;
+    match (availability, availability.log_failure()) {
+        _ if serializable => {}
+        (_, Some(failure)) if has_leader => return Some(failure.to_owned()),
+        (_, Some(failure)) => return Some(format!("RAFT NO LEADER: {failure}")),
+        (Availability::NoLeader, _) => return Some("RAFT NO LEADER".to_owned()),
+        // A full disk makes writes fail just as the NOSPACE alarm does, so we report it in the same way. It can't raise
+        // the real alarm, because raising an alarm is itself a write.
+        (Availability::DiskFull, _) if !excluded.contains(&"NOSPACE") => {
+            return Some("NOSPACE: a disk of this member is full".to_owned());
+        }
+        _ => {}
     }
     let status = read(front, serializable).await.err()?;
     let log = &front.common.log;
@@ -91,30 +87,6 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
         .error(&status.message)
         .emit();
     Some(format!("RANGE ERROR:{}", status.message))
-}
-
-/// Why the member cannot write to its WAL.
-pub fn wal_failure(shared: &Shared) -> Option<&'static str> {
-    let raft_status = &shared.raft_status;
-    if raft_status.wal_is_stalled() {
-        Some(WAL_STALLED)
-    } else {
-        raft_status.wal_is_full().then_some("no space left for the WAL")
-    }
-}
-
-/// Why the member cannot use its journal. Anybody may read the health pages, so the text names no hosts or users.
-pub fn journal_failure(shared: &Shared) -> Option<&'static str> {
-    shared.journal.as_ref()?;
-    if is_halted(shared) {
-        Some(JOURNAL_HALTED)
-    } else {
-        (shared.raft_status.leader() == MemberId::NONE).then_some(JOURNAL_UNAVAILABLE)
-    }
-}
-
-fn is_halted(shared: &Shared) -> bool {
-    (shared.journal.as_ref()).is_some_and(|journal| journal.status().halt.is_some())
 }
 
 /// Checks that reads work, by reading a key that need not exist.
@@ -159,8 +131,19 @@ impl Check {
 
     async fn run(self, front: &Front) -> Result<(), String> {
         let shared = &front.common.shared;
+        let availability = shared.availability();
+        // Answer at once if we can, because a probe would give up before a read does.
+        let is_hopeless = match self {
+            Check::DataCorruption => availability == Availability::JournalHalted,
+            Check::LinearizableRead => {
+                availability.lacks_journal() || availability == Availability::WalStalled
+            }
+            Check::SerializableRead | Check::NonLearner => false,
+        };
+        if let Some(failure) = availability.log_failure().filter(|_| is_hopeless) {
+            return Err(failure.to_owned());
+        }
         match self {
-            Check::DataCorruption if is_halted(shared) => Err(JOURNAL_HALTED.to_string()),
             Check::DataCorruption => {
                 let corrupt = shared
                     .cluster_info()
@@ -173,12 +156,7 @@ impl Check {
                     Ok(())
                 }
             }
-            Check::LinearizableRead if shared.raft_status.wal_is_stalled() => Err(WAL_STALLED.to_string()),
             Check::SerializableRead | Check::LinearizableRead => {
-                // Answer at once, because a probe would give up before the read does.
-                if let Some(failure) = journal_failure(shared).filter(|_| self == Check::LinearizableRead) {
-                    return Err(failure.to_string());
-                }
                 let result = read(front, self == Check::SerializableRead).await;
                 result.map_err(|status| format!("range error: {}", status.message))
             }

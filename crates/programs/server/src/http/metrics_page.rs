@@ -104,7 +104,7 @@ fn write_member_state(text: &mut Text, common: &Common) {
 fn write_journal(text: &mut Text, common: &Common) {
     let Some(journal) = &common.shared.journal else { return };
     let (status, counters) = (journal.status(), &journal.counters);
-    let is_connected = super::health::journal_failure(&common.shared).is_none();
+    let is_connected = !common.shared.availability().lacks_journal();
     text.gauge("mainstay_journal_connected", "Whether the journal has confirmed a round in the last three seconds.", u8::from(is_connected));
     text.gauge("mainstay_journal_halted", "Whether the journal is halted.", u8::from(status.halt.is_some()));
     text.gauge("mainstay_journal_log_bytes", "The size of the log since the journal's newest snapshot.", status.last.bytes.saturating_sub(status.snapshot_bytes));

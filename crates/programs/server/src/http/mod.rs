@@ -39,7 +39,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use self::metered::{MessageEnd, Metered};
 use crate::front_thread::Front;
 pub use body::{Body, Inbound};
-pub use health::wal_failure;
 
 /// The size limit for an HTTP/1.1 request head. It matches Go's DefaultMaxHeaderBytes plus the slack that
 /// net/http/server.go adds.

@@ -1,8 +1,9 @@
 //! Keeps a summary of the backup target for the console's Backups page.
 //!
 //! The archiver may list the target only once an hour, which is too rare for somebody who is watching the page. The
-//! [`Lister`] therefore makes extra listings while the page is open. It runs one at a time and pauses between them, so
-//! the load on the target doesn't depend on the number of page views. Its results never reach the archiver.
+//! [`Lister`] therefore makes extra listings while the page is open, and after `backup now`. It runs one at a time and
+//! pauses between them, so the load on the target doesn't depend on the number of requests. Its results never reach the
+//! archiver.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(15);
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 const PAUSE_FACTOR: u32 = 30;
 
-/// Lists the target when the console asks for it.
+/// Lists the target when the console or a command asks for it.
 pub(super) struct Lister {
     supervisor: Supervisor,
     status: Arc<Mutex<Status>>,
@@ -53,7 +54,10 @@ impl Lister {
     fn finish(&mut self, result: Input, now: Instant) {
         self.next_at = Some(now + (self.supervisor.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
         match result {
-            Input::Done(_, Ok(Outcome::Inventory(inventory))) => publish(&self.status, &inventory),
+            Input::Done(_, Ok(Outcome::Inventory(inventory))) => {
+                publish(&self.status, &inventory);
+                lock(&self.status).note_newest(&inventory.catalog);
+            }
             _ => lock(&self.status).has_listing_failed = true,
         }
     }

@@ -153,8 +153,8 @@ impl Status {
             .collect()
     }
 
-    /// Updates the metrics from a listing of the target. Returns whether the number of damaged backups has changed.
-    pub fn listed(&mut self, catalog: &Catalog) -> bool {
+    /// Updates the times of the newest backups from a listing of the target.
+    pub fn note_newest(&mut self, catalog: &Catalog) {
         // Ignore backups dated far in the future, which would make the newest backup look fresh even while backups
         // fail.
         let limit = backup::now().saturating_add_unsigned(self.interval.as_secs());
@@ -165,6 +165,11 @@ impl Status {
                 self.newest_verified = entry.id.time;
             }
         }
+    }
+
+    /// Updates the metrics from a listing of the target. Returns whether the number of damaged backups has changed.
+    pub fn listed(&mut self, catalog: &Catalog) -> bool {
+        self.note_newest(catalog);
         let damaged = catalog
             .entries
             .iter()

@@ -61,6 +61,7 @@ pub fn of_settings(config: &Config) -> Host {
     let mut host = Host {
         certificates: settings::certificates(config),
         open_client_urls: settings::open_urls(clients, config.demands_client_certificates()),
+        takes_clients_for_peers: settings::takes_clients_for_peers(config),
         open_peer_urls: settings::open_urls(
             config.listen_peer_urls.iter(),
             config.demands_peer_certificates(),

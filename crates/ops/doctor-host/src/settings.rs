@@ -1,6 +1,6 @@
 //! Reports a member's settings, and inspects the certificate files that they name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -47,6 +47,21 @@ pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
 pub(crate) fn open_urls<'a>(urls: impl Iterator<Item = &'a Url>, demands_certificates: bool) -> Vec<String> {
     let open = urls.filter(|url| !url.scheme().is_tls() || !demands_certificates);
     open.map(Url::to_string).collect()
+}
+
+/// Whether the peer port accepts every certificate of a CA that also issues the clients' certificates.
+pub(crate) fn takes_clients_for_peers(config: &Config) -> bool {
+    let authorities = |info: &Info| -> BTreeSet<String> {
+        let pem = std::fs::read_to_string(&info.trusted_ca_file).unwrap_or_default();
+        let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
+        blocks
+            .filter_map(|block| Some(block.split_once("-----END")?.0.split_whitespace().collect()))
+            .collect()
+    };
+    let peers = &config.peer_tls;
+    peers.allowed_cns.is_empty()
+        && peers.allowed_hostnames.is_empty()
+        && !authorities(peers).is_disjoint(&authorities(&config.client_tls))
 }
 
 /// The paths of the files that hold secrets: the private keys for TLS and tokens, and the credentials for `--join` and

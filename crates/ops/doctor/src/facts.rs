@@ -12,8 +12,8 @@ use types::{LogIndex, MemberId, Revision};
 
 use crate::clock::ClockOffset;
 use crate::finding::Finding;
-use crate::host::{Files, Host, Preflight, Space};
-use crate::metrics::Window;
+use crate::host::{Files, Host, Preflight, Roster, Space};
+use crate::metrics::{SOME_LEADER, Window};
 
 /// A cluster, as its members describe it.
 #[derive(Debug, Clone, Default)]
@@ -28,9 +28,8 @@ pub struct Cluster {
     /// linearizable read, and only then read this index. Raft therefore guarantees that no status has a higher index,
     /// unless the leader has lost data.
     pub leader_commit: Option<LogIndex>,
-    /// Whether a majority of the voters doesn't respond and a linearizable read fails. The statuses alone can't show
-    /// this, because a surviving member may still name the old leader.
-    pub has_lost_quorum: bool,
+    /// The endpoints that don't lead to a member of this cluster.
+    pub strangers: Vec<Stranger>,
     /// Reasons why the cluster as a whole could not be fully checked, each as a complete sentence.
     pub obstacles: Vec<String>,
     /// The largest prefixes in the store. `None` if the store has not been scanned, or if the caller may not see key
@@ -71,6 +70,12 @@ pub struct Member {
     pub status: Option<StatusResponse>,
     /// Why it did not respond.
     pub error: String,
+    /// What was at its client URLs instead.
+    pub silence: Silence,
+    /// Whether one of its client URLs is among the endpoints, so that the operator expects it to respond there.
+    pub is_endpoint: bool,
+    /// Whether a linearizable read through it has succeeded in time. `None` if none was tried.
+    pub can_read: Option<bool>,
     /// Why this member could not be fully checked although it is running. The text is a clause that will be printed
     /// after the word "because".
     pub obstacle: Option<String>,
@@ -95,6 +100,49 @@ pub struct Member {
     /// Whether it has stopped because the leader's history differs from its own. This is only known on the member's own
     /// machine.
     pub has_met_other_history: bool,
+}
+
+/// What we found at a URL where no member has answered.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Silence {
+    /// We haven't tried the URL, or it leads to another member.
+    #[default]
+    Unknown,
+    /// Nothing accepts connections, so the member has probably stopped.
+    Closed,
+    /// There was no response in time. The member may hang or be cut off, or its machine may be down.
+    TimedOut,
+    /// Something accepts connections, but our requests fail.
+    Listening,
+    /// The server is running, but has no data and waits for its cluster.
+    Waiting,
+    /// The server belongs to a cluster with another history.
+    Replaced,
+}
+
+/// An endpoint that doesn't lead to a member of the cluster.
+#[derive(Debug, Clone)]
+pub struct Stranger {
+    /// The endpoint.
+    pub url: String,
+    /// What is there.
+    pub found: Found,
+}
+
+/// What is behind a [`Stranger`].
+#[derive(Debug, Clone)]
+pub enum Found {
+    /// A member of a cluster with another history.
+    OtherHistory {
+        /// The revision of its store.
+        revision: Revision,
+        /// Whether it has a leader and isn't fenced.
+        accepts_writes: bool,
+    },
+    /// A server with the cluster's ID that isn't in the member list, probably because it was removed.
+    Unlisted(MemberId),
+    /// No member. The text is the error, or the reason that a waiting server gives.
+    Silent(Silence, String),
 }
 
 /// The facts that are only collected for a migration.
@@ -159,6 +207,31 @@ impl Member {
     /// Whether we know that the member is running.
     pub fn is_up(&self) -> bool {
         self.status.is_some() || self.is_connected
+    }
+
+    /// Whether it refuses writes because another cluster may have taken the place of its own.
+    pub fn is_fenced(&self) -> bool {
+        self.metrics
+            .as_ref()
+            .is_some_and(|metrics| metrics.after.is_fenced())
+    }
+
+    /// Whether it has told us of a reason why writes through it must fail.
+    pub(crate) fn refuses_writes(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.leader == 0)
+            || self.is_fenced()
+            || self.has_gauge("mainstay_disk_full")
+            || self.has_gauge("mainstay_journal_halted")
+            || self.host.as_ref().is_some_and(|host| host.wal_is_stalled)
+    }
+
+    /// Whether a linearizable read through it has failed, although members like it should serve such reads.
+    pub(crate) fn fails_to_read(&self) -> bool {
+        self.can_read == Some(false) && !self.is_fenced() && !self.awaits_promotion()
+    }
+
+    fn has_gauge(&self, name: &str) -> bool {
+        self.metrics.as_ref().and_then(|metrics| metrics.now(name)) > Some(0.0)
     }
 
     /// The value of a flag. `None` if the member does not report it.
@@ -251,6 +324,69 @@ impl Cluster {
     /// The members with a vote.
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    /// How many voters make a quorum.
+    pub fn majority(&self) -> usize {
+        quorum::majority(self.voters().count())
+    }
+
+    /// The leader, if the cluster has a quorum and a member has named it.
+    pub fn leader(&self) -> Option<&Member> {
+        // Believe the most advanced member, because a leader that is cut off may not know of its successor.
+        let statuses = self.running().map(|(_, status)| status);
+        let known = statuses.filter(|status| ![0, SOME_LEADER].contains(&status.leader));
+        let newest = known.max_by_key(|status| (status.raft_term, status.raft_applied_index))?;
+        let leader = self.members.iter().find(|member| member.id.0 == newest.leader);
+        leader.filter(|_| self.has_quorum())
+    }
+
+    /// Whether the cluster has a leader with a quorum, or a member that can use the journal.
+    ///
+    /// A linearizable read proves that. Without one, a member's word isn't enough, because it goes on naming its old leader
+    /// for a while.
+    pub fn has_quorum(&self) -> bool {
+        if self.members.iter().any(|member| member.can_read == Some(true)) {
+            return true;
+        }
+        // A learner never starts an election, so it names the old leader for ever. A read replica forgets it.
+        let mut led = self
+            .running()
+            .filter(|(member, status)| status.leader != 0 && !member.awaits_promotion());
+        if self.has_journal || self.may_lack_members {
+            return led.next().is_some();
+        }
+        if self.members.iter().any(Member::fails_to_read) {
+            // The reads may merely have been slow, but only if the leader and a majority still stand by each other.
+            let voters = Vec::from_iter(led.filter(|(member, _)| !member.is_learner));
+            return voters.len() >= self.majority()
+                && voters.iter().any(|(member, status)| member.id.0 == status.leader);
+        }
+        // A leader steps down when it loses its quorum. So a follower that can reach its leader has a quorum, even if that
+        // includes members that it can't reach.
+        let has_majority = self.voters().filter(|member| member.is_up()).count() >= self.majority();
+        let is_up = |id| id == SOME_LEADER || self.voters().any(|member| member.id.0 == id && member.is_up());
+        led.any(|(member, status)| has_majority || status.leader != member.id.0 && is_up(status.leader))
+    }
+
+    /// What `--auto-cluster` knows, according to the leader if we have its facts. `None` in other modes, and for users
+    /// without the root role.
+    pub(crate) fn roster(&self) -> Option<&Roster> {
+        let leader = self.leader().and_then(|leader| leader.host.as_ref());
+        let mut hosts = leader.into_iter().chain(self.hosts().map(|(_, host)| host));
+        hosts.find_map(|host| host.roster.as_ref())
+    }
+
+    /// Whether the member's server is running without data, as we or its peers have found.
+    pub fn is_waiting(&self, member: &Member) -> bool {
+        let mut listed = self.roster().into_iter().flat_map(|roster| &roster.listed);
+        member.silence == Silence::Waiting
+            || !member.is_up() && listed.any(|entry| entry.name == member.name && entry.is_waiting)
+    }
+
+    /// Whether any member has found that the server with this name belongs to a separate cluster.
+    pub(crate) fn is_rival(&self, name: &str) -> bool {
+        (self.hosts().flat_map(|(_, host)| host.fence.rivals.values())).any(|rival| rival.name == name)
     }
 
     /// The members that respond, with their status.

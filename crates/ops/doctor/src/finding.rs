@@ -49,6 +49,20 @@ impl Severity {
     }
 }
 
+/// What a finding means for the cluster's [`Health`](crate::Health), from least to most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Impact {
+    /// Nothing: the finding is advice.
+    #[default]
+    None,
+    /// The cluster works, but it or its backups are in danger.
+    Risk,
+    /// A member is missing, or doesn't accept writes.
+    Reduced,
+    /// The whole cluster doesn't accept writes, or has split.
+    Outage,
+}
+
 /// A problem that an operator can act on.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Finding {
@@ -65,6 +79,12 @@ pub struct Finding {
     /// The alarm that the finding reports, if any.
     #[serde(skip)]
     pub alarm: Option<AlarmType>,
+    /// What it means for the verdict.
+    #[serde(skip)]
+    pub impact: Impact,
+    /// If it has an impact, its sentence in [`Verdict::problems`](crate::Verdict::problems).
+    #[serde(skip)]
+    pub summary: String,
 }
 
 /// One thing for the operator to do: a command to run, or advice in words.
@@ -159,6 +179,8 @@ impl Finding {
         );
         Finding {
             check: self.check,
+            impact: self.impact,
+            summary: self.summary.clone(),
             ..Finding::new(self.severity, "", text)
         }
         .advise("Run 'mainstay doctor' against a client URL, as the root user if authentication is enabled.")
@@ -172,6 +194,17 @@ impl Finding {
             text: text.into(),
             steps: Vec::new(),
             alarm: None,
+            impact: Impact::None,
+            summary: String::new(),
+        }
+    }
+
+    /// Makes the finding count for the verdict. `summary` must be fit for users without the root role.
+    pub(crate) fn causes(self, impact: Impact, summary: impl Into<String>) -> Finding {
+        Finding {
+            impact,
+            summary: summary.into(),
+            ..self
         }
     }
 

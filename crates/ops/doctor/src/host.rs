@@ -35,12 +35,16 @@ pub struct Host {
     pub fence: fence::Fence,
     /// Why it refuses writes for their sake, if it does.
     pub fence_reason: Option<fence::Reason>,
+    /// What `--auto-cluster` has last found out, if the member uses it.
+    pub roster: Option<Roster>,
     /// The certificate files in the settings.
     pub certificates: Vec<CertificateFile>,
     /// The URLs on which the member accepts clients without a certificate.
     pub open_client_urls: Vec<String>,
     /// The URLs on which the member accepts peers without a certificate.
     pub open_peer_urls: Vec<String>,
+    /// Whether a certificate that is meant for a client is good enough for the peer port too.
+    pub takes_clients_for_peers: bool,
     /// Selected settings, by the names of their flags.
     pub settings: BTreeMap<String, String>,
     /// `--doctor-ignore`.
@@ -63,6 +67,30 @@ pub struct Host {
     pub earlier_data: Vec<EarlierData>,
     /// The member's journal. `None` in Raft mode, and before the member has started.
     pub journal: Option<Journal>,
+}
+
+/// The `--auto-cluster` list, as one member has last found it.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roster {
+    /// The members that the cluster should have.
+    pub listed: Vec<RosterEntry>,
+    /// What the member is waiting for before it changes the membership, or empty.
+    pub note: String,
+}
+
+/// A name in the `--auto-cluster` list.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RosterEntry {
+    /// The name.
+    pub name: String,
+    /// Its peer URL.
+    pub url: String,
+    /// Whether a server without data is waiting there.
+    pub is_waiting: bool,
+    /// Why nothing has answered there, if so.
+    pub error: Option<String>,
 }
 
 /// A copy of old data that only the operator may delete.

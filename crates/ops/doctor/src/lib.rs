@@ -1,15 +1,15 @@
 //! Diagnoses a cluster: finds the problems that an operator should act on, and says what to do about each.
 //!
 //! This crate does no I/O. The caller collects facts into a [`Cluster`], and [`examine`] runs the checks on them and
-//! returns a [`Report`] of [`Finding`]s. That separation lets `mainstay doctor`, `GET /doctor` and the web console
-//! share the same checks and wording although they collect their facts differently, and it lets tests describe a sick
-//! cluster as plain data. Most checks read only statuses and etcd's standard metrics, so they work on members that run
-//! etcd too.
+//! returns a [`Report`] of [`Finding`]s with a [`Verdict`]. That separation lets `mainstay status`, `mainstay doctor`,
+//! `GET /doctor` and the web console share the same checks and wording although they collect their facts differently, and
+//! it lets tests describe a sick cluster as plain data. Most checks read only statuses and etcd's standard metrics, so
+//! they work on members that run etcd too.
 //!
 //! - `checks` lists all checks and has one file per subject. Add new checks there.
 //! - `facts`, `host`, `metrics` and `clock` define the input. The crate `doctor-host` collects the part that needs
 //!   access to a member's machine.
-//! - `finding` defines the output.
+//! - `finding` defines the output, and `verdict` sums it up.
 //! - `migration` turns a report into the verdict of `migrate check`.
 //! - `page` defines the format in which a member sends its facts to the command.
 
@@ -23,22 +23,29 @@ mod host;
 mod metrics;
 mod migration;
 mod page;
+mod verdict;
 
-pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, quoted, seconds_until_full, volatile};
+pub use checks::{
+    CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNAVAILABLE_NAME, quoted, seconds_until_full, volatile,
+};
 pub use clock::ClockOffset;
-pub use facts::{Certificate, Cluster, Hash, LocalSettings, Member, Migration};
-pub use finding::{Finding, Severity, Step, split_ctl};
+pub use facts::{Certificate, Cluster, Found, Hash, LocalSettings, Member, Migration, Silence, Stranger};
+pub use finding::{Finding, Impact, Severity, Step, split_ctl};
 pub use host::{
     CertificateFile, Database, EarlierData, FileSystem, Files, Host, Journal, JournalHalt, JournalMember,
-    OtherCluster, Preflight, SetAside, Share, Space,
+    OtherCluster, Preflight, Roster, RosterEntry, SetAside, Share, Space,
 };
-pub use metrics::{Buckets, Metrics, Window};
-pub use migration::{Assessment, Verdict, assess};
-pub use page::{Access, EXAMINE_METHOD, KEEP_METHOD, Listed, PageFacts, TIMES_METHOD};
+pub use metrics::{Buckets, Metrics, SOME_LEADER, Window};
+pub use migration::{Assessment, Readiness, assess};
+pub use page::{Access, EXAMINE_METHOD, KEEP_METHOD, Listed, NEW_BACKUP, PageFacts, TIMES_METHOD};
+pub use verdict::{Health, Verdict};
 
 /// The result of all checks.
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Report {
+    /// The health of the cluster. It means nothing for a member that isn't running.
+    #[serde(flatten)]
+    pub verdict: Verdict,
     /// The findings, most severe first.
     pub findings: Vec<Finding>,
     /// The number of checks that found nothing.
@@ -56,10 +63,9 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
         match (check.run)(cluster) {
             None => report.skipped.push(check.name),
             Some(found) if found.is_empty() => report.passed += 1,
-            Some(found) => report.findings.extend(found.into_iter().map(|finding| Finding {
-                check: check.name,
-                ..finding
-            })),
+            Some(found) => report
+                .findings
+                .extend(found.into_iter().map(|finding| check.claim(finding))),
         }
     }
     for finding in &mut report.findings {
@@ -68,11 +74,12 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
     }
     report
         .findings
-        .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        .sort_by_key(|finding| std::cmp::Reverse((finding.severity, finding.impact)));
     (report.ignored, report.findings) = report
         .findings
         .drain(..)
         .partition(|finding| finding.check != checks::UNCHECKED_NAME && cluster.ignores(finding));
+    report.verdict = Verdict::new(cluster, &report.findings, &report.ignored);
     report
 }
 

@@ -9,6 +9,9 @@ use api::etcdserverpb::{ResponseHeader, StatusResponse};
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, MemberId};
 
+/// The leader in a status that was made from metrics, which say that there is a leader but not who it is.
+pub const SOME_LEADER: u64 = u64::MAX;
+
 /// One reading of the metrics of a member.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Metrics {
@@ -90,7 +93,7 @@ impl Metrics {
                 .to_owned(),
             leader: match (number("etcd_server_has_leader"), number("etcd_server_is_leader")) {
                 (0, _) => 0,
-                (_, 0) => u64::MAX,
+                (_, 0) => SOME_LEADER,
                 _ => member_id,
             },
             db_size: number("etcd_mvcc_db_total_size_in_bytes"),
@@ -144,6 +147,16 @@ impl Metrics {
     /// The release of Mainstay that the member runs. `None` for etcd.
     pub fn mainstay_version(&self) -> Option<&str> {
         self.labels("mainstay_build_info", "version").next()
+    }
+
+    /// When the process started, in seconds since 1970.
+    pub fn started(&self) -> Option<f64> {
+        self.sum("process_start_time_seconds")
+    }
+
+    /// Whether the member refuses writes because another cluster may have taken the place of its own.
+    pub fn is_fenced(&self) -> bool {
+        self.sum("mainstay_fenced") > Some(0.0)
     }
 
     /// Whether these are the metrics of a journal's member.

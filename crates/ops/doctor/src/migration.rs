@@ -14,7 +14,7 @@ use crate::{Report, examine};
 /// Whether the next member can be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verdict {
+pub enum Readiness {
     /// Nothing stands in the way.
     Ready,
     /// There is at least one error to fix first.
@@ -29,7 +29,7 @@ pub enum Verdict {
 #[derive(Debug, Serialize)]
 pub struct Assessment {
     /// The overall result.
-    pub verdict: Verdict,
+    pub verdict: Readiness,
     /// The results of the checks.
     #[serde(flatten)]
     pub report: Report,
@@ -57,10 +57,10 @@ pub fn assess(cluster: &Cluster) -> Assessment {
         .any(|it| it.check == checks::UNCHECKED_NAME)
         || (report.skipped.iter()).any(|name| is_one_of(checks::MIGRATION_OF_CLUSTER, name));
     let verdict = match cluster.etcd_members().next() {
-        _ if has_error => Verdict::NotReady,
-        _ if has_gap => Verdict::Incomplete,
-        Some(_) => Verdict::Ready,
-        None => Verdict::Migrated,
+        _ if has_error => Readiness::NotReady,
+        _ if has_gap => Readiness::Incomplete,
+        Some(_) => Readiness::Ready,
+        None => Readiness::Migrated,
     };
     Assessment {
         verdict,

@@ -14,6 +14,10 @@ use crate::host::{Host, Space};
 /// behind a load balancer. Passwords are sent with HTTP basic authentication, because a normal login needs a quorum.
 pub const EXAMINE_METHOD: &str = "/mainstay.Doctor/Examine";
 
+/// The metadata key with which `backup now` tells [`EXAMINE_METHOD`] that it has added a backup. The member then lists its
+/// target again, so that its metrics include that backup.
+pub const NEW_BACKUP: &str = "new-backup";
+
 /// The gRPC method that translates between times and revisions, for `mainstay undo`. It authenticates like
 /// [`EXAMINE_METHOD`], and takes its arguments from the metadata.
 ///
@@ -45,6 +49,8 @@ pub enum Access {
 pub struct PageFacts {
     /// The member list.
     pub members: Vec<Listed>,
+    /// The leader that the member knows. [`MemberId::NONE`] if it knows none, or runs version 1.1.0.
+    pub leader: MemberId,
     /// The active alarms, each as a member ID and the numeric value of an `AlarmType`.
     pub alarms: Vec<(MemberId, i32)>,
     /// Whether the log is in a journal.

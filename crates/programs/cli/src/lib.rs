@@ -226,8 +226,6 @@ enum Cause {
     LoginTimedOut,
     /// No endpoint accepted a connection in time. Holds the last endpoint and its error.
     NoConnection(String),
-    /// The endpoint is a gRPC proxy instead of a member.
-    Proxy,
 }
 
 const EXIT_ERROR: u8 = 1;

@@ -33,7 +33,6 @@ use crate::clock::{Clock, unix_ms};
 use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, READ_THREADS};
 use crate::fencing::{FIRST_LOOK_MAX, Fencing};
 use crate::front_thread::Common;
-use crate::http::wal_failure;
 use crate::metrics::{MeasuredDisk, Metrics};
 use crate::root_user::RootPassword;
 use crate::{journal_start, peers, usage_host};
@@ -384,6 +383,7 @@ impl Server {
                     }),
                     events: server.sender.clone(),
                     dialer,
+                    metrics: common.metrics.clone(),
                     log: server.log.clone(),
                 },
                 first_look.clone(),
@@ -473,11 +473,14 @@ impl Server {
             let problem = journal.status().problem.clone();
             return problem.unwrap_or_else(|| "it is replaying the journal".to_owned());
         }
-        let reason = wal_failure(shared).unwrap_or(match shared.raft_status.leader() {
-            MemberId::NONE => "there is no leader",
-            _ if self.holds_clients() => "no second member has a copy of the restored data yet",
-            _ => "its name and URLs are not committed yet",
-        });
+        let reason = shared
+            .availability()
+            .log_failure()
+            .unwrap_or(match shared.raft_status.leader() {
+                MemberId::NONE => "there is no leader",
+                _ if self.holds_clients() => "no second member has a copy of the restored data yet",
+                _ => "its name and URLs are not committed yet",
+            });
         reason.to_owned()
     }
 

@@ -1,6 +1,6 @@
 //! The API calls behind the Overview and Cluster pages.
 //!
-//! `survey` gathers the state of all members and runs `doctor`'s checks on it, `verdict` sums up the result,
+//! `survey` gathers the state of all members and runs `doctor`'s checks on it, `verdict` words the result,
 //! `observer` records events and time series in the background, and `charts` combines the series of all members.
 //!
 //! Any signed-in user may see these pages, just as any user may list the members. Only root sees key and user names,

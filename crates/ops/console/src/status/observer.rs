@@ -30,6 +30,7 @@ pub struct Observer {
 struct Observation {
     own: MemberId,
     has_journal: bool,
+    lacks_journal: bool,
     term: Term,
     leader: MemberId,
     transfer_term: Term,
@@ -127,6 +128,7 @@ impl Observation {
         Observation {
             own: shared.member_id,
             has_journal: shared.journal.is_some(),
+            lacks_journal: shared.availability().lacks_journal(),
             leader: shared.raft_status.leader(),
             term: shared.raft_status.term(),
             transfer_term: shared.raft_status.transfer_term(),
@@ -152,7 +154,7 @@ impl Observation {
     fn cause(&self, led: &Observation) -> String {
         let old = led.name(led.leader);
         let connection = self.connected.get(&led.leader);
-        if self.has_journal && self.leader == MemberId::NONE {
+        if self.lacks_journal {
             "It can't use the journal.".to_owned()
         } else if self.has_journal {
             format!("The previous leader {old} has handed over, stopped or lost contact with the journal.")
@@ -188,7 +190,7 @@ impl Observation {
     ) {
         down_since_ms.retain(|id, _| self.find(*id).is_some());
         // A member that is cut off from its journal knows nothing about the others.
-        if self.has_journal && self.leader == MemberId::NONE {
+        if self.lacks_journal {
             return;
         }
         for id in self.info.members.iter().map(|member| member.id) {

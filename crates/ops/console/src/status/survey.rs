@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 use api::etcdserverpb::{AlarmType, ResponseHeader, StatusResponse};
-use doctor::{Cluster, Finding, Scope, Severity};
-use member::MemberInfo;
+use doctor::{Cluster, Finding, Health, Scope, Severity};
+use member::{Availability, MemberInfo};
 use mutex::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use types::{LogIndex, MemberId, Revision};
 
-use super::verdict::{focus_on_outage, journal_verdict, verdict};
+use super::verdict;
 use crate::peers::PeerReport;
 use crate::source::{Examined, Member, PeerState, why_silent};
 use crate::state::State;
@@ -99,12 +99,10 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         .alarms
         .iter()
         .filter_map(|alarm| Some((MemberId(alarm.member_id), AlarmType::try_from(alarm.alarm).ok()?)));
-    let journal = shared.journal.as_ref().map(|journal| journal.status());
-    let leader = shared.raft_status.leader();
-    // Without the journal, we can't tell which of the other members are running.
-    let is_cut_off = journal.is_some() && leader == MemberId::NONE;
+    let (leader, availability) = (shared.raft_status.leader(), shared.availability());
+    let is_cut_off = availability.lacks_journal();
     let cluster = Cluster {
-        has_journal: journal.is_some(),
+        has_journal: shared.journal.is_some(),
         may_lack_members: is_cut_off,
         members: rows.iter().map(|row| row.facts(member, committed)).collect(),
         alarms: Some(alarms.collect()),
@@ -112,14 +110,13 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         ..Cluster::default()
     };
     let mut checked = doctor::examine(&cluster, Scope::Cluster);
-    let verdict = match &journal {
-        Some(journal) => journal_verdict(&cluster, journal.halt.is_some(), &checked.findings),
-        None => verdict(&cluster, shared.member_id, leader, &checked.findings),
-    };
-    let is_outage = verdict["is_outage"] == true;
-    if is_outage {
-        focus_on_outage(&mut checked.findings);
-    }
+    let is_available = availability == Availability::Available && !shared.is_fenced();
+    let verdict = verdict::describe(&cluster, &checked, is_available);
+    let is_outage = checked.verdict.health == Health::Unavailable;
+    // The forecast extrapolates from writes that are no longer happening.
+    checked
+        .findings
+        .retain(|finding| !is_outage || finding.check != "quota-forecast");
     let own = rows.iter().find(|row| row.info.id == shared.member_id);
     let report = own.and_then(Row::current);
     let others = rows.iter().filter(|row| row.info.id != shared.member_id);

@@ -3,7 +3,7 @@
 
 use super::{Check, each, now};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Action, Finding, Severity};
+use crate::finding::{Action, Finding, Impact, Severity};
 use crate::metrics::value_of;
 
 const INTERVAL: &str = "mainstay_backup_interval_seconds";
@@ -138,7 +138,7 @@ pub(super) const FAILING: Check = Check {
     name: "backup-failing",
     about: "Reports a warning if a member's last attempt to make or prune backups failed.",
     run: |cluster| {
-        each(cluster.measured(), |(member, metrics)| {
+        let findings = each(cluster.measured(), |(member, metrics)| {
             let (labels, _) = metrics.after.samples("mainstay_backup_failing").first()?;
             let cause = match value_of(labels, "cause")? {
                 "unmarked" => return Some(unmarked(member)),
@@ -155,7 +155,9 @@ pub(super) const FAILING: Check = Check {
                 &member.name,
                 text,
             )))
-        })
+        })?;
+        let at_risk = |finding: Finding| finding.causes(Impact::Risk, "Backups are failing.");
+        Some(findings.into_iter().map(at_risk).collect())
     },
 };
 

@@ -2,7 +2,7 @@
 
 use super::{Check, each, milliseconds};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Finding, Severity};
+use crate::finding::{Finding, Impact, Severity};
 
 pub(super) const SYNC: Check = Check {
     name: "disk-sync",
@@ -105,7 +105,8 @@ pub(super) const STALLED: Check = Check {
                 "The {disk} disk of {} is not responding, so the member {effect}.",
                 member.label()
             );
-            let finding = Finding::new(Severity::Error, &member.name, text);
+            let summary = format!("A disk of {} doesn't respond.", member.label());
+            let finding = Finding::new(Severity::Error, &member.name, text).causes(Impact::Reduced, summary);
             (host.wal_is_stalled || host.data_file_is_stalled).then(|| {
                 finding.run(
                     "dmesg --level=err,warn",
@@ -126,16 +127,18 @@ pub(super) const FULL: Check = Check {
                     "The disk of {} is full, so the member is refusing writes.",
                     member.label()
                 );
-                Finding::new(Severity::Error, &member.name, text).run(
-                    member
-                        .host
-                        .iter()
-                        .flat_map(|host| &host.file_systems)
-                        .fold("df -h".to_owned(), |command, system| {
-                            format!("{command} {}", super::quoted(&system.path))
-                        }),
-                    "on its machine. Free up some space there, and writes will resume automatically",
-                )
+                Finding::new(Severity::Error, &member.name, &text)
+                    .causes(Impact::Reduced, text)
+                    .run(
+                        member
+                            .host
+                            .iter()
+                            .flat_map(|host| &host.file_systems)
+                            .fold("df -h".to_owned(), |command, system| {
+                                format!("{command} {}", super::quoted(&system.path))
+                            }),
+                        "on its machine. Free up some space there, and writes will resume automatically",
+                    )
             })
         })
     },

@@ -6,7 +6,7 @@ use installation::Kind;
 
 use super::{Check, each, megabytes, milliseconds, quoted};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Action, Finding, Severity};
+use crate::finding::{Action, Finding, Impact, Severity};
 use crate::host::{Journal, JournalHalt};
 use crate::metrics::Metrics;
 
@@ -44,6 +44,7 @@ fn halted(cluster: &Cluster, halt: Option<&JournalHalt>) -> Finding {
     let finding = |why: &str| {
         let text = format!("The journal is halted{why}. Writes and linearizable reads are failing.");
         Finding::new(Severity::Error, "", text)
+            .causes(Impact::Outage, "The journal is halted, so reads and writes fail.")
     };
     let lost = ", because PostgreSQL has lost writes that it had confirmed, as happens after an asynchronous \
                 failover or a restore";
@@ -125,6 +126,7 @@ pub(super) const CONNECTION: Check = Check {
             );
             Some(
                 Finding::new(Severity::Error, &member.name, text)
+                    .causes(Impact::Reduced, format!("{} can't use the journal.", member.label()))
                     .run(STATUS, format!("{WITH_SETTINGS}, to see the primary and its standbys"))
                     .advise(
                         "Repair PostgreSQL or the way to it. The members resume by themselves, so don't restart \

@@ -1,4 +1,4 @@
-//! Checks of the membership: whether all members are up, have a leader and agree on the data.
+//! Checks of the membership: whether the members are set up well, keep up and agree on the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use types::{LogIndex, Revision};
 
 use super::{Check, each};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Action, Finding, Severity};
+use crate::finding::{Action, Finding, Impact, Severity};
 
 /// A member that lags by more entries than this will need a noticeable time to catch up.
 pub(super) const BEHIND_MAX: u64 = 5000;
@@ -14,45 +14,6 @@ pub(super) const BEHIND_MAX: u64 = 5000;
 /// We call a learner ready if it lags by fewer entries than this, and also meets etcd's condition for a promotion,
 /// which is to have nine tenths of the leader's entries.
 const READY_MAX: u64 = 1000;
-
-pub(super) const NO_LEADER: Check = Check {
-    name: "no-leader",
-    about: "Reports an error if the cluster has no leader, because writes and linearizable reads need one.",
-    run: |cluster| {
-        // Ignore learners. A learner never starts an election, so it keeps reporting the old leader even after that
-        // leader has died. A read replica forgets it.
-        let mut running = cluster
-            .running()
-            .filter(|(member, _)| !member.is_learner || member.id.is_replica())
-            .peekable();
-        running.peek()?;
-        if running.any(|(_, status)| status.leader != 0) && !cluster.has_lost_quorum {
-            return Some(Vec::new());
-        }
-        let stopped: Vec<String> = cluster
-            .voters()
-            .filter(|member| !member.is_up())
-            .map(Member::label)
-            .collect();
-        let finding = Finding::new(
-            Severity::Error,
-            "",
-            "There is no leader, so writes and linearizable reads are failing.",
-        );
-        let finding = match stopped.is_empty() {
-            true => finding,
-            false => finding.advise(format!(
-                "First start the stopped members: {}. The cluster will recover by itself once a majority is running.",
-                stopped.join(", ")
-            )),
-        };
-        Some(vec![finding
-            .advise("More than half of the voters must be running and able to reach each other's peer URLs. Each \
-                member's log says which peers it cannot reach.")
-            .run("mainstay recover --plan", "on a surviving member's machine, only if you can't bring a majority \
-                back. It changes nothing. See docs/runbooks/quorum-loss.md")])
-    },
-};
 
 /// The name of the check that reports what could not be checked. Its findings can't be ignored.
 pub const UNCHECKED_NAME: &str = "unchecked";
@@ -160,85 +121,6 @@ pub(super) const CLIENT_URL: Check = Check {
     },
 };
 
-pub(super) const DOWN: Check = Check {
-    name: "member-down",
-    about: "Finds members that don't respond. This is an error if the cluster has lost its quorum or one more failure \
-            would stop all writes, and a warning otherwise.",
-    run: |cluster| {
-        if cluster.may_lack_members {
-            return None;
-        }
-        if cluster.has_journal {
-            let down = cluster.members.iter().filter(|member| !member.is_up());
-            return Some(
-                down.map(|member| super::journal::member_down(cluster, member))
-                    .collect(),
-            );
-        }
-        let voters = cluster.voters().count();
-        let up = cluster.voters().filter(|member| member.is_up()).count();
-        let quorum = voters / 2 + 1;
-        let has_leader = !cluster.has_lost_quorum
-            && cluster
-                .running()
-                .any(|(member, status)| !member.is_learner && status.leader != 0);
-        let cost = match up {
-            0 if cluster.running().next().is_some() => "No voter can be reached from here.",
-            0 => "No member can be reached from here.",
-            _ if up < quorum && has_leader => {
-                "The other members have a leader, so it may only be unreachable from here."
-            }
-            _ if up < quorum => "Without a quorum, the cluster cannot accept writes.",
-            _ if up == quorum => "If one more member fails, the cluster will stop accepting writes.",
-            _ => "The cluster continues without it.",
-        };
-        let severity = if up > quorum {
-            Severity::Warning
-        } else {
-            Severity::Error
-        };
-        let down = cluster
-            .members
-            .iter()
-            .filter(|member| member.has_started() && !member.is_up());
-        let findings = down.map(|member| {
-            let (severity, cost) = match member.is_learner {
-                true if member.id.is_replica() => {
-                    (Severity::Warning, "It is a read replica, so only its own clients are affected.")
-                }
-                true => (Severity::Warning, "It is a learner, so the quorum is not affected."),
-                false => (severity, cost),
-            };
-            let text = format!("{} does not respond: {}. {cost}", member.label(), member.error);
-            let finding = Finding::new(severity, &member.name, text).control(Action::Status,
-                "on its machine. Its log should say what went wrong",
-            );
-            // Membership changes need a leader, so we only suggest them if there is one.
-            match has_leader {
-                // This member may have the only good copy of the data, so we must not suggest replacing it. The
-                // `data-lost` and `split` checks tell the operator what to do.
-                _ if member.has_met_other_history => finding,
-_ if cluster.hosts().any(|(_, host)| host.fence.rivals.values().any(|rival| rival.name == member.name)) => finding,
-                true if member.is_learner => finding.run(
-                    format!("etcdctl member remove {:x}", member.id),
-                    "if you no longer need it",
-                ),
-                true => finding.run(
-                    format!(
-                        "etcdctl member replace {:x} --peer-urls={}",
-                        member.id,
-                        super::quoted(&member.peer_urls.join(","))
-                    ),
-                    "if its data is lost. If it still has files, run 'mainstay recover --plan' there first. See \
-                     docs/runbooks/lost-member.md",
-                ),
-                false => finding,
-            }
-        });
-        Some(findings.collect())
-    },
-};
-
 pub(super) const UNSTARTED: Check = Check {
     name: "member-unstarted",
     about: "Finds members that were added but have never started. They block further membership changes, and an \
@@ -251,6 +133,7 @@ pub(super) const UNSTARTED: Check = Check {
                 member.peer_urls.join(",")
             );
             Finding::new(Severity::Warning, "", text)
+                .causes(Impact::Reduced, format!("{} was added, but hasn't started.", member.label()))
                 .advise("Start it with an empty data directory and --initial-cluster-state=existing.")
                 .run(
                     format!("etcdctl member remove {:x}", member.id),
@@ -335,6 +218,10 @@ pub(super) const DATA_LOST: Check = Check {
         });
         let findings = stopped.chain(ahead).map(|(member, text)| {
             Finding::new(Severity::Error, &member.name, text)
+                .causes(
+                    Impact::Reduced,
+                    format!("The leader has lost data that {} still has.", member.label()),
+                )
                 .control(
                     Action::Stop,
                     "on every machine, starting with this member's. Do not replace this member",

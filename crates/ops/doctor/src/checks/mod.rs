@@ -5,8 +5,9 @@
 //! a case to `PROBLEMS` in the tests.
 //!
 //! Start the text of a finding with the member's name where that reads well, so that equal findings about several
-//! members can be merged.
+//! members can be merged. If the finding means that the cluster isn't healthy, say so with `Finding::causes`.
 
+mod availability;
 mod backup;
 mod certificates;
 mod disk;
@@ -29,9 +30,10 @@ mod tests;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::facts::{Cluster, Member};
-use crate::finding::Finding;
+use crate::finding::{Finding, Impact, Severity};
 use crate::host::Host;
 
+pub use availability::UNAVAILABLE_NAME;
 pub use machine::volatile;
 pub use members::{DATA_DIFFERS_NAME, UNCHECKED_NAME};
 pub use space::seconds_until_full;
@@ -47,6 +49,25 @@ pub struct Check {
     pub(crate) run: fn(&Cluster) -> Option<Vec<Finding>>,
 }
 
+impl Check {
+    /// Marks a finding as this check's. An error makes the cluster degraded even if the check hasn't said so.
+    pub(crate) fn claim(&self, finding: Finding) -> Finding {
+        let finding = Finding {
+            check: self.name,
+            ..finding
+        };
+        let is_chosen = OF_CHOICES.iter().any(|check| check.name == self.name);
+        if finding.impact > Impact::None || finding.severity < Severity::Error || is_chosen {
+            return finding;
+        }
+        let summary = match finding.member.as_str() {
+            "" => format!("The check {} reports an error.", self.name),
+            member => format!("The check {} reports an error for {member}.", self.name),
+        };
+        finding.causes(Impact::Risk, summary)
+    }
+}
+
 /// All checks. The most important ones are first.
 pub const CHECKS: &[Check] = &[
     stopped::FILES,
@@ -58,10 +79,13 @@ pub const CHECKS: &[Check] = &[
     journal::HALTED,
     journal::CONNECTION,
     split::SPLIT,
-    members::NO_LEADER,
+    split::ENDPOINTS,
+    availability::NO_LEADER,
     members::DATA_LOST,
     backup::STARTED_EMPTY,
-    members::DOWN,
+    availability::DOWN,
+    availability::UNAVAILABLE,
+    availability::MISSING,
     members::UNCHECKED,
     members::RUNS_ETCD,
     members::DATA_DIFFERS,
@@ -142,6 +166,8 @@ pub const CHECKS: &[Check] = &[
 /// The checks that compare members or send requests to them. A member can't run these on its own, so `GET /doctor`
 /// leaves them out.
 const ONLY_CLUSTER: &[Check] = &[
+    split::ENDPOINTS,
+    availability::UNAVAILABLE,
     members::UNCHECKED,
     members::RUNS_ETCD,
     members::CLIENT_URL,
@@ -158,6 +184,9 @@ const ONLY_CLUSTER: &[Check] = &[
     usage::LEASES,
     usage::ONE_SIDED,
 ];
+
+/// The checks of unsafe settings. Their errors don't change the verdict, because the cluster runs as it was told to.
+const OF_CHOICES: &[Check] = &[settings::NO_FSYNC, settings::FORCE_NEW, backup::VOLATILE];
 
 /// The checks that only apply to a journal.
 const ONLY_JOURNAL: &[Check] = &[
@@ -177,7 +206,8 @@ const ONLY_RAFT: &[Check] = &[
     stopped::FILES,
     stopped::PEERS,
     split::SPLIT,
-    members::NO_LEADER,
+    availability::NO_LEADER,
+    availability::MISSING,
     members::DATA_LOST,
     members::RUNS_ETCD,
     members::BEHIND,
@@ -225,8 +255,9 @@ const ONLY_MIGRATION: &[Check] = &[
 
 /// The checks of the cluster as a whole that a migration depends on. There is no verdict unless all of them could run.
 pub(crate) const MIGRATION_OF_CLUSTER: &[Check] = &[
-    members::NO_LEADER,
-    members::DOWN,
+    split::ENDPOINTS,
+    availability::NO_LEADER,
+    availability::DOWN,
     members::UNSTARTED,
     members::BEHIND,
     members::UNCHECKED,
@@ -253,7 +284,7 @@ const ALSO_MIGRATION: &[Check] = &[
 
 /// The checks whose findings always count as errors in a migration.
 pub(crate) const MIGRATION_BLOCKERS: &[Check] = &[
-    members::DOWN,
+    availability::DOWN,
     members::UNSTARTED,
     members::BEHIND,
     replicas::PRESENT,
@@ -261,7 +292,7 @@ pub(crate) const MIGRATION_BLOCKERS: &[Check] = &[
 ];
 
 /// The checks whose findings mean that something could not be checked.
-pub(crate) const GAPS: &[Check] = &[members::UNCHECKED, members::DOWN, members::RUNS_ETCD];
+pub(crate) const GAPS: &[Check] = &[members::UNCHECKED, availability::DOWN, members::RUNS_ETCD];
 
 const OF_FILES: &[Check] = &[stopped::FILES];
 
@@ -361,6 +392,15 @@ fn milliseconds(seconds: f64) -> String {
     match milliseconds < 10.0 {
         true => format!("{milliseconds:.1} ms"),
         false => format!("{milliseconds:.0} ms"),
+    }
+}
+
+/// Lists members by name, as in "m1, m2 and m3".
+fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    let mut labels = Vec::from_iter(members.into_iter().map(Member::label));
+    match labels.pop() {
+        Some(last) if !labels.is_empty() => format!("{} and {last}", labels.join(", ")),
+        last => last.unwrap_or_default(),
     }
 }
 

@@ -3,13 +3,16 @@
 use super::{Check, milliseconds, quoted};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
-use crate::metrics::{Window, value_of};
+use crate::metrics::{Metrics, Window, value_of};
 
 /// The default of `--election-timeout`, for members that do not report it.
 const ELECTION_MS: f64 = 1000.0;
 
 /// A few failed messages are normal, for example after a restart, so we only report this many or more.
 const FAILURES_MIN: f64 = 10.0;
+
+/// How often the connection to a member may break while it restarts.
+const BREAKS_MAX: f64 = 2.0;
 
 /// How long two members may take to connect after one of them has started.
 const CONNECT_SECONDS: f64 = 10.0;
@@ -73,14 +76,8 @@ pub(super) const UNSTEADY: Check = Check {
                         .advise(advice),
                 );
             }
-            let failures = |metrics: &crate::Metrics| -> f64 {
-                let samples = metrics.samples("etcd_network_peer_sent_failures_total").iter();
-                let to_member =
-                    samples.filter(|(labels, _)| value_of(labels, "To") == Some(&format!("{:x}", to.id)));
-                to_member.map(|(_, count)| count).sum()
-            };
-            let failed = failures(&metrics.after) - failures(&metrics.before);
-            (failed >= FAILURES_MIN && to.is_up()).then(|| {
+            let failed = increase(metrics, "etcd_network_peer_sent_failures_total", "To", to);
+            (failed >= FAILURES_MIN && to.is_up() && !may_have_restarted(metrics, to)).then(|| {
                 let text = format!(
                     "{failed:.0} messages from {} to {} have just failed, although both members are running. The \
                      network may be unreliable.",
@@ -102,13 +99,34 @@ pub(super) const UNSTEADY: Check = Check {
 /// can still open outgoing connections keeps receiving entries.
 fn is_cut_off(metrics: &Window, to: &Member) -> bool {
     let has_settled = |metrics: &Window| super::usage::uptime(metrics).is_some_and(|up| up > CONNECT_SECONDS);
-    let lacks = |metrics: &crate::Metrics| {
-        metrics.known_peers().any(|id| id == to.id) && metrics.active_peers().all(|id| id != to.id)
-    };
     has_settled(metrics)
         && to.metrics.as_ref().is_some_and(has_settled)
-        && lacks(&metrics.before)
-        && lacks(&metrics.after)
+        && lacks(&metrics.before, to)
+        && lacks(&metrics.after, to)
+}
+
+fn lacks(metrics: &Metrics, peer: &Member) -> bool {
+    metrics.known_peers().any(|id| id == peer.id) && metrics.active_peers().all(|id| id != peer.id)
+}
+
+/// Whether `peer` was away for a part of the window, as it is during a restart. A connection that keeps breaking is no
+/// restart.
+fn may_have_restarted(metrics: &Window, peer: &Member) -> bool {
+    let breaks = increase(metrics, "etcd_network_disconnected_peers_total", "Remote", peer);
+    breaks <= BREAKS_MAX && (breaks > 0.0 || lacks(&metrics.before, peer) || lacks(&metrics.after, peer))
+}
+
+/// How much the series of a counter that name `peer` in `label` have grown during the window.
+fn increase(metrics: &Window, counter: &str, label: &str, peer: &Member) -> f64 {
+    let id = format!("{:x}", peer.id);
+    let total = |metrics: &Metrics| -> f64 {
+        let samples = metrics.samples(counter).iter();
+        samples
+            .filter(|(labels, _)| value_of(labels, label) == Some(&id))
+            .map(|(_, count)| count)
+            .sum()
+    };
+    total(&metrics.after) - total(&metrics.before)
 }
 
 /// Runs a check on every ordered pair of members, provided that we have the metrics of the first.

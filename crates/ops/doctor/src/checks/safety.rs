@@ -1,6 +1,7 @@
 //! Checks for ports that are open to anyone, and for clusters that nobody backs up.
 
 use super::{Check, each, is_remote};
+use crate::facts::Member;
 use crate::finding::{Action, Finding, Severity};
 
 const DAY: f64 = 24.0 * 3600.0;
@@ -31,7 +32,8 @@ pub(super) const CLIENT_ACCESS: Check = Check {
 
 pub(super) const PEER_ACCESS: Check = Check {
     name: "peer-access",
-    about: "Reports a warning if other machines can act as a cluster member without a certificate.",
+    about: "Reports a warning if other machines can act as a cluster member without a certificate, or if a \
+            client can do so with its own certificate and thereby get around its permissions.",
     run: |cluster| {
         let known = cluster
             .members
@@ -39,7 +41,9 @@ pub(super) const PEER_ACCESS: Check = Check {
             .filter(|member| member.host.is_some() || !member.peer_urls.is_empty());
         each(known, |member| {
             let listening = member.host.as_ref().map(|host| &host.open_peer_urls[..]);
-            let url = open_url(listening, &member.peer_urls)?;
+            let Some(url) = open_url(listening, &member.peer_urls) else {
+                return open_to_clients(member).filter(|_| cluster.needs_login == Some(true));
+            };
             let text = format!(
                 "Anyone who can reach {} at {url} can pose as a member and change any data.",
                 member.label()
@@ -52,6 +56,21 @@ pub(super) const PEER_ACCESS: Check = Check {
         })
     },
 };
+
+fn open_to_clients(member: &Member) -> Option<Finding> {
+    let text = format!(
+        "{} accepts any client's certificate on its peer port, so a client without permissions can join as a member and \
+         copy all data.",
+        member.label()
+    );
+    let finding = Finding::new(Severity::Warning, &member.name, text)
+        .control(Action::Settings, "on its machine, to find its settings")
+        .advise(
+            "List the members' names in --peer-cert-allowed-cn, or issue the peer certificates from a CA of their own. \
+             See docs/guides/tls.md.",
+        );
+    member.host.as_ref()?.takes_clients_for_peers.then_some(finding)
+}
 
 /// Finds a URL that other machines can use without a certificate. `listening` holds the URLs that, according to the
 /// member's own report, need no certificate. If there is no such report, we fall back to the member's advertised URLs

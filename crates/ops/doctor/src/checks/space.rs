@@ -5,7 +5,7 @@ use types::MemberId;
 
 use super::{Check, each, megabytes};
 use crate::facts::{Cluster, Member};
-use crate::finding::{Action, Finding, Severity};
+use crate::finding::{Action, Finding, Impact, Severity};
 
 /// etcd's default quota, which we assume for a member that doesn't report its own.
 const QUOTA_DEFAULT: f64 = 2.0 * 1024.0 * 1024.0 * 1024.0;
@@ -61,6 +61,10 @@ pub(super) const ALARM: Check = Check {
                 }
                 _ => no_space(cluster, &name, member),
             };
+            finding = finding.causes(Impact::Outage, match alarm {
+                AlarmType::Corrupt => "A member's data is corrupt (alarm CORRUPT), so writes are refused.",
+                _ => "The database is full (alarm NOSPACE), so writes are refused.",
+            });
             finding.alarm = Some(*alarm);
             if *id == MemberId::NONE {
                 finding.member.clear();
@@ -216,7 +220,12 @@ pub(super) const QUOTA: Check = Check {
                 share * 100.0,
                 megabytes(quota(member, status)?),
             );
-            let finding = Finding::new(severity, &member.name, text);
+            let finding = match Finding::new(severity, &member.name, text) {
+                error if severity == Severity::Error => {
+                    error.causes(Impact::Risk, "The database is nearly full.")
+                }
+                finding => finding,
+            };
             let finding =
                 match status.db_size_in_use < status.db_size / 2 && member.is_mainstay() != Some(true) {
                     true => finding.run(

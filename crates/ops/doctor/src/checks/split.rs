@@ -1,31 +1,103 @@
-//! The check for a split brain: listed members that are separate clusters, and clusters that have been replaced.
-
-use std::collections::BTreeSet;
+//! The checks for a split brain: listed members or endpoints that are separate clusters, and clusters that have been
+//! replaced.
 
 use fence::{Fence, Reason, Rival};
 
-use super::{Check, quoted};
-use crate::facts::Member;
-use crate::finding::{Finding, Severity};
+use super::{Check, names, quoted};
+use crate::facts::{Cluster, Found, Member, Stranger};
+use crate::finding::{Finding, Impact, Severity};
 
 pub(super) const SPLIT: Check = Check {
     name: "split",
     about: "Reports an error if a member refuses writes because another cluster may have taken the place of its own, or \
             if a member on the --auto-cluster list belongs to a separate cluster.",
     run: |cluster| {
-        cluster.hosts().next()?;
-        // The members of one cluster all say the same, so one finding for each kind is enough.
-        let mut kinds = BTreeSet::new();
-        let fences = cluster.hosts().filter_map(|(member, host)| {
-            let finding = match &host.fence_reason {
-                Some(reason) => fenced(member, &host.fence, reason),
-                None => has_rivals(member, &host.fence)?,
-            };
-            kinds.insert(host.fence_reason.is_some()).then_some(finding)
+        cluster.measured().next()?;
+        // The members of one cluster all say the same, so one finding of each kind is enough.
+        let members = Vec::from_iter(cluster.members.iter().filter(|member| member.is_fenced()));
+        let summary = format!(
+            "{} {} writes, because another cluster may have taken over.",
+            names(members.iter().copied()),
+            if members.len() == 1 { "refuses" } else { "refuse" }
+        );
+        let explained = cluster
+            .hosts()
+            .find_map(|(member, host)| Some(fenced(member, &host.fence, host.fence_reason.as_ref()?)));
+        let fenced = explained.or_else(|| {
+            let finding = Finding::new(Severity::Error, &members.first()?.name, &summary);
+            Some(finding.advise("Run 'mainstay doctor' as the root user to see the reason and your choices."))
         });
-        Some(fences.collect())
+        let fenced = fenced.map(|finding| finding.causes(Impact::Reduced, summary));
+        let rivals = cluster
+            .hosts()
+            .filter(|(_, host)| host.fence_reason.is_none())
+            .find_map(|(member, host)| has_rivals(member, &host.fence));
+        Some(fenced.into_iter().chain(rivals).collect())
     },
 };
+
+pub(super) const ENDPOINTS: Check = Check {
+    name: "endpoints",
+    about: "Reports an error if the endpoints belong to separate clusters, and a warning if one of them leads to a \
+            server that is no longer a member. A client's answers then depend on which endpoint it uses.",
+    run: |cluster| {
+        Some(
+            cluster
+                .strangers
+                .iter()
+                .filter_map(|stranger| stray(cluster, stranger))
+                .collect(),
+        )
+    },
+};
+
+fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Finding> {
+    let (revision, accepts_writes) = match found {
+        Found::Silent(..) => return None,
+        Found::OtherHistory {
+            revision,
+            accepts_writes,
+        } => (revision, *accepts_writes),
+        Found::Unlisted(id) => {
+            let text =
+                format!("{url} leads to {id:x}, which is not a member of this cluster and was not checked.");
+            let summary = format!("{url} is not a member.");
+            let finding = Finding::new(Severity::Warning, "", text).causes(Impact::Reduced, summary);
+            return Some(
+                finding.advise(
+                    "Take it out of your clients' endpoints, or run 'mainstay recover --plan' there.",
+                ),
+            );
+        }
+    };
+    let (member, status) = cluster.running().next()?;
+    let text = format!(
+        "{} and {url} belong to different clusters{}. They are at the revisions {} and {revision}.",
+        member
+            .reached_at
+            .first()
+            .cloned()
+            .unwrap_or_else(|| member.label()),
+        if accepts_writes {
+            ", and each has a leader"
+        } else {
+            ""
+        },
+        status.header.map_or(0, |header| header.revision)
+    );
+    let impact = if accepts_writes {
+        Impact::Outage
+    } else {
+        Impact::Reduced
+    };
+    let finding = Finding::new(Severity::Error, "", text)
+        .causes(impact, format!("{url} belongs to a separate cluster."));
+    Some(
+        finding
+            .advise(COMPARE)
+            .advise("Run 'mainstay doctor' with one endpoint at a time to check each of them."),
+    )
+}
 
 fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
     let name = member.label();
@@ -74,10 +146,16 @@ fn has_rivals(member: &Member, fence: &Fence) -> Option<Finding> {
         "The cluster continues without {names}, whose data belongs to a separate cluster.{}",
         positions(member, fence)
     );
-    Some(Finding::new(Severity::Error, "", text).advise(COMPARE).run(
-        format!("mainstay recover --join {}", url_of(member)),
-        format!("on {names}, once stopped, to set that data aside and join this cluster"),
-    ))
+    let summary = format!("The data of {names} belongs to a separate cluster.");
+    Some(
+        Finding::new(Severity::Error, "", text)
+            .causes(Impact::Reduced, summary)
+            .advise(COMPARE)
+            .run(
+                format!("mainstay recover --join {}", url_of(member)),
+                format!("on {names}, once stopped, to set that data aside and join this cluster"),
+            ),
+    )
 }
 
 const COMPARE: &str = "Each cluster may have writes that the other lacks, whatever their revisions are. To compare them, \

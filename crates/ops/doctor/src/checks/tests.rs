@@ -9,7 +9,7 @@ use crate::facts::{Certificate, Cluster, Hash, Member};
 use crate::finding::Severity;
 use crate::metrics::{Metrics, Window};
 use crate::{CertificateFile, ClockOffset, FileSystem, Files, Host, Preflight, Report, Scope, Share, facts};
-use crate::{LocalSettings, Migration, Verdict, assess};
+use crate::{LocalSettings, Migration, Readiness, assess};
 
 const SCOPES: [Scope; 5] = [
     Scope::Cluster,
@@ -259,11 +259,11 @@ fn a_replica_is_only_a_note_but_blocks_the_way_back() {
     for member in &mut cluster.members {
         member.metrics = window("mainstay_build_info 1\nmainstay_is_replica 0");
     }
-    assert_eq!(assess(&cluster).verdict, Verdict::Migrated);
+    assert_eq!(assess(&cluster).verdict, Readiness::Migrated);
     add_replica(&mut cluster);
     let findings = examine(&cluster).findings;
     assert_eq!(Vec::from_iter(findings.iter().map(|it| it.check)), ["replicas"]);
-    assert_eq!(assess(&cluster).verdict, Verdict::NotReady);
+    assert_eq!(assess(&cluster).verdict, Readiness::NotReady);
 }
 
 fn run_etcd(cluster: &mut Cluster) {
@@ -1190,22 +1190,25 @@ fn an_old_patch_release_is_only_reported_where_its_difference_can_matter() {
 
 #[test]
 fn a_migration_is_only_ready_if_the_facts_that_matter_are_known() {
-    let cases: [(Change, Verdict); 8] = [
-        (|_| {}, Verdict::Ready),
+    let cases: [(Change, Readiness); 8] = [
+        (|_| {}, Readiness::Ready),
         (
             |c| c.members.iter_mut().for_each(|it| it.host = None),
-            Verdict::Ready,
+            Readiness::Ready,
         ),
-        (|c| c.alarms = None, Verdict::Incomplete),
-        (|c| migration(c).cluster_version = None, Verdict::Incomplete),
-        (|c| status(c, 1).version = "?".into(), Verdict::Incomplete),
-        (|c| c.members[1].obstacle = Some("x".into()), Verdict::Incomplete),
+        (|c| c.alarms = None, Readiness::Incomplete),
+        (|c| migration(c).cluster_version = None, Readiness::Incomplete),
+        (|c| status(c, 1).version = "?".into(), Readiness::Incomplete),
+        (
+            |c| c.members[1].obstacle = Some("x".into()),
+            Readiness::Incomplete,
+        ),
         (
             |c| {
                 with_release(c, "3.6.5");
                 c.needs_login = None;
             },
-            Verdict::Incomplete,
+            Readiness::Incomplete,
         ),
         // `doctor` only warns about this, because five members can lose another one.
         (
@@ -1213,7 +1216,7 @@ fn a_migration_is_only_ready_if_the_facts_that_matter_are_known() {
                 c.members.extend([member(4), member(5)]);
                 c.members[4].status = None;
             },
-            Verdict::NotReady,
+            Readiness::NotReady,
         ),
     ];
     for (at, (change, verdict)) in cases.into_iter().enumerate() {

@@ -9,7 +9,7 @@ const CALLS_MIN: f64 = 100.0;
 
 /// Seconds since the member started.
 pub(super) fn uptime(metrics: &Window) -> Option<f64> {
-    Some(super::now() - metrics.now("process_start_time_seconds")?)
+    Some(super::now() - metrics.after.started()?)
 }
 
 /// The number of finished calls with one of these status codes, or of all calls if `codes` is `None`.

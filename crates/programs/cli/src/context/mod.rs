@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use api::error::Code;
 use api::etcdserverpb::{StatusRequest, StatusResponse};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use client::{Client, Config, Identity, Keepalive, Security, srv};
 use tokio::time::Instant;
 
@@ -247,7 +245,7 @@ impl Context {
             identity: None,
             ..self.config(vec![endpoint.to_owned()])
         };
-        let authorization = self.identity.as_ref().map(authorization);
+        let authorization = self.identity.as_ref().map(survey::authorization);
         let authorization = authorization.as_deref().map(|value| ("authorization", value));
         let metadata: Vec<_> = metadata.iter().copied().chain(authorization).collect();
         let call = async {
@@ -457,14 +455,6 @@ impl Context {
                 Err(timed_out().with_tip(tip))
             }
         }
-    }
-}
-
-/// The `authorization` metadata with which Mainstay's own methods authenticate.
-pub(crate) fn authorization(identity: &Identity) -> String {
-    match identity {
-        Identity::User(name, password) => format!("Basic {}", BASE64.encode(format!("{name}:{password}"))),
-        Identity::Token(token) => format!("Bearer {token}"),
     }
 }
 

@@ -179,8 +179,9 @@ impl Pod {
 
     fn is_healthy_voter_of(&self, cluster: &Running) -> bool {
         let votes = |id| (cluster.members.iter()).any(|member| member.id == id && !member.is_learner);
-        self.running()
-            .is_some_and(|own| own.is_ready && own.leader != MemberId::NONE && votes(own.id))
+        self.running().is_some_and(|own| {
+            own.is_ready && !own.is_fenced && own.leader != MemberId::NONE && votes(own.id)
+        })
     }
 }
 

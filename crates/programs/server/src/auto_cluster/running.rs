@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use api::error::{self, Status};
-use auto_cluster::{Change, List, Reconciler, Reply, Report, State, Step, Survey};
+use auto_cluster::{Answer, Change, List, Reconciler, Reply, Report, State, Step, Survey};
 use config::{AutoCluster, Config};
 use disk::Disk;
 use logging::Log;
@@ -23,6 +23,7 @@ use super::{ListWatcher, Reasons, start_checks, wire};
 use crate::bootstrap::StartError;
 use crate::driver::{Driver, Event};
 use crate::fencing::Fencing;
+use crate::metrics::Metrics;
 
 /// The pause between two rounds while there is something to do, and while there isn't.
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
@@ -40,6 +41,8 @@ pub struct Parts {
     pub submit: Box<dyn Fn(PeerRequest, ResultSender) + Send>,
     pub events: Sender<Event>,
     pub dialer: Dialer,
+    /// Where the results of each round are published for `doctor`.
+    pub metrics: Arc<Metrics>,
     pub log: Log,
 }
 
@@ -203,6 +206,7 @@ impl Running {
                 "" => reasons.clear(),
                 note => reasons.report("--auto-cluster is waiting", note, log),
             }
+            *lock(&parts.metrics.findings.roster) = Some(roster(&survey, &note));
             lock(&self.latest).note = note;
             thread::sleep(pause);
         }
@@ -296,6 +300,25 @@ impl Running {
                 standing: fence.standing,
             }),
         }
+    }
+}
+
+fn roster(survey: &Survey, note: &str) -> doctor::Roster {
+    let listed = survey.own.list.iter().map(|(name, url)| {
+        let answer = survey.answers.get(url);
+        doctor::RosterEntry {
+            name: name.clone(),
+            url: url.clone(),
+            is_waiting: matches!(answer, Some(Answer::Reply(reply)) if matches!(reply.report.state, State::Empty(_))),
+            error: match answer {
+                Some(Answer::Silent(reason)) => Some(reason.clone()),
+                _ => None,
+            },
+        }
+    });
+    doctor::Roster {
+        listed: listed.collect(),
+        note: note.to_owned(),
     }
 }
 

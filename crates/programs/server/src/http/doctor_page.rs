@@ -98,6 +98,11 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
         .backup_formats(&common.shared, own_format);
     page["backup_format"] = json!(backup::Format::agreed(formats.into_values()) as u64);
     let backups = common.backups.as_ref();
+    if let Some(status) =
+        backups.filter(|_| access > Access::Anonymous && headers.contains_key(doctor::NEW_BACKUP))
+    {
+        mutex::lock(status).is_listing_wanted = true;
+    }
     page["used_backup_target"] = json!(backups.and_then(|status| mutex::lock(status).guard.digest_if_used()));
     page["now_ms"] = json!(crate::clock::unix_ms());
     grpc_response(&page)
@@ -237,7 +242,7 @@ fn examine(common: &Common) -> Examination {
     let window = window(&mut readings, &metrics_page::page(common), Instant::now());
     let mut cluster = facts.cluster();
     // Without the journal, we can't tell which of the other members are running.
-    cluster.may_lack_members = super::health::journal_failure(shared).is_some();
+    cluster.may_lack_members = shared.availability().lacks_journal();
     for peer in cluster
         .members
         .iter_mut()
@@ -288,6 +293,7 @@ fn host(common: &Common) -> doctor::Host {
     doctor::Host {
         fence_reason: fence.reason(),
         fence,
+        roster: mutex::lock(&common.metrics.findings.roster).clone(),
         earlier_data: backups
             .into_iter()
             .flat_map(|status| mutex::lock(status).earlier_data())
@@ -318,6 +324,7 @@ fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
     });
     PageFacts {
         members: members.collect(),
+        leader: common.shared.raft_status.leader(),
         alarms: info
             .alarms
             .iter()

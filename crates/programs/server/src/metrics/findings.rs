@@ -1,5 +1,6 @@
 //! The last result of the checks that a member runs on itself.
 
+use std::sync::Mutex;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -21,6 +22,8 @@ pub struct Findings {
     pub database: watch::Sender<Option<(Instant, Option<doctor::Database>)>>,
     /// The thread that asks the database. It may hang without holding up the checks.
     pub database_query: SingleRun,
+    /// What `--auto-cluster` has found in its latest round.
+    pub roster: Mutex<Option<doctor::Roster>>,
     /// Set if this process has begun a new cluster with itself as the only member.
     pub has_founded_cluster: std::sync::OnceLock<()>,
 }
@@ -42,6 +45,10 @@ pub struct Examination {
 impl Findings {
     /// Writes a series for every check and severity, even if it is 0, so that the set of series never changes.
     pub fn write(&self, text: &mut Text, has_journal: bool) {
+        if let Some(roster) = &*mutex::lock(&self.roster) {
+            let help = "The number of members in the --auto-cluster list.";
+            text.gauge("mainstay_auto_cluster_listed_members", help, roster.listed.len());
+        }
         let name = "mainstay_doctor_findings";
         text.head(name, "gauge", "Problems that /doctor describes.");
         let last = self.last.borrow();

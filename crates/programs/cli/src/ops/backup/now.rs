@@ -63,7 +63,7 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let name = context.parsed.given("name").then(|| context.parsed.text("name"));
     name.map(backup::check_name).transpose()?;
     let remote = runtime.block_on(Remote::find(context, runtime))?;
-    let page = remote.page().unwrap_or_default();
+    let page = remote.page(&[]).unwrap_or_default();
     if page["used_backup_target"] == location.digest() {
         location = location.known_as_used();
     } else if location.is_missing() {
@@ -88,6 +88,12 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     };
     let draft = Draft::take(&remote, &work_dir(context), &progress())?;
     let entry = archive.store(&draft, &options, &progress())?;
+    let authorization = context
+        .identity
+        .as_ref()
+        .map(survey::authorization)
+        .unwrap_or_default();
+    remote.page(&[(doctor::NEW_BACKUP, "true"), ("authorization", &authorization)]);
     let comparison = &draft.comparison;
     let mut size = bytes(draft.snapshot.content.bytes);
     if let Some(manifest) = entry.manifest().filter(|_| options.format == Format::V2) {
@@ -216,10 +222,10 @@ impl<'a> Remote<'a> {
 
     /// Asks the source member which backup target it has used, and which format all members can read. etcd and Mainstay
     /// 1.0.0 don't know this call.
-    fn page(&self) -> Option<serde_json::Value> {
+    fn page(&self, metadata: &[(&str, &str)]) -> Option<serde_json::Value> {
         let ask = async {
             let client = self.connect(&self.source).await?;
-            let mut stream = client.stream(doctor::EXAMINE_METHOD, &[]).await?;
+            let mut stream = client.stream(doctor::EXAMINE_METHOD, metadata).await?;
             let _ = stream.send(&()).and_then(|()| stream.finish());
             Ok(stream.next().await?)
         };

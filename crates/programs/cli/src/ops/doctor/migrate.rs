@@ -8,14 +8,13 @@ use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use api::version::ReleaseLine;
-use doctor::{Assessment, Cluster, LocalSettings, Member, Migration, Verdict};
+use doctor::{Assessment, Cluster, LocalSettings, Member, Migration, Readiness};
 use futures_util::future::join_all;
 use installation::{Error, Installation, Search};
 use rustix::fs::Access;
 use serde_json::json;
 
-use super::collect::{self, Pace};
-use super::{EXIT_FINDINGS, commands, installed, pages, preflight};
+use super::{EXIT_FINDINGS, collect, commands, installed, preflight};
 use crate::context::print::Format;
 use crate::context::{Context, decode};
 use crate::flags::{Command, command};
@@ -55,9 +54,9 @@ pub(crate) async fn check(context: &Context) -> Result<(), Failure> {
         _ => print(&context, &cluster, &assessment),
     }
     match assessment.verdict {
-        Verdict::Ready | Verdict::Migrated => Ok(()),
-        Verdict::NotReady => Err(Failure::new(EXIT_FINDINGS, "")),
-        Verdict::Incomplete => Err(Failure::new(EXIT_ERROR, "")),
+        Readiness::Ready | Readiness::Migrated => Ok(()),
+        Readiness::NotReady => Err(Failure::new(EXIT_FINDINGS, "")),
+        Readiness::Incomplete => Err(Failure::new(EXIT_ERROR, "")),
     }
 }
 
@@ -74,11 +73,13 @@ async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
         Some(member) => installed::reaching(context, &member.config),
         None => context.clone(),
     };
-    let pace = Pace {
+    let depth = survey::Depth::Full {
         window: Duration::ZERO,
-        patience: context.timeout(),
+        compares_data: context.parsed.is(super::COMPARE_DATA.name),
+        announce: &|_| {},
     };
-    let (context, mut cluster) = match (collect::cluster(reaching, guide, pace).await, &error) {
+    let collected = collect::cluster(reaching, guide, context.timeout(), depth).await;
+    let (context, mut cluster) = match (collected, &error) {
         (Ok(collected), _) => collected,
         // We had to guess the endpoint, so the reason for guessing is more useful than the failure to connect.
         (Err(failure), Some(Error::NotFound)) if !has_endpoints && failure.code == EXIT_ERROR => {
@@ -217,12 +218,12 @@ async fn read_machine(
 async fn ask_pages(context: &Context, member: &Member) -> Option<(String, bool)> {
     for url in &member.reached_at {
         let config = context.config(vec![url.clone()]);
-        let Ok(page) = pages::fetch(context, &config, "/version").await else {
+        let Ok(page) = survey::pages::fetch(&config, "/version", context.timeout()).await else {
             continue;
         };
         let page: serde_json::Value = serde_json::from_str(&page.body).unwrap_or_default();
         if let Some(version) = page["etcdcluster"].as_str()
-            && let Ok(v2) = pages::fetch(context, &config, "/v2/stats/self").await
+            && let Ok(v2) = survey::pages::fetch(&config, "/v2/stats/self", context.timeout()).await
         {
             return Some((version.to_owned(), v2.is_ok()));
         }
@@ -296,16 +297,16 @@ fn print(context: &Context, cluster: &Cluster, assessment: &Assessment) {
     super::print_totals(report);
     let count = cluster.etcd_members().count();
     match assessment.verdict {
-        Verdict::NotReady => say!("\nNOT READY: fix the errors above, and then run this check again."),
-        Verdict::Incomplete => {
+        Readiness::NotReady => say!("\nNOT READY: fix the errors above, and then run this check again."),
+        Readiness::Incomplete => {
             say!("\nINCOMPLETE: no errors so far, but some checks that matter could not be made.")
         }
-        Verdict::Migrated => say!("\nMIGRATED: all members run Mainstay."),
-        Verdict::Ready if count < cluster.members.len() => say!(
+        Readiness::Migrated => say!("\nMIGRATED: all members run Mainstay."),
+        Readiness::Ready if count < cluster.members.len() => say!(
             "\nREADY: you can replace the next member ({count} of {} left).",
             cluster.members.len()
         ),
-        Verdict::Ready => {
+        Readiness::Ready => {
             say!(
                 "\nREADY: you can replace the members one at a time. Run this check again after each of them."
             );

@@ -1,7 +1,7 @@
 //! The `doctor` command, which diagnoses a cluster and suggests fixes.
 //!
-//! The checks themselves are in the `doctor` crate. This module gathers the facts that they examine, and prints the
-//! findings. `collect` gathers facts from a running cluster with the help of `reach` and `pages`, `preflight` tries out
+//! The checks and the verdict are in the `doctor` crate. This module gathers the facts that they examine, and prints the
+//! findings. `collect` gathers facts from a running cluster with the help of `survey`, `preflight` tries out
 //! a member's settings before it starts, and `--offline` uses `utl::check` on a stopped member's files.
 //! `migrate` is the command `migrate check`, which builds on all of these.
 
@@ -10,17 +10,16 @@ mod collect;
 mod commands;
 pub(crate) mod installed;
 pub(crate) mod migrate;
-pub(crate) mod pages;
 pub(crate) mod preflight;
-mod reach;
 pub(crate) mod status;
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use clap::builder::styling::Style;
-use doctor::{Check, Cluster, Finding, Member, Report, Scope, Severity, Step};
+use doctor::{Check, Cluster, Finding, Found, Member, Report, Scope, Severity, Silence, Step};
 use serde_json::json;
+use survey::Depth;
 
 use crate::context::Context;
 use crate::context::print::Format;
@@ -109,7 +108,20 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
         ),
         Scope::Cluster | Scope::Member | Scope::Migration => {
             let (reaching, member) = installed::connection(context);
-            collect::cluster(reaching, member, collect::Pace::of_doctor(context)).await?
+            let patience = match parsed.given("command-timeout") {
+                true => context.timeout(),
+                false => collect::PATIENCE,
+            };
+            let depth = Depth::Full {
+                window: parsed.duration("window"),
+                compares_data: parsed.is(COMPARE_DATA.name),
+                announce: &|window| {
+                    if window > survey::SHORT_WINDOW && format == Format::Simple {
+                        note!("Looking at the members for {} seconds ...", window.as_secs());
+                    }
+                },
+            };
+            collect::cluster(reaching, member, patience, depth).await?
         }
     };
     cluster.ignored = ignored;
@@ -235,7 +247,9 @@ fn explain(name: &str, format: Format) -> Result<(), Failure> {
 fn print(cluster: &Cluster, report: &Report, scope: Scope) {
     if scope == Scope::Cluster {
         let names: Vec<String> = cluster.members.iter().map(Member::label).collect();
-        say!("Members: {}\n", names.join(", "));
+        say!("Members: {}", names.join(", "));
+        say!("Health:  {}\n", status::painted(report.verdict.health));
+        note_skipped_endpoints(cluster);
     }
     print_findings(&report.findings);
     print_totals(report);
@@ -258,6 +272,20 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
                     .collect::<Vec<_>>()
                     .join(", ")
             );
+        }
+    }
+}
+
+/// Mentions endpoints that didn't respond, but only if all members did. If a member is missing, such an endpoint probably
+/// belongs to it, and the findings already report the missing member.
+fn note_skipped_endpoints(cluster: &Cluster) {
+    let is_whole = (cluster.members.iter()).all(|member| member.status.is_some() || member.name.is_empty());
+    for stranger in cluster.strangers.iter().filter(|_| is_whole) {
+        match &stranger.found {
+            Found::Silent(silence, reason) if *silence != Silence::Waiting => {
+                note!("Skipping an endpoint that does not respond and that no member advertises: {reason}")
+            }
+            _ => {}
         }
     }
 }

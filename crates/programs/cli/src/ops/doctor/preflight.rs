@@ -18,7 +18,6 @@ use gocompat::of_system;
 use journal_protocol::Engine;
 use rustix::fs::{Access, FallocateFlags};
 
-use super::pages;
 use crate::context::Context;
 use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure};
@@ -438,7 +437,8 @@ fn time_syncs(path: &Path) -> io::Result<Duration> {
 
 /// Connects as the member would, and reads the clock of the peer.
 async fn try_peer(context: &Context, config: &Config, url: &Url) -> Result<Option<ClockOffset>, Failure> {
-    pages::clock(context, &as_peer(context, config, &url.to_string())).await
+    let clock = survey::pages::clock(&as_peer(context, config, &url.to_string()), context.timeout()).await;
+    clock.map_err(|error| Failure::new(EXIT_ERROR, error.to_string()))
 }
 
 /// The settings with which the member connects to a peer URL.

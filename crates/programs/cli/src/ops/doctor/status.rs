@@ -1,12 +1,12 @@
 //! `mainstay status`, an overview of the cluster that fits in 80 columns and takes less than a second.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use api::etcdserverpb::{AlarmType, StatusResponse};
+use api::etcdserverpb::StatusResponse;
 use clap::builder::styling::Style;
-use doctor::{Cluster, Member};
+use doctor::{Cluster, Health, Impact, Member, Report, Scope, Severity, Verdict};
 use serde_json::{Value, json};
+use survey::Depth;
 
 use super::{EXIT_FINDINGS, collect, installed};
 use crate::context::Context;
@@ -25,15 +25,6 @@ pub(crate) const STATUS: Command = command(
 const COLUMNS: usize = 80;
 /// How long a member may take to respond, unless `--command-timeout` is given.
 const PATIENCE: Duration = Duration::from_millis(600);
-/// The share of the quota from which on we warn.
-const NEARLY_FULL: f64 = 0.9;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Verdict {
-    Healthy,
-    Degraded,
-    Unavailable,
-}
 
 pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
     if !context.args().is_empty() {
@@ -46,37 +37,46 @@ pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
             .with_tip("use -w json, or leave out -w"));
     }
     let (context, member) = installed::daily_connection(context);
-    let patience = if context.parsed.given("command-timeout") {
-        context.timeout()
-    } else {
-        PATIENCE
+    let glance = async |patience| {
+        let (_, mut cluster) =
+            collect::cluster(context.clone(), member.clone(), patience, Depth::Glance).await?;
+        cluster.members.sort_by_key(Member::label);
+        let report = doctor::examine(&cluster, Scope::Cluster);
+        Ok::<_, Failure>(Overview { cluster, report })
     };
-    let (mut cluster, has_quorum) = match collect::glance(context.clone(), member.clone(), patience).await {
-        // If not even one member responded, the cluster may just be far away.
-        Err(failure) if failure.cause == Cause::TimedOut && !context.parsed.given("command-timeout") => {
-            collect::glance(context.clone(), member, collect::PATIENCE).await?
-        }
-        result => result?,
+    let overview = match context.parsed.given("command-timeout") {
+        true => glance(context.timeout()).await?,
+        // If nothing is wrong except that responses came too late, the cluster may just be far away.
+        false => match glance(PATIENCE).await {
+            Err(failure) if failure.cause == Cause::TimedOut => glance(collect::PATIENCE).await?,
+            Ok(overview) if overview.is_only_slow() => glance(collect::PATIENCE).await?,
+            result => result?,
+        },
     };
-    cluster.members.sort_by_key(Member::label);
-    let overview = Overview::new(&cluster, has_quorum);
     match context.printer.format {
         Format::Json => say!("{}", overview.json()),
         _ => overview.print(&context),
     }
-    match overview.verdict {
-        Verdict::Healthy => Ok(()),
-        Verdict::Degraded => Err(Failure::new(EXIT_FINDINGS, "")),
-        Verdict::Unavailable => Err(Failure::new(EXIT_ERROR, "")),
+    match overview.report.verdict.health {
+        Health::Healthy => Ok(()),
+        Health::Degraded => Err(Failure::new(EXIT_FINDINGS, "")),
+        Health::Unavailable => Err(Failure::new(EXIT_ERROR, "")),
     }
 }
 
-struct Overview<'a> {
-    cluster: &'a Cluster,
-    leader: Option<&'a Member>,
-    verdict: Verdict,
-    /// Sentences that explain the verdict.
-    problems: Vec<String>,
+/// The word for a verdict, in its colour.
+pub(super) fn painted(health: Health) -> String {
+    let style = match health {
+        Health::Healthy => GOOD,
+        Health::Degraded => WARNING,
+        Health::Unavailable => BAD,
+    };
+    paint(style, health.word())
+}
+
+struct Overview {
+    cluster: Cluster,
+    report: Report,
 }
 
 fn metric(member: &Member, name: &str) -> Option<f64> {
@@ -124,100 +124,22 @@ fn version(member: &Member) -> Option<String> {
     )
 }
 
-impl<'a> Overview<'a> {
-    fn new(cluster: &'a Cluster, has_quorum: bool) -> Overview<'a> {
-        // Believe the most advanced member, because a leader that is cut off may not know of its successor.
-        let statuses = cluster.members.iter().filter_map(|member| member.status.as_ref());
-        let known = statuses.filter(|status| ![0, u64::MAX].contains(&status.leader));
-        let newest = known.max_by_key(|status| (status.raft_term, status.raft_applied_index));
-        let leader =
-            (cluster.members.iter()).find(|member| Some(member.id.0) == newest.map(|status| status.leader));
-        let follows = |member: &&Member| member.status.as_ref().is_some_and(|status| status.leader != 0);
-        let voters = cluster.voters().count();
-        let has_leader = leader.is_some_and(|leader| leader.status.is_some());
-        let is_led =
-            !cluster.has_journal && has_leader && cluster.voters().filter(follows).count() > voters / 2;
-        let has_alarm = |kind| cluster.alarms.iter().flatten().any(|(_, alarm)| *alarm == kind);
-        let mut problems = Vec::new();
-        if !has_quorum && !is_led {
-            let responding = cluster.voters().filter(|member| member.status.is_some()).count();
-            problems.push(match responding > voters / 2 {
-                _ if cluster.has_journal => "No member can use the journal, so reads and writes fail.".to_owned(),
-                true => "No leader responds, so reads and writes fail.".to_owned(),
-                false => format!(
-                    "Only {responding} of {voters} voters responded, and a quorum is {}, so reads and writes fail.",
-                    voters / 2 + 1
-                ),
-            });
-        }
-        if has_alarm(AlarmType::Nospace) {
-            problems.push("The database is full (alarm NOSPACE), so writes are refused.".to_owned());
-        }
-        if has_alarm(AlarmType::Corrupt) {
-            problems.push("A member's data is corrupt (alarm CORRUPT).".to_owned());
-        }
-        for member in cluster
-            .members
+impl Overview {
+    fn is_only_slow(&self) -> bool {
+        let mut problems = self
+            .report
+            .findings
             .iter()
-            .filter(|member| metric(member, "mainstay_fenced") == Some(1.0))
-        {
-            problems.push(format!(
-                "{} refuses writes, because another cluster may have taken over.",
-                member.label()
-            ));
-        }
-        let is_unavailable = !problems.is_empty();
-        let mut overview = Overview {
-            cluster,
-            leader: leader.filter(|_| has_quorum || is_led),
-            verdict: Verdict::Healthy,
-            problems,
-        };
-        if !is_unavailable {
-            overview.find_degradation(has_quorum);
-        }
-        overview.verdict = match overview.problems.is_empty() {
-            _ if is_unavailable => Verdict::Unavailable,
-            true => Verdict::Healthy,
-            false => Verdict::Degraded,
-        };
-        overview
-    }
-
-    fn find_degradation(&mut self, has_quorum: bool) {
-        for member in &self.cluster.members {
-            let problem = match &member.status {
-                None if member.name.is_empty() => "was added, but hasn't started",
-                None if !member.is_connected => "doesn't respond",
-                Some(status) if status.leader == 0 => "has lost contact with the leader",
-                _ => continue,
-            };
-            self.problems.push(format!("{} {problem}.", member.label()));
-        }
-        let hosts = self
-            .cluster
-            .members
-            .iter()
-            .filter_map(|member| member.host.as_ref());
-        let rivals: BTreeSet<_> = hosts
-            .flat_map(|host| host.fence.rivals.values())
-            .map(|rival| &rival.name)
-            .collect();
-        self.problems.extend(
-            rivals
+            .filter(|finding| finding.impact > Impact::None);
+        let statuses = || {
+            self.cluster
+                .members
                 .iter()
-                .map(|name| format!("{name} belongs to a separate cluster.")),
-        );
-        if !has_quorum {
-            self.problems
-                .push("There is a leader, but a read didn't finish in time.".to_owned());
-        }
-        if self.space().map_or(0.0, share) >= NEARLY_FULL {
-            self.problems.push("The database is nearly full.".to_owned());
-        }
-        if self.highest("mainstay_backup_failing").is_some() {
-            self.problems.push("Backups are failing.".to_owned());
-        }
+                .filter_map(|member| member.status.as_ref())
+        };
+        self.report.verdict.health == Health::Degraded
+            && problems.all(|finding| finding.check == doctor::UNAVAILABLE_NAME)
+            && statuses().all(|status| status.leader != 0)
     }
 
     fn highest(&self, name: &str) -> Option<i64> {
@@ -237,8 +159,8 @@ impl<'a> Overview<'a> {
             _ if !member.is_up() => None,
             true if member.id.is_replica() => Some("replica"),
             true => Some("learner"),
-            false if self.leader.is_some_and(|leader| leader.id == member.id) => Some("leader"),
-            false => Some(if self.leader.is_some() {
+            false if self.cluster.leader().is_some_and(|leader| leader.id == member.id) => Some("leader"),
+            false => Some(if self.cluster.leader().is_some() {
                 "follower"
             } else {
                 "voter"
@@ -246,10 +168,11 @@ impl<'a> Overview<'a> {
         }
     }
 
-    fn state(member: &Member) -> (&'static str, Style) {
+    fn state(&self, member: &Member) -> (&'static str, Style) {
         match &member.status {
             Some(status) if status.leader == 0 => ("no leader", WARNING),
             Some(_) => ("up", GOOD),
+            None if self.cluster.is_waiting(member) => ("waiting", WARNING),
             None if member.name.is_empty() => ("unstarted", WARNING),
             None if member.is_connected => ("up*", GOOD),
             None => ("down", BAD),
@@ -290,25 +213,24 @@ impl<'a> Overview<'a> {
     }
 
     fn print(&self, context: &Context) {
-        let (word, style) = match self.verdict {
-            Verdict::Healthy => ("Healthy", GOOD),
-            Verdict::Degraded => ("Degraded", WARNING),
-            Verdict::Unavailable => ("Unavailable", BAD),
-        };
+        let Verdict { health, problems } = &self.report.verdict;
         let line = |title: &str, text: &str| {
             say!("{}{}", paint(FAINT, format!("{title:9}")), wrap(text, 9, COLUMNS))
         };
-        say!("{}{}", paint(FAINT, "Health   "), paint(style, word));
-        if !self.problems.is_empty() {
-            line("", &self.problems.join(" "));
+        say!("{}{}", paint(FAINT, "Health   "), painted(*health));
+        if !problems.is_empty() {
+            line("", &problems.join(" "));
         }
         line("Cluster", &context.place());
-        let nobody = if self.verdict == Verdict::Unavailable {
-            "none"
-        } else {
+        let nobody = if self.cluster.has_quorum() {
             "unknown"
+        } else {
+            "none"
         };
-        line("Leader", &self.leader.map_or(nobody.to_owned(), Member::label));
+        line(
+            "Leader",
+            &self.cluster.leader().map_or(nobody.to_owned(), Member::label),
+        );
         if let Some(space @ (used, quota)) = self.space() {
             let text = quota.map_or(format!("{}, without a quota", bytes(used)), |quota| {
                 let filled = (share(space).min(1.0) * 20.0).round() as usize;
@@ -327,7 +249,7 @@ impl<'a> Overview<'a> {
             let of_status = |cell: fn(&StatusResponse) -> String| member.status.as_ref().map(cell);
             let cells = [
                 Some(console_values::shorten(&member.label(), 20)),
-                Some(Overview::state(member).0.to_owned()),
+                Some(self.state(member).0.to_owned()),
                 self.role(member).map(str::to_owned),
                 version(member).map(|version| console_values::shorten(&version, 15)),
                 of_status(|status| bytes(status.db_size.unsigned_abs())),
@@ -342,7 +264,7 @@ impl<'a> Overview<'a> {
         let mut lines = table.lines();
         say!("\n{}", paint(FAINT, lines.next().unwrap_or_default()));
         for (line, member) in lines.zip(&self.cluster.members) {
-            let (state, style) = Overview::state(member);
+            let (state, style) = self.state(member);
             say!(
                 "{}",
                 line.replacen(&format!("  {state}"), &format!("  {}", paint(style, state)), 1)
@@ -351,8 +273,15 @@ impl<'a> Overview<'a> {
         if (self.cluster.members.iter()).any(|member| member.status.is_none() && member.is_connected) {
             say!("\n* Its peers reach it, but its client URL doesn't respond from here.");
         }
-        if self.verdict != Verdict::Healthy {
+        if *health != Health::Healthy {
             say!("\n'mainstay doctor' explains what is wrong and how to fix it.");
+        } else if self
+            .report
+            .findings
+            .iter()
+            .any(|finding| finding.severity == Severity::Error)
+        {
+            say!("\nSome settings are unsafe, and 'mainstay doctor' says which.");
         }
     }
 
@@ -376,13 +305,9 @@ impl<'a> Overview<'a> {
                 .map(backup::format_time)
         };
         json!({
-            "health": match self.verdict {
-                Verdict::Healthy => "healthy",
-                Verdict::Degraded => "degraded",
-                Verdict::Unavailable => "unavailable",
-            },
-            "problems": self.problems,
-            "leader": self.leader.map(Member::label),
+            "health": self.report.verdict.health,
+            "problems": self.report.verdict.problems,
+            "leader": self.cluster.leader().map(Member::label),
             "used_bytes": self.space().map(|space| space.0),
             "quota_bytes": self.space().and_then(|space| space.1),
             "last_backup": time("mainstay_backup_last_timestamp_seconds"),

@@ -2,19 +2,16 @@
 //! without a leader or a login.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use client::page::{self, Page};
 use futures_util::future::join_all;
 use recovery::{Probe, Response, label};
 use state_machine::Member;
-use tokio::net::UnixStream;
+use survey::{Silence, pages};
 use tokio::time::timeout;
 
 use super::Recovery;
-use crate::context::within;
-use crate::ops::doctor::{pages, preflight};
-use crate::text::of_system;
+use crate::ops::doctor::preflight;
 
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 64;
@@ -99,7 +96,9 @@ impl Recovery<'_> {
                 .urls_with_leader()
                 .map(|url| self.as_client(url))
                 .collect();
-            self.seen.leader_commit = self.runtime.block_on(pages::leader_commit(self.context, members));
+            self.seen.leader_commit = self
+                .runtime
+                .block_on(pages::leader_commit(members, self.context.timeout()));
         }
     }
 
@@ -184,7 +183,7 @@ impl Recovery<'_> {
     }
 
     pub(super) async fn has_quorum(&self, url: &str) -> bool {
-        pages::has_quorum(self.context, &self.as_client(url)).await
+        pages::has_quorum(&self.as_client(url), self.context.timeout()).await
     }
 
     pub(super) async fn ask_client(&self, url: &str) -> Response {
@@ -201,32 +200,17 @@ impl Recovery<'_> {
             })
     }
 
-    /// Fetches a page from a member. We first open a plain socket, and only report "no response" if that fails. This
-    /// way, a certificate problem can't make a running member look stopped.
     async fn fetch(&self, config: &client::Config, path: &str) -> Result<Page, Response> {
-        let connected = timeout(config.dial_timeout, connect(&config.endpoints[0])).await;
-        let connected = connected.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed)));
-        connected.map_err(|error| Response::None(of_system(&error)))?;
-        let page = within(self.context.timeout(), async {
-            Ok(page::fetch(config, path).await?)
-        });
-        match page.await {
+        let page = pages::fetch(config, path, self.context.timeout()).await;
+        page.map_err(|silent| match silent.silence {
+            Silence::Closed | Silence::TimedOut => Response::None(silent.reason),
             // It can stay up during the recovery, because it has no data, and will simply join the new cluster.
-            Ok(page) if page.is_from_waiting_server() => Err(Response::None(
-                "it has no data, and waits for its cluster".to_owned(),
-            )),
-            page => page.map_err(|failure| Response::Unclear(failure.text)),
-        }
+            Silence::Waiting => Response::None("it has no data, and waits for its cluster".to_owned()),
+            Silence::Listening | Silence::Replaced | Silence::Unknown => Response::Unclear(silent.reason),
+        })
     }
 }
 
 fn not_a_member() -> Response {
     Response::Unclear("the response is not that of a member".to_owned())
-}
-
-async fn connect(url: &str) -> io::Result<()> {
-    match url.split_once("://").unwrap_or(("", url)) {
-        ("unix" | "unixs", path) => UnixStream::connect(path).await.map(drop),
-        (_, address) => client::connect_tcp(address.trim_end_matches('/')).await.map(drop),
-    }
 }

@@ -3,30 +3,31 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use api::error::{AUTH_FAILED, AUTH_NOT_ENABLED, PERMISSION_DENIED, USER_EMPTY};
+use api::error::AUTH_NOT_ENABLED;
 use api::etcdserverpb as pb;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use client::{Client, Identity, REQUIRE_LEADER};
 use doctor::{Access, ClockOffset, EXAMINE_METHOD, Listed, Metrics, PageFacts};
-use fence::Position;
+use fence::{Difference, Position};
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 use types::MemberId;
 
-use super::pages;
-use crate::context::{Context, decode};
-use crate::{Cause, EXIT_BAD_CONNECTION, EXIT_ERROR, Failure};
+use crate::error::Error;
+use crate::{Options, pages};
 
 /// The maximum number of times that we request a page. We retry when the response comes from a different member than
 /// the one we want, which can happen behind a load balancer.
 const PAGE_TRIES: usize = 12;
 
-pub(super) const LOGIN: &str =
+pub(crate) const LOGIN: &str =
     "it needs a login. Give --user=root, or a client certificate of a user with the role root";
 
 /// A member that has responded.
 #[derive(Default)]
-pub(super) struct Contact {
+pub(crate) struct Contact {
     pub url: String,
     pub id: MemberId,
     /// The member's cluster ID. `None` if the URL serves only HTTP and not gRPC.
@@ -49,49 +50,53 @@ pub(super) struct Contact {
 
 /// Gathers facts from whichever member answers at `url`. If `is_known` returns true for it, stops after
 /// identifying it.
-pub(super) async fn contact(
-    context: &Context,
+pub(crate) async fn contact(
+    options: &Options,
     url: &str,
     deadline: Instant,
     is_known: impl Fn(&Contact) -> bool,
-) -> Result<Contact, Failure> {
+) -> Result<Contact, Error> {
     let mut contact = Contact {
         url: url.to_owned(),
         ..Contact::default()
     };
-    let gathered = timeout_at(deadline, contact.gather(context, deadline, is_known)).await;
-    let timed_out =
-        || Failure::new(EXIT_ERROR, format!("{url}: no response in time")).with_cause(Cause::TimedOut);
-    match gathered.unwrap_or_else(|_| Err(timed_out())) {
-        Err(failure) if contact.id == MemberId::NONE || is_fatal(&failure) => return Err(failure),
-        Err(failure) => contact.obstacle = Some(format!("a request has failed: {}", failure.text)),
+    let gathered = timeout_at(deadline, contact.gather(options, deadline, is_known)).await;
+    match gathered.unwrap_or(Err(Error::TimedOut)) {
+        Err(error) if contact.id == MemberId::NONE || error.is_fatal() => return Err(error),
+        Err(error) => contact.obstacle = Some(format!("a request has failed: {}", error)),
         Ok(()) => {}
     }
     if contact.status.is_none() {
         contact.status = contact.metrics.as_ref().and_then(Metrics::status);
+        // The metrics only say whether there is a leader, but not who it is.
+        if let Some((status, facts)) = contact.status.as_mut().zip(contact.facts.as_ref())
+            && status.leader == doctor::SOME_LEADER
+            && facts.leader != MemberId::NONE
+        {
+            status.leader = facts.leader.0;
+        }
     }
     Ok(contact)
 }
 
-/// Whether a failure is a mistake in the command line, namely a wrong password or an endpoint that is a proxy. The
-/// operator has to fix that before a report can be of any use.
-pub(super) fn is_fatal(failure: &Failure) -> bool {
-    failure.text == AUTH_FAILED.message || failure.cause == Cause::Proxy
-}
-
-/// Whether the member refused a request because we aren't logged in, or our user lacks the permission.
-pub(super) fn is_refusal(failure: &Failure) -> bool {
-    [USER_EMPTY, PERMISSION_DENIED]
-        .iter()
-        .any(|refusal| failure.text.ends_with(&*refusal.message))
+/// The `authorization` metadata with which Mainstay's own gRPC methods authenticate.
+pub fn authorization(identity: &Identity) -> String {
+    match identity {
+        Identity::User(name, password) => format!("Basic {}", BASE64.encode(format!("{name}:{password}"))),
+        Identity::Token(token) => format!("Bearer {token}"),
+    }
 }
 
 impl Contact {
-    /// Whether the two members are known to have different histories.
-    pub(super) fn is_separate_from(&self, other: &Contact) -> bool {
-        self.position()
-            .zip(other.position())
-            .is_some_and(|(own, other)| own.difference(&other).is_some())
+    /// Returns proof that the two members have different histories.
+    pub(crate) fn difference(&self, other: &Contact) -> Option<Difference> {
+        self.position()?.difference(&other.position()?)
+    }
+
+    /// Whether the member has a leader and isn't fenced.
+    pub(crate) fn accepts_writes(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| status.leader != 0)
+            && !self.metrics.as_ref().is_some_and(Metrics::is_fenced)
     }
 
     fn position(&self) -> Option<Position<'_>> {
@@ -108,22 +113,18 @@ impl Contact {
 
     async fn gather(
         &mut self,
-        context: &Context,
+        options: &Options,
         deadline: Instant,
         is_known: impl Fn(&Contact) -> bool,
-    ) -> Result<(), Failure> {
-        let mut config = context.config(vec![self.url.clone()]);
+    ) -> Result<(), Error> {
+        let mut config = options.config(vec![self.url.clone()]);
         // Connect without logging in, because a login would hang if the cluster has no quorum. We need no dial timeout
         // either, since `deadline` already limits the wait.
         (config.identity, config.dial_timeout) = (None, Duration::ZERO);
-        let mut failure = None;
-        match Client::connect(&config, None).await.map_err(Failure::from) {
+        let mut of_grpc = None;
+        match Client::connect(&config, None).await {
             Ok(client) => self.client = Some(client),
-            Err(Failure {
-                cause: Cause::NoConnection(text),
-                ..
-            }) => failure = Some(Failure::new(EXIT_ERROR, text)),
-            Err(other) => failure = Some(other),
+            Err(error) => of_grpc = Some(Error::from(error)),
         }
         let sent = SystemTime::now();
         if let Ok(mut page) = self.examine(None).await {
@@ -138,13 +139,13 @@ impl Contact {
             if is_known(self) {
                 return Ok(());
             }
-            if page["access"] != "root" && context.identity.is_some() {
-                page = self.examine(context.identity.as_ref()).await?;
+            if page["access"] != "root" && options.client.identity.is_some() {
+                page = self.examine(options.client.identity.as_ref()).await?;
             }
             self.take_page(page)?;
         } else if self.client.is_some() {
-            failure = self.ask_as_etcd(context, deadline).await.err();
-            if let Some(fatal) = failure.take_if(|failure| is_fatal(failure)) {
+            of_grpc = self.ask_as_etcd(options, deadline).await.err();
+            if let Some(fatal) = of_grpc.take_if(|error| error.is_fatal()) {
                 return Err(fatal);
             }
             if self.id != MemberId::NONE && is_known(self) {
@@ -154,33 +155,35 @@ impl Contact {
         if self.metrics.is_some() {
             return Ok(());
         }
-        match self.read_metrics(context).await {
+        match self.read_metrics(options).await {
             Ok(metrics) => {
                 self.id = metrics.member_id().unwrap_or_default();
+                self.process = self.process.or(metrics.started().map(f64::to_bits));
                 if metrics.is_mainstay() && !self.has_call {
-                    self.facts = pages::facts(context, &config).await;
+                    self.facts = pages::facts(&config, options.timeout).await;
                     if self.facts.is_none() {
                         self.obstacle = Some(format!("{} serves only metrics. Add its client URL to --endpoints", self.url));
                     }
                 }
                 self.metrics = Some(metrics);
             }
-            Err(error) if self.id == MemberId::NONE => return Err(failure.unwrap_or(error)),
+            Err(waiting @ Error::Waiting(_)) => return Err(waiting),
+            Err(error) if self.id == MemberId::NONE => return Err(of_grpc.unwrap_or(error)),
             Err(error) => drop(self.obstacle.get_or_insert(format!(
                 "{} has no metrics ({}). If the member has --listen-client-http-urls, add that URL or a metrics URL to --endpoints",
-                self.url, error.text
+                self.url, error
             ))),
         }
-        if let Some(failure) = failure {
-            self.obstacle.get_or_insert(match is_refusal(&failure) {
+        if let Some(error) = of_grpc {
+            self.obstacle.get_or_insert(match error.needs_login() {
                 true => LOGIN.to_owned(),
-                false => format!("its gRPC requests fail: {}", failure.text),
+                false => format!("its gRPC requests fail: {}", error),
             });
         }
         Ok(())
     }
 
-    fn take_page(&mut self, mut page: Value) -> Result<(), Failure> {
+    fn take_page(&mut self, mut page: Value) -> Result<(), Error> {
         self.facts = serde_json::from_value(page["facts"].take()).ok();
         self.metrics = page["metrics"].as_str().map(Metrics::parse);
         let has_host = self.facts.as_ref().is_some_and(|facts| facts.host.is_some());
@@ -189,7 +192,7 @@ impl Contact {
             serde_json::from_value(page["access"].clone()),
         ) {
             (Some(text), _) if page["is_wrong_password"] == true => {
-                return Err(Failure::new(EXIT_BAD_CONNECTION, AUTH_FAILED.message).with_tip(text));
+                return Err(Error::WrongPassword(text.to_owned()));
             }
             (Some(text), _) => Some(format!(
                 "it has refused the request: {}",
@@ -209,9 +212,9 @@ impl Contact {
     }
 
     /// Gathers facts through etcd's standard API, for members that run etcd or Mainstay 1.0.
-    async fn ask_as_etcd(&mut self, context: &Context, deadline: Instant) -> Result<(), Failure> {
-        let mut login_failure = None;
-        match &context.identity {
+    async fn ask_as_etcd(&mut self, options: &Options, deadline: Instant) -> Result<(), Error> {
+        let mut login_error = None;
+        match &options.client.identity {
             Some(Identity::Token(token)) => self.token = Some(token.clone()),
             Some(Identity::User(name, password)) => {
                 let request = pb::AuthenticateRequest {
@@ -223,10 +226,10 @@ impl Contact {
                 let login = self.ask::<pb::AuthenticateResponse>("Auth/Authenticate", &request, true);
                 match timeout_at(now + (deadline - now) / 2, login).await {
                     Ok(Ok(response)) => self.token = Some(response.token),
-                    Ok(Err(failure)) if failure.text == AUTH_NOT_ENABLED.message => {}
-                    Ok(Err(failure)) if is_fatal(&failure) => return Err(failure),
-                    Ok(Err(failure)) => login_failure = Some(failure),
-                    Err(_) => login_failure = Some(Failure::new(EXIT_ERROR, "the login has timed out")),
+                    Ok(Err(error)) if error.is(&AUTH_NOT_ENABLED) => {}
+                    Ok(Err(error)) if error.is_fatal() => return Err(error),
+                    Ok(Err(error)) => login_error = Some(error),
+                    Err(_) => login_error = Some(Error::Failed("the login has timed out".to_owned())),
                 }
             }
             None => {}
@@ -237,9 +240,7 @@ impl Contact {
             .await
         {
             if !list.members.is_empty() && list.members.iter().all(|member| member.id == 0) {
-                return Err(Failure::new(EXIT_ERROR, "this endpoint is a gRPC proxy")
-                    .with_cause(Cause::Proxy)
-                    .with_tip("give the client URL of a member in --endpoints"));
+                return Err(Error::Proxy);
             }
             let listed = |member: pb::Member| Listed {
                 id: MemberId(member.id),
@@ -253,7 +254,7 @@ impl Contact {
         let status = self
             .ask::<pb::StatusResponse>("Maintenance/Status", &pb::StatusRequest {}, false)
             .await;
-        let status = status.map_err(|failure| login_failure.unwrap_or(failure))?;
+        let status = status.map_err(|error| login_error.unwrap_or(error))?;
         let header = status.header.unwrap_or_default();
         (self.id, self.cluster_id, self.status) =
             (MemberId(header.member_id), Some(header.cluster_id), Some(status));
@@ -261,63 +262,66 @@ impl Contact {
     }
 
     /// Reads the metrics again, and updates the facts that come with them.
-    pub(super) async fn reread(&mut self, context: &Context) -> Result<Metrics, Failure> {
+    pub(crate) async fn reread(&mut self, options: &Options) -> Result<Metrics, Error> {
         if !(self.has_call && self.facts.is_some()) {
-            return self.read_metrics(context).await;
+            return self.read_metrics(options).await;
         }
         let before = self.metrics.clone();
-        let page = self.examine(context.identity.as_ref()).await?;
+        let page = self.examine(options.client.identity.as_ref()).await?;
         self.take_page(page)?;
         let after = std::mem::replace(&mut self.metrics, before);
-        after.ok_or_else(|| Failure::new(EXIT_ERROR, "it no longer shows its metrics"))
+        after.ok_or_else(|| Error::Failed("it no longer shows its metrics".to_owned()))
     }
 
-    async fn read_metrics(&self, context: &Context) -> Result<Metrics, Failure> {
-        let config = context.config(vec![self.url.clone()]);
+    async fn read_metrics(&self, options: &Options) -> Result<Metrics, Error> {
+        let config = options.config(vec![self.url.clone()]);
         for _ in 0..PAGE_TRIES {
-            let metrics = Metrics::parse(&client::page::get(&config, "/metrics").await?);
+            let metrics = Metrics::parse(
+                &pages::page(&config, "/metrics", options.timeout.max(options.patience))
+                    .await?
+                    .body,
+            );
             match metrics.member_id() {
                 Some(id) if self.id == MemberId::NONE || id == self.id => return Ok(metrics),
                 Some(_) => {}
                 None => break,
             }
         }
-        Err(Failure::new(EXIT_ERROR, "/metrics is not that of the member"))
+        Err(Error::Failed("/metrics is not that of the member".to_owned()))
     }
 
-    async fn examine(&self, identity: Option<&Identity>) -> Result<Value, Failure> {
-        let authorization = identity.map(crate::context::authorization);
+    async fn examine(&self, identity: Option<&Identity>) -> Result<Value, Error> {
+        let authorization = identity.map(authorization);
         let metadata = Vec::from_iter(authorization.as_deref().map(|value| ("authorization", value)));
         let page = self.call(EXAMINE_METHOD, &(), &metadata).await?;
         let page = serde_json::from_slice::<Value>(&page)
             .ok()
             .filter(|page| page["member_id"].is_u64());
-        page.ok_or_else(|| Failure::new(EXIT_ERROR, "the response is not that of a member"))
+        page.ok_or_else(|| Error::Failed("the response is not that of a member".to_owned()))
     }
 
     /// Sends a request of etcd's API. With `needs_leader`, it fails at once if the member knows no leader.
-    pub(super) async fn ask<M: prost::Message + Default>(
+    pub(crate) async fn ask<M: prost::Message + Default>(
         &self,
         method: &str,
         request: &impl prost::Message,
         needs_leader: bool,
-    ) -> Result<M, Failure> {
+    ) -> Result<M, Error> {
         let token = self.token.as_deref().map(|token| ("token", token));
         let metadata: Vec<_> = token
             .into_iter()
             .chain(needs_leader.then_some(REQUIRE_LEADER))
             .collect();
-        decode(
-            &self
-                .call(&format!("/etcdserverpb.{method}"), request, &metadata)
-                .await?,
-        )
+        let response = self
+            .call(&format!("/etcdserverpb.{method}"), request, &metadata)
+            .await?;
+        M::decode(response).map_err(|error| Error::Failed(format!("the answer cannot be decoded: {error}")))
     }
 
     /// Logs in before using etcd's standard API. We may not have a token yet, because [`EXAMINE_METHOD`] doesn't need
     /// one.
-    pub(super) async fn log_in(&mut self, context: &Context) {
-        match &context.identity {
+    pub(crate) async fn log_in(&mut self, options: &Options) {
+        match &options.client.identity {
             Some(Identity::User(name, password)) if self.token.is_none() => {
                 let request = pb::AuthenticateRequest {
                     name: name.clone(),
@@ -338,18 +342,19 @@ impl Contact {
         method: &str,
         request: &impl prost::Message,
         metadata: &[(&str, &str)],
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Bytes, Error> {
         let client = self
             .client
             .as_ref()
-            .ok_or_else(|| Failure::new(EXIT_ERROR, "its URL serves no gRPC"))?;
-        let mut stream = client.stream(method, metadata).await?;
+            .ok_or_else(|| Error::Failed("its URL serves no gRPC".to_owned()))?;
+        let mut stream = client.stream(method, metadata).await.map_err(Error::Refused)?;
         // Ignore errors while sending. A server that refuses the call may already have closed the stream, and the
         // response that we read next says why.
         let _ = stream.send(request).and_then(|()| stream.finish());
         stream
             .next()
-            .await?
-            .ok_or_else(|| Failure::new(EXIT_ERROR, "the response has no message"))
+            .await
+            .map_err(Error::Refused)?
+            .ok_or_else(|| Error::Failed("the response has no message".to_owned()))
     }
 }

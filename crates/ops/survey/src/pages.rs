@@ -6,19 +6,72 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use api::etcdserverpb::AlarmType;
 use client::Config;
 use client::page::{self, Page};
-use doctor::{Certificate, ClockOffset, Metrics, PageFacts};
+use doctor::{Certificate, ClockOffset, Metrics, PageFacts, Silence};
 use futures_util::future::join_all;
+use tokio::net::UnixStream;
 use types::{LogIndex, MemberId};
 
-use crate::Failure;
-use crate::context::{Context, within};
+use crate::error::{Error, Silent, within};
 
 /// How many times we read a server's `Date` header to measure its clock. The header only has whole seconds, so we need
 /// several readings to find the moment when the second changes.
 const CLOCK_READINGS: u32 = 10;
 
+/// Fetches a page from the first endpoint of `config`, whatever its HTTP status is.
+///
+/// # Errors
+/// If no member answers within the dial timeout and `limit`. We [`knock`] first, so that a certificate problem can't
+/// make a running member look stopped.
+pub async fn fetch(config: &Config, path: &str, limit: Duration) -> Result<Page, Silent> {
+    knock(&config.endpoints[0], config.dial_timeout).await?;
+    page(config, path, limit).await.map_err(|error| Silent {
+        silence: match error {
+            Error::Waiting(_) => Silence::Waiting,
+            _ => Silence::Listening,
+        },
+        reason: error.to_string(),
+    })
+}
+
+/// Opens a plain connection to a URL, and closes it again.
+///
+/// # Errors
+/// If nothing accepts the connection within `limit`.
+pub async fn knock(url: &str, limit: Duration) -> Result<(), Silent> {
+    let connect = async {
+        match url.split_once("://").unwrap_or(("", url)) {
+            ("unix" | "unixs", path) => UnixStream::connect(path).await.map(drop),
+            (_, address) => client::connect_tcp(address.trim_end_matches('/')).await.map(drop),
+        }
+    };
+    let (silence, reason) = match tokio::time::timeout(limit, connect).await {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(error)) => (Silence::Closed, gocompat::of_system(&error)),
+        Err(_) => (Silence::TimedOut, "timed out".to_owned()),
+    };
+    Err(Silent { silence, reason })
+}
+
+/// Fetches a page, and fails with [`Error::Waiting`] if the server has no data yet.
+pub(crate) async fn page(config: &Config, path: &str, limit: Duration) -> Result<Page, Error> {
+    within(limit, async {
+        let page = page::fetch(config, path).await?;
+        if !page.is_from_waiting_server() {
+            return Ok(page);
+        }
+        let page = page::fetch(config, "/readyz")
+            .await
+            .ok()
+            .filter(Page::is_from_waiting_server);
+        Err(Error::Waiting(page.map_or(page::WAITING.to_owned(), |page| {
+            page.body.trim().to_owned()
+        })))
+    })
+    .await
+}
+
 /// Reads when the server's certificate expires, or returns `None` if the endpoint doesn't use TLS.
-pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Option<Certificate>, Failure> {
+pub(crate) async fn certificate(config: &Config, limit: Duration) -> Result<Option<Certificate>, Error> {
     // Return early if the endpoint doesn't use TLS. This has to come before we set `insecure_skip_verify` below,
     // because that setting turns on TLS for an endpoint without a scheme.
     if config
@@ -31,7 +84,7 @@ pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Op
     // Skip verification, since it would fail for an expired certificate. This is safe because we send nothing.
     let mut unchecked = config.clone();
     unchecked.security.info.insecure_skip_verify = true;
-    let connection = within(context.timeout(), async { Ok(client::open(&unchecked).await?) }).await?;
+    let connection = within(limit, async { Ok(client::open(&unchecked).await?) }).await?;
     Ok(connection.certificate_expiry.map(|expiry| Certificate {
         days: (expiry - now()).div_euclid(24 * 3600),
     }))
@@ -39,9 +92,8 @@ pub(super) async fn certificate(context: &Context, config: &Config) -> Result<Op
 
 /// Reads the active alarm from the `/health` page. The page doesn't say which member raised the alarm, so we report
 /// member ID 0.
-pub(super) async fn alarms(context: &Context, url: &str) -> Option<Vec<(MemberId, AlarmType)>> {
-    let config = context.config(vec![url.to_owned()]);
-    let page = fetch(context, &config, "/health?serializable=true").await.ok()?;
+pub(crate) async fn alarms(config: &Config, limit: Duration) -> Option<Vec<(MemberId, AlarmType)>> {
+    let page = page(config, "/health?serializable=true", limit).await.ok()?;
     let health: serde_json::Value = serde_json::from_str(&page.body).ok()?;
     let alarm = health["reason"]
         .as_str()?
@@ -52,8 +104,8 @@ pub(super) async fn alarms(context: &Context, url: &str) -> Option<Vec<(MemberId
 
 /// Whether the member can serve a linearizable read, which proves that its cluster has a quorum. Asking for the leader
 /// wouldn't be enough, because a leader that has lost its quorum still calls itself the leader for a while.
-pub(crate) async fn has_quorum(context: &Context, config: &Config) -> bool {
-    let page = fetch(context, config, "/health?exclude=NOSPACE&exclude=CORRUPT").await;
+pub async fn has_quorum(config: &Config, limit: Duration) -> bool {
+    let page = page(config, "/health?exclude=NOSPACE&exclude=CORRUPT", limit).await;
     page.is_ok_and(|page| page.is_ok())
 }
 
@@ -61,23 +113,26 @@ pub(crate) async fn has_quorum(context: &Context, config: &Config) -> bool {
 ///
 /// The index covers everything that was committed before this call, because we make a linearizable read first. That
 /// read fails on a deposed leader, and on a newly elected leader it waits for the first commit.
-pub(crate) async fn leader_commit(context: &Context, members: Vec<Config>) -> Option<LogIndex> {
+pub async fn leader_commit(members: Vec<Config>, limit: Duration) -> Option<LogIndex> {
     let asked = members.into_iter().map(|config| async move {
-        if !has_quorum(context, &config).await {
+        if !has_quorum(&config, limit).await {
             return None;
         }
-        metrics(context, &config).await.ok()?.leader_commit()
+        Metrics::parse(&page(&config, "/metrics", limit).await.ok()?.body).leader_commit()
     });
     join_all(asked).await.into_iter().flatten().max()
 }
 
 /// Measures a server's clock offset. Returns `None` if it sends no date, or if a clock jumped during the measurement.
-pub(super) async fn clock(context: &Context, config: &Config) -> Result<Option<ClockOffset>, Failure> {
+///
+/// # Errors
+/// If the server doesn't respond.
+pub async fn clock(config: &Config, limit: Duration) -> Result<Option<ClockOffset>, Error> {
     const SECOND: Duration = Duration::from_secs(1);
     let mut known: Option<ClockOffset> = None;
     for _ in 0..CLOCK_READINGS {
         let sent = SystemTime::now();
-        let date = fetch(context, config, "/version").await?.date;
+        let date = page(config, "/version", limit).await?.date;
         let read = date.map(|date| ClockOffset::measured(sent, date, SystemTime::now(), SECOND));
         known = read.and_then(|read| read.intersect(known.unwrap_or(read)));
         if known.is_none() {
@@ -88,25 +143,18 @@ pub(super) async fn clock(context: &Context, config: &Config) -> Result<Option<C
     Ok(known)
 }
 
-async fn metrics(context: &Context, config: &Config) -> Result<Metrics, Failure> {
-    within(context.timeout(), async {
-        Ok(Metrics::parse(&page::get(config, "/metrics").await?))
-    })
-    .await
-}
-
 /// Fetches the facts from the member's `/doctor` page. Returns `None` if that fails, as it does for etcd.
-pub(super) async fn facts(context: &Context, config: &Config) -> Option<PageFacts> {
-    let page = fetch(context, config, "/doctor").await.ok()?;
+pub(crate) async fn facts(config: &Config, limit: Duration) -> Option<PageFacts> {
+    let page = page(config, "/doctor", limit).await.ok()?;
     let mut page: serde_json::Value = serde_json::from_str(&page.body).ok()?;
     serde_json::from_value(page.get_mut("facts")?.take()).ok()
 }
 
 /// Extracts the safety-related flags from an etcd member's command line, which Go publishes at `/debug/vars`. The rest
 /// of the command line is discarded, because it may contain secrets.
-pub(super) async fn switches(context: &Context, config: &Config) -> Option<BTreeMap<String, String>> {
+pub(crate) async fn switches(config: &Config, limit: Duration) -> Option<BTreeMap<String, String>> {
     let page: serde_json::Value =
-        serde_json::from_str(&fetch(context, config, "/debug/vars").await.ok()?.body).ok()?;
+        serde_json::from_str(&page(config, "/debug/vars", limit).await.ok()?.body).ok()?;
     let words = page["cmdline"]
         .as_array()?
         .iter()
@@ -125,10 +173,6 @@ pub(super) async fn switches(context: &Context, config: &Config) -> Option<BTree
         is_wanted.then(|| (name.to_owned(), is_on.to_string()))
     });
     Some(switches.collect())
-}
-
-pub(super) async fn fetch(context: &Context, config: &Config, path: &str) -> Result<Page, Failure> {
-    within(context.timeout(), async { Ok(page::fetch(config, path).await?) }).await
 }
 
 /// Seconds since 1970.

@@ -1,0 +1,280 @@
+//! Checks of whether the cluster has a leader and all its members, and whether each of them serves its clients.
+
+use super::{Check, names, quoted};
+use crate::facts::{Cluster, Found, Member, Silence};
+use crate::finding::{Action, Finding, Impact, Severity};
+use crate::host::RosterEntry;
+
+const ON_ITS_MACHINE: &str = "on its machine. Its log should say what went wrong";
+
+pub(super) const NO_LEADER: Check = Check {
+    name: "no-leader",
+    about: "Reports an error if the cluster has no leader, because writes and linearizable reads need one.",
+    run: |cluster| {
+        cluster.running().next()?;
+        Some(Vec::from_iter(
+            (!cluster.has_quorum()).then(|| no_leader(cluster)),
+        ))
+    },
+};
+
+fn no_leader(cluster: &Cluster) -> Finding {
+    let (voters, majority) = (cluster.voters().count(), cluster.majority());
+    let summary = match cluster.voters().filter(|member| member.is_up()).count() {
+        up if up >= majority || cluster.may_lack_members => {
+            "There is no leader, so reads and writes fail.".to_owned()
+        }
+        up => format!(
+            "Only {up} of {voters} voters {} up, and a quorum is {majority}, so reads and writes fail.",
+            if up == 1 { "is" } else { "are" }
+        ),
+    };
+    let text = "There is no leader, so writes and linearizable reads are failing.";
+    let mut finding = Finding::new(Severity::Error, "", text).causes(Impact::Outage, summary);
+    let (lost, absent): (Vec<&Member>, Vec<&Member>) = (cluster.voters())
+        .filter(|member| !member.is_up())
+        .partition(|member| has_lost_its_data(cluster, member));
+    if voters - lost.len() < majority {
+        let survivors = cluster.running().filter(|(member, _)| !member.id.is_replica());
+        let best = survivors.max_by_key(|(_, status)| status.raft_applied_index);
+        let place = best.map_or("a surviving member".to_owned(), |(member, _)| member.label());
+        return finding
+            .advise(format!(
+                "Too few members have this cluster's data to form a quorum, because it is gone from {}. Waiting and \
+                 restarting won't help. If a volume is merely not mounted, mount it.",
+                names(lost)
+            ))
+            .run(
+                "mainstay recover --plan",
+                format!("otherwise, on the machine of {place}. It changes nothing. See docs/runbooks/quorum-loss.md"),
+            );
+    }
+    let (stopped, silent): (Vec<&Member>, Vec<&Member>) = absent
+        .into_iter()
+        .partition(|member| member.silence == Silence::Closed);
+    if !stopped.is_empty() {
+        finding = finding.advise(format!(
+            "First start the stopped members: {}. The cluster will recover by itself once a majority is running with \
+             its data.",
+            names(stopped)
+        ));
+    }
+    if !silent.is_empty() {
+        let names = names(silent);
+        finding = finding.advise(format!(
+            "Check the machine, the process and the network of {names}."
+        ));
+    }
+    finding
+        .advise(
+            "More than half of the voters must be running and able to reach each other's peer URLs. Each member's log \
+             says which peers it cannot reach.",
+        )
+        .run(
+            "mainstay recover --plan",
+            "on a surviving member's machine, only if you can't bring a majority back. It changes nothing. See \
+             docs/runbooks/quorum-loss.md",
+        )
+}
+
+/// Whether the member's server is running, but without this cluster's data.
+fn has_lost_its_data(cluster: &Cluster, member: &Member) -> bool {
+    cluster.is_waiting(member) || member.silence == Silence::Replaced || cluster.is_rival(&member.name)
+}
+
+pub(super) const DOWN: Check = Check {
+    name: "member-down",
+    about: "Finds members that don't respond, or that are waiting without data. This is an error if the cluster has \
+            lost its quorum or one more failure would stop all writes, and a warning otherwise.",
+    run: |cluster| {
+        if cluster.may_lack_members {
+            return None;
+        }
+        let down = cluster.members.iter().filter(|member| !member.is_up());
+        let findings = down
+            .filter(|member| member.has_started() || cluster.has_journal)
+            .map(|member| {
+                let state = match cluster.is_waiting(member) {
+                    true => "is waiting without data",
+                    false if has_lost_its_data(cluster, member) => "belongs to a separate cluster",
+                    false => "doesn't respond",
+                };
+                let finding = match cluster.has_journal {
+                    true => super::journal::member_down(cluster, member),
+                    false => down_with_raft(cluster, member),
+                };
+                finding.causes(Impact::Reduced, format!("{} {state}.", member.label()))
+            });
+        Some(findings.collect())
+    },
+};
+
+fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
+    let (up, majority) = (
+        cluster.voters().filter(|member| member.is_up()).count(),
+        cluster.majority(),
+    );
+    let has_quorum = cluster.has_quorum();
+    let cost = match up {
+        _ if member.id.is_replica() => "It is a read replica, so only its own clients are affected.",
+        _ if member.is_learner => "It is a learner, so the quorum is not affected.",
+        0 if cluster.running().next().is_some() => "No voter can be reached from here.",
+        0 => "No member can be reached from here.",
+        _ if up < majority && has_quorum => {
+            "The other members have a leader, so it may only be unreachable from here."
+        }
+        _ if up < majority => "Without a quorum, the cluster cannot accept writes.",
+        _ if up == majority => "If one more member fails, the cluster will stop accepting writes.",
+        _ => "The cluster continues without it.",
+    };
+    let severity = match member.is_learner || up > majority {
+        true => Severity::Warning,
+        false => Severity::Error,
+    };
+    let name = member.label();
+    if cluster.is_waiting(member) {
+        let finding = Finding::new(
+            severity,
+            &member.name,
+            format!("{name} is running, but has no data. {cost}"),
+        );
+        return match has_quorum {
+            true => finding.advise(format!("The cluster is replacing it{}.", delay(cluster))),
+            false => finding,
+        };
+    }
+    let text = format!("{name} does not respond: {}. {cost}", member.error);
+    let finding = Finding::new(severity, &member.name, text).control(Action::Status, ON_ITS_MACHINE);
+    // Membership changes need a leader. And a member with another history may have the only good copy of the data, so we
+    // must not suggest replacing it. The `data-lost` and `split` checks tell the operator what to do.
+    if !has_quorum || member.has_met_other_history || cluster.is_rival(&member.name) {
+        finding
+    } else if member.silence == Silence::Replaced {
+        finding.run(
+            "mainstay recover --plan",
+            "on its machine, to compare the two clusters. It changes nothing. See docs/runbooks/split.md",
+        )
+    } else if member.is_learner {
+        finding.run(
+            format!("etcdctl member remove {:x}", member.id),
+            "if you no longer need it",
+        )
+    } else if cluster.roster().is_some() {
+        finding.advise(
+            "If its data is lost, start it with an empty data directory, and the cluster will replace it. If it has \
+             files but won't start, run 'mainstay recover --plan' there.",
+        )
+    } else {
+        let urls = quoted(&member.peer_urls.join(","));
+        finding.run(
+            format!("etcdctl member replace {:x} --peer-urls={urls}", member.id),
+            "if its data is lost. If it still has files, run 'mainstay recover --plan' there first. See \
+             docs/runbooks/lost-member.md",
+        )
+    }
+}
+
+/// Says what `--auto-cluster` is waiting for, as the end of a sentence.
+fn delay(cluster: &Cluster) -> String {
+    let note = cluster
+        .roster()
+        .map(|roster| &roster.note)
+        .filter(|note| !note.is_empty());
+    note.map_or(String::new(), |note| format!(", but has to wait: {note}"))
+}
+
+/// The name of the check for running members that don't serve their clients. A slow network can set it off too.
+pub const UNAVAILABLE_NAME: &str = "member-unavailable";
+
+pub(super) const UNAVAILABLE: Check = Check {
+    name: UNAVAILABLE_NAME,
+    about: "Reports a warning if the cluster works, but a running member has no leader, can't complete a linearizable \
+            read, or doesn't respond at an endpoint that you have given.",
+    run: |cluster| {
+        cluster.running().next()?;
+        let members = cluster.members.iter().filter(|_| cluster.has_quorum());
+        let findings = members.filter_map(|member| {
+            let problem = match &member.status {
+                None if member.is_connected && member.is_endpoint => {
+                    "is running, but doesn't respond to clients"
+                }
+                // On a journal, `journal-connection` says more.
+                Some(status) if status.leader == 0 && !cluster.has_journal => {
+                    "has lost contact with the leader"
+                }
+                Some(_) if member.fails_to_read() && !member.refuses_writes() => {
+                    "didn't finish a read in time"
+                }
+                _ => return None,
+            };
+            let name = member.label();
+            let text = format!("{name} {problem}, so its clients have to use another member.");
+            let finding = Finding::new(Severity::Warning, &member.name, text);
+            Some(
+                finding
+                    .causes(Impact::Reduced, format!("{name} {problem}."))
+                    .control(Action::Status, ON_ITS_MACHINE),
+            )
+        });
+        Some(findings.collect())
+    },
+};
+
+pub(super) const MISSING: Check = Check {
+    name: "member-missing",
+    about: "Reports a warning if the cluster has fewer voters than its --auto-cluster list, because it then survives \
+            fewer failures than you have planned for.",
+    run: |cluster| {
+        if cluster.may_lack_members {
+            return None;
+        }
+        let Some(roster) = cluster.roster() else {
+            return Some(Vec::from_iter(short_of_its_list(cluster)));
+        };
+        // Members that are down have their own finding.
+        let is_covered = |entry: &&RosterEntry| {
+            let mut namesakes = cluster.members.iter().filter(|member| member.name == entry.name);
+            namesakes.any(|member| !member.is_learner || !member.is_up()) || cluster.is_rival(&entry.name)
+        };
+        let missing = roster.listed.iter().filter(|entry| !is_covered(entry));
+        Some(missing.map(|entry| not_a_voter(cluster, entry)).collect())
+    },
+};
+
+fn not_a_voter(cluster: &Cluster, RosterEntry { name, error, .. }: &RosterEntry) -> Finding {
+    let finding = |why: &str| {
+        let text = format!("{name} is in the --auto-cluster list, but {why}.");
+        let summary = format!("{name} is listed, but hasn't joined.");
+        Finding::new(Severity::Warning, name, text).causes(Impact::Reduced, summary)
+    };
+    match error {
+        Some(error) => finding(&format!("isn't a member and does not respond: {error}"))
+            .control(
+                Action::Status,
+                "on its machine. Once it is running, it joins by itself",
+            )
+            .advise("If you no longer need it, take it off the list on all members."),
+        None if cluster.has_quorum() => {
+            finding("isn't a voter yet").advise(format!("The cluster is adding it{}.", delay(cluster)))
+        }
+        None => finding("can't become a voter until the cluster has a leader"),
+    }
+}
+
+/// The finding for users who may not see the list, but can read its length from the metrics.
+fn short_of_its_list(cluster: &Cluster) -> Option<Finding> {
+    let lengths = cluster
+        .measured()
+        .filter_map(|(_, metrics)| metrics.now("mainstay_auto_cluster_listed_members"));
+    let waiting = cluster
+        .strangers
+        .iter()
+        .find(|stranger| matches!(stranger.found, Found::Silent(Silence::Waiting, _)));
+    let voters = cluster.voters().count();
+    let text = match lengths.reduce(f64::max).filter(|listed| *listed > voters as f64) {
+        Some(listed) => format!("Only {voters} of the {listed} listed members have joined."),
+        None => format!("{} is waiting without data, and hasn't joined.", waiting?.url),
+    };
+    let finding = Finding::new(Severity::Warning, "", &text).causes(Impact::Reduced, text);
+    Some(finding.advise("The members' logs say what they are waiting for."))
+}

@@ -12,11 +12,15 @@
 //!
 //! The module `rebuild` handles the simpler case of a damaged data file with an intact WAL.
 //!
-//! The crate uses no sockets, clock or randomness. The `recover` command collects the observations, which lets the
+//! [`check`] looks for damage in a stopped member's files, [`restore`] is `snapshot restore`, and [`snapshot`] reads
+//! snapshot files.
+//!
+//! The decision uses no sockets, clock or randomness. The `recover` command collects the observations, which lets the
 //! tests simulate thousands of disasters.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod check;
 mod decision;
 mod error;
 mod exchange;
@@ -25,10 +29,12 @@ mod members;
 pub mod new_cluster;
 mod rebuild;
 mod remains;
+pub mod restore;
+pub mod snapshot;
 pub mod state_file;
 
 pub use decision::{Answers, Plan, Probe, Refusal, Response, Situation, Source};
-pub use error::Error;
+pub use error::{Error, NOT_A_SNAPSHOT};
 pub use exchange::{Directories, RESTORE_STAGING};
 pub use local::{Files, Local, Survivor};
 pub use members::{Members, label};

@@ -17,7 +17,7 @@ use crate::members::Members;
 use crate::remains::Remains;
 
 /// The marker file that a member writes when it stops because the leader's history differs from its own.
-const OTHER_HISTORY: &str = "member/other-history";
+pub(crate) const OTHER_HISTORY: &str = "member/other-history";
 
 /// The member on this machine, as far as its files can be read.
 #[derive(Default)]

@@ -35,6 +35,15 @@ pub fn first_revision(known: Revision, now: i64) -> Revision {
     ))
 }
 
+/// Adds `--bump-revision` to a revision, unless the result would be too large.
+pub fn bumped(latest: Revision, bump: i64) -> Result<Revision, Error> {
+    let room = mvcc::REVISION_MAX.0.saturating_sub(latest.0);
+    match bump > room {
+        true => Err(Error::BumpTooLarge { bump, latest, room }),
+        false => Ok(latest + bump),
+    }
+}
+
 /// The current revision of a data file.
 pub fn revision_of(rows: &bbolt::Snapshot) -> Result<Revision, Error> {
     Ok(aside::revision_of(rows)?)

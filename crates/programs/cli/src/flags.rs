@@ -4,6 +4,7 @@
 //! which accepts flags anywhere on the line, so we move the command's words to the front before clap sees them.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::Styles;
@@ -639,6 +640,13 @@ impl Parsed {
     pub(crate) fn text(&self, name: &str) -> &str {
         let replaced = self.replaced.get(name).map(Option::as_ref);
         replaced.unwrap_or(self.value(name)).map_or("", String::as_str)
+    }
+
+    /// The value of a flag that names a file or a directory, unless it is empty.
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.text(name))
+            .filter(|text| !text.is_empty())
+            .map(PathBuf::from)
     }
 
     /// Gives a text, list or boolean flag another value, unless the flag is on the command line. `None` unsets it.

@@ -376,6 +376,18 @@ impl From<client::Error> for Failure {
     }
 }
 
+impl From<recovery::Error> for Failure {
+    fn from(error: recovery::Error) -> Failure {
+        let failure =
+            Failure::new(EXIT_ERROR, error.to_string()).with_tip(error.advice().unwrap_or_default());
+        match error {
+            recovery::Error::BumpTooLarge { .. } => failure.with_code(EXIT_BAD_ARGS),
+            recovery::Error::WrongHash { .. } => failure.with_cause(Cause::DamagedFile),
+            _ => failure,
+        }
+    }
+}
+
 impl From<clap::Error> for Failure {
     /// Converts a clap error. clap also reports `--help` as an error, in which case we print the help here and exit
     /// with code 0.

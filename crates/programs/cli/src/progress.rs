@@ -58,6 +58,13 @@ impl Progress {
         self.0.set_length(total);
     }
 
+    /// Says how much of the work is done, and how much there is.
+    pub(crate) fn set(&mut self, done: u64, total: u64) {
+        self.set_total(total);
+        self.0.set_position(done);
+        self.add(0);
+    }
+
     /// Counts a part of the work as done.
     pub(crate) fn add(&mut self, part: u64) {
         if !SCREEN.is_hidden() && self.0.is_hidden() && self.0.elapsed() >= FIRST_AFTER {

@@ -7,8 +7,6 @@ mod data_file;
 mod inspect;
 mod migrate;
 pub(crate) mod restore;
-pub(crate) mod snapshot_file;
-mod unfinished;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,6 +16,7 @@ use api::version::Version;
 use bbolt::{Db, Options};
 use disk::{Disk, RealDisk};
 use mvcc::schema;
+use recovery::snapshot::{self, SnapshotFile};
 use serde_json::json;
 use types::Revision;
 
@@ -137,13 +136,14 @@ fn open_snapshot(parsed: &Parsed, path: &str) -> Result<Db, Failure> {
     if !source.exists() {
         return Err(failed(format!("stat {path}: no such file or directory")));
     }
-    let file = snapshot_file::SnapshotFile::open(source, &std::env::temp_dir())?;
+    let file = SnapshotFile::open(source, &std::env::temp_dir())?;
     let db =
         open_for_reading(parsed, &file.path.to_string_lossy()).map_err(|failure| match failure.cause {
-            Cause::DamagedFile => failure.with_tip(restore::NOT_A_SNAPSHOT),
+            Cause::DamagedFile => failure.with_tip(recovery::NOT_A_SNAPSHOT),
             _ => failure,
         })?;
-    restore::verify(source, &file)?;
+    let mut progress = Progress::of_bytes("reading", 0);
+    snapshot::verify(source, &file, &mut |done, total| progress.set(done, total))?;
     Ok(db)
 }
 
@@ -189,7 +189,10 @@ fn wait_for_lock<T>(
                 )));
             }
             Err(error) if error.is_damage() => {
-                let tip = format!("if this is the data file of a member, {}", check::REPAIR);
+                let tip = format!(
+                    "if this is the data file of a member, {}",
+                    recovery::check::REPAIR
+                );
                 return Err(failed(error).with_cause(Cause::DamagedFile).with_tip(tip));
             }
             done => return done.map_err(failed),

@@ -177,7 +177,7 @@ pub(super) fn note_other_history(cluster: &mut Cluster) {
     if stopped.peek().is_some()
         && let Ok(Installation { config, .. }) =
             installation::find(&Search::new(&[], doctor_host::default_host))
-        && crate::utl::check::has_met_other_history(&config.data_dir)
+        && recovery::check::has_met_other_history(&config.data_dir)
     {
         for member in stopped {
             member.has_met_other_history = is_installed(member, &config);

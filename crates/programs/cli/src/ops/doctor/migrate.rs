@@ -209,7 +209,7 @@ async fn read_machine(
         let versions = preflight::running_versions(context, config).await;
         facts.cluster_version = versions.map(|(_, it)| it.map(|it| it.to_string()).unwrap_or_default());
     }
-    let files = crate::utl::check::for_preflight(&config.data_dir, &wal_dir, false);
+    let files = recovery::check::for_preflight(&config.data_dir, &wal_dir, false);
     let refusals = &mut cluster.files.get_or_insert_default().refusals;
     refusals.extend(files.refusals);
 }

@@ -129,7 +129,7 @@ pub(super) async fn collect(context: &Context) -> Result<(Context, Cluster), Fai
         has_journal: config.journal.is_some(),
         needs_login: (is_new && !found.joins && config.journal.is_none()).then_some(false),
         preflight: Some(found),
-        files: Some(crate::utl::check::for_preflight(
+        files: Some(recovery::check::for_preflight(
             &config.data_dir,
             &wal_dir,
             config.join.is_asked_for(),

@@ -10,6 +10,7 @@ use bbolt::{Batch, Db, Options};
 use disk::RealDisk;
 use mvcc::schema;
 use recovery::new_cluster;
+use recovery::snapshot::{self, SnapshotFile};
 use types::{LeaseId, LogIndex, Revision, Term};
 
 use crate::Failure;
@@ -17,8 +18,6 @@ use crate::ops::backup::failed;
 use crate::output::Output;
 use crate::progress::Progress;
 use crate::text::of_system;
-use crate::utl::restore;
-use crate::utl::snapshot_file::SnapshotFile;
 
 /// Enough of a data file to include both meta pages, whatever its page size.
 const META_PAGES_BYTES: u64 = 128 << 10;
@@ -88,11 +87,13 @@ impl Scratch {
         let damaged = |what: &str| {
             failed(format!("{name} {what}")).with_tip("copy the file again, or take a new snapshot")
         };
-        if !restore::has_digest(size) && size % restore::SECTOR_BYTES != 0 {
+        if !snapshot::has_digest(size) && size % snapshot::SECTOR_BYTES != 0 {
             return Err(damaged("is incomplete, or other output follows the snapshot"));
         }
         let mut scratch = Scratch::new()?;
-        let copied = restore::copy_content(source, &mut from, false, |bytes| {
+        let mut bar = crate::progress::Progress::of_bytes("reading", 0);
+        let mut progress = |done, total| bar.set(done, total);
+        let copied = snapshot::copy_content(source, &mut from, false, &mut progress, |bytes| {
             scratch.file.write_all(bytes).map_err(of_scratch)
         });
         copied.map_err(|failure| match failure.cause {
@@ -108,7 +109,7 @@ impl Scratch {
                 ),
             );
         }
-        if !restore::has_digest(size) {
+        if !snapshot::has_digest(size) {
             note!(
                 "{name} is a data file without a checksum. Unless its member has halted or stopped in an orderly way, \
                  it may lack the newest writes."
@@ -132,7 +133,7 @@ impl Scratch {
     /// Writes the file in the format of `snapshot save`, and returns the number of bytes.
     pub(super) fn save(&self, output: &mut Output) -> Result<u64, Failure> {
         let stream = self.open()?.snapshot().stream();
-        let size = stream.size() + restore::DIGEST_BYTES;
+        let size = stream.size() + snapshot::DIGEST_BYTES;
         backup::write_snapshot(stream, &mut output.file)
             .map_err(|error| Failure::of_file(&output.path, &error))?;
         Ok(size)
@@ -210,7 +211,7 @@ impl FirstSnapshot {
         put_beginning(&mut batch, index, term);
         let mut revision = source_revision;
         if bump > 0 {
-            revision = restore::bumped(revision.max(floor), bump)?;
+            revision = new_cluster::bumped(revision.max(floor), bump)?;
             new_cluster::raise_revision(&mut batch, revision);
         }
         db.commit(&batch).map_err(|error| source.failed(error))?;

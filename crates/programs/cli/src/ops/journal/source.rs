@@ -7,13 +7,13 @@ use std::time::Duration;
 use api::etcdserverpb as pb;
 use api::mvccpb::{Event, event::EventType};
 use client::Client;
+use recovery::snapshot::DIGEST_BYTES;
 
 use super::data::{FirstSnapshot, Scratch, of_scratch};
 use crate::Failure;
 use crate::context::{Context, decode, within};
 use crate::download;
 use crate::ops::backup::failed;
-use crate::utl::restore::DIGEST_BYTES;
 
 /// How long we watch for lease renewals. Clients are stopped meanwhile, so we can't wait for long leases.
 const WATCH_SECONDS: u8 = 4;

@@ -130,7 +130,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let installation = installation::find(&Search::new(context.args(), doctor_host::default_host))
         .map_err(|error| failed(&error).with_tip(error.advice()))?;
     let config = installation.config.clone();
-    if config.journal.is_some() || crate::utl::check::is_journal_cache(&config.data_dir) {
+    if config.journal.is_some() || recovery::check::is_journal_cache(&config.data_dir) {
         return Err(failed("this member uses a journal, so it has no quorum to recover; nothing was changed").with_tip(
             "run 'mainstay doctor', which says what to do if the journal is unavailable or halted. Keep the data \
              directory until then. See docs/runbooks/journal.md",
@@ -595,11 +595,5 @@ impl Recovery<'_> {
             );
         }
         Ok(())
-    }
-}
-
-impl From<recovery::Error> for Failure {
-    fn from(error: recovery::Error) -> Failure {
-        failed(error)
     }
 }

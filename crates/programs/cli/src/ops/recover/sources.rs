@@ -7,12 +7,12 @@ use backup::age::Identity;
 use backup::{Archive, Inventory, Location, Moment, Point, Restorer, Snapshot, Successor, format_time};
 use bbolt::Db;
 use mvcc::schema;
+use recovery::snapshot::SnapshotFile;
 use recovery::{Files, Remains, new_cluster};
 
 use super::Recovery;
 use crate::flags::Parsed;
 use crate::ops::backup::{CLUSTER_ID, IDENTITY, TARGET, choose_cluster, failed, progress, setting};
-use crate::utl::snapshot_file::SnapshotFile;
 use crate::{Failure, moment};
 
 const OTHER_CLUSTER: &str =

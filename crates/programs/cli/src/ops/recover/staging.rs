@@ -10,13 +10,12 @@ use api::etcdserverpb::AlarmType;
 use backup::{CopyOf, Replayer, Rules, Successor};
 use bbolt::Db;
 use fence::Fence;
+use recovery::snapshot::{SnapshotFile, copy_verified, has_digest};
 use recovery::{Error, Plan, Source, new_cluster, state_file};
 use types::{MemberId, Revision};
 
 use super::{Recovery, dialog};
 use crate::ops::backup::failed;
-use crate::utl::restore::{copy_verified, has_digest};
-use crate::utl::snapshot_file::SnapshotFile;
 use crate::{Failure, text};
 
 const BATCH_ENTRIES: usize = 1000;
@@ -154,7 +153,13 @@ impl Recovery<'_> {
         let file = SnapshotFile::open(from, &std::env::temp_dir())?;
         let bytes = file.path.metadata().map_err(Error::at(from))?.len();
         self.check_room(bytes)?;
-        copy_verified(&file.path, to, !has_digest(bytes))
+        let mut progress = crate::progress::Progress::of_bytes("reading", 0);
+        Ok(copy_verified(
+            &file.path,
+            to,
+            !has_digest(bytes),
+            &mut |done, total| progress.set(done, total),
+        )?)
     }
 
     pub(super) fn check_room(&self, data_bytes: u64) -> Result<(), Failure> {

@@ -11,16 +11,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use disk::{Disk, File, Lock, Open, RealDisk};
-use recovery::RESTORE_STAGING;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use types::Term;
+
+use crate::exchange::RESTORE_STAGING;
 
 /// The content of the file. Just before a separate WAL directory appears, its path is appended.
 const NOTICE: &[u8] = b"'snapshot restore' has not finished with this directory. Run it again.\n";
 const CONTENT_BYTES_MAX: usize = 8192;
 
 /// A data directory into which this process is restoring.
-pub(super) struct Unfinished {
+pub(crate) struct Unfinished {
     /// The open placeholder. Its lock keeps other restores out.
     file: Arc<dyn File>,
     member: PathBuf,
@@ -41,7 +42,7 @@ fn note(data_dir: &Path) -> Option<Vec<u8>> {
 
 impl Unfinished {
     /// Whether a restore into `data_dir` is running or was killed.
-    pub(super) fn is_in(data_dir: &Path) -> bool {
+    pub(crate) fn is_in(data_dir: &Path) -> bool {
         note(data_dir).is_some()
     }
 

@@ -3,16 +3,13 @@
 //! methods call `at`.
 
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::{fs, thread};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::keys::Keys;
-use crate::{Answer, Harness, Member, Program, Question, Server, Stop, eventually, run};
-
-const HASH: &str = "etcdserverpb.Maintenance/HashKV";
-const LIST: &str = "etcdserverpb.Cluster/MemberList";
+use crate::{Answer, Harness, Member, Program, Question, Server, Stop, eventually, post, run};
 
 /// How often members take snapshots. With the defaults, a test would need thousands of writes to trigger a snapshot.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +46,7 @@ pub struct Cluster<'a> {
     pub client_scheme: &'static str,
     /// Command-line flags that are passed to etcdctl and to the interop tool (our Go test client).
     pub client_flags: Vec<String>,
-    /// Whether methods such as [`Cluster::ctl`] run Mainstay's etcdctl rather than etcd's.
+    /// Whether methods such as [`Cluster::ctl`] run Mainstay's etcdctl even if etcd's is available.
     pub has_own_client: bool,
 }
 
@@ -71,7 +68,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Creates a Mainstay cluster without starting it. It also uses Mainstay's etcdctl, so the test doesn't need etcd.
+    /// Creates a Mainstay cluster without starting it. It always uses Mainstay's etcdctl.
     pub fn own(harness: &'a Harness, name: &str, members: usize) -> Cluster<'a> {
         let mut cluster = Cluster::new(harness, name, &vec![Program::Mainstay("3.7"); members], &[]);
         cluster.has_own_client = true;
@@ -216,12 +213,11 @@ impl<'a> Cluster<'a> {
 
     /// Runs etcdctl against a member, with this standard input. Returns whether it succeeded, and its output.
     pub fn try_ctl(&self, at: usize, args: &[&str], input: &str) -> (bool, String) {
-        let (program, first): (_, &[&str]) = match self.has_own_client {
-            true => (self.harness.mainstay.clone(), &["ctl"]),
-            false => (self.harness.etcd_program("3.7", "etcdctl"), &[]),
+        let mut command = match self.has_own_client {
+            true => self.harness.own_tool("ctl"),
+            false => self.harness.etcdctl(),
         };
-        let mut child = Command::new(program)
-            .args(first)
+        let mut child = command
             .arg(format!("--endpoints={}", self.endpoint(at)))
             .args(&self.client_flags)
             .args(args)
@@ -280,11 +276,22 @@ impl<'a> Cluster<'a> {
         self.ctl_until_success(at, &["put", key, key]);
     }
 
+    /// Raises an alarm such as `NOSPACE` for the member with this hexadecimal ID. etcdctl has no command for that.
+    pub fn raise_alarm(&self, through: usize, id: &str, alarm: &str) {
+        let id = u64::from_str_radix(id, 16).expect("an ID").to_string();
+        let request = json!({"action": "ACTIVATE", "memberID": id, "alarm": alarm});
+        post(self.members[through].client_port(), "maintenance/alarm", &request).expect("an alarm");
+    }
+
+    /// Runs etcdctl against a member with `-w json`. Returns `None` if it fails.
+    fn ctl_json(&self, at: usize, args: &[&str]) -> Option<Value> {
+        let (done, text) = self.try_ctl(at, &[args, &["-w", "json"]].concat(), "");
+        serde_json::from_str(text.lines().next()?).ok().filter(|_| done)
+    }
+
     /// A member's status.
     pub fn status(&self, at: usize) -> Option<Value> {
-        let (done, text) = self.try_ctl(at, &["endpoint", "status", "-w", "json"], "");
-        let value: Value = serde_json::from_str(text.lines().next()?).ok()?;
-        done.then(|| value[0]["Status"].clone())
+        Some(self.ctl_json(at, &["endpoint", "status"])?[0]["Status"].take())
     }
 
     /// A member's ID as etcdctl writes it.
@@ -323,13 +330,17 @@ impl<'a> Cluster<'a> {
         let what = format!("{members:?} of {:?} agree", self.programs);
         eventually(&what, || {
             let hash = |at: &usize| {
-                let hash = self.ask(*at, HASH, "")?;
-                Some((hash["hash"].clone(), hash["header"]["revision"].clone()))
+                let hash = self.ctl_json(*at, &["endpoint", "hashkv"])?[0]["HashKV"].take();
+                let revision = hash["header"]["revision"].as_i64().expect("a revision");
+                Some((hash["hash"].as_u64().expect("a hash"), revision))
             };
-            let hashes: Vec<(Value, Value)> = members.iter().map(hash).collect::<Option<_>>()?;
+            let hashes: Vec<(u64, i64)> = members.iter().map(hash).collect::<Option<_>>()?;
             hashes.iter().all(|other| *other == hashes[0]).then_some(())
         });
-        let list = |at: &usize| self.ask(*at, LIST, "").expect("members")["members"].clone();
+        let list = |at: &usize| {
+            let list = self.ctl_json(*at, &["member", "list", "--consistency=s"]);
+            list.expect("members")["members"].take()
+        };
         let lists: Vec<Value> = members.iter().map(list).collect();
         assert!(lists.iter().all(|other| *other == lists[0]), "{what}: {lists:?}");
         lists[0].as_array().map_or(0, Vec::len)

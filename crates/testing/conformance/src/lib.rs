@@ -5,8 +5,9 @@
 //! and compare the results, so that etcd itself defines the expected behaviour.
 //!
 //! Most requests go through etcdctl or through the interop tool, a Go test client. `cargo xtask interop` builds that
-//! tool and the etcd releases, and runs the tests that need them. With `--all` it runs the "long form", which covers
-//! more release lines and more data.
+//! tool and the etcd releases, and runs all tests with them. With `--all` it runs the "long form", which covers more
+//! release lines and more data. Plain `cargo test` has none of these programs, so the harness uses Mainstay in their
+//! place wherever it can (see [`Harness::has_etcd`]).
 //!
 //! Start with [`Harness`], which locates the programs. A [`Member`] is a directory with its ports, and a [`Server`] is
 //! a process running there. The `cluster` module combines several members, `keys` generates certificates, and `bucket`
@@ -21,6 +22,7 @@ pub mod console;
 pub mod differences;
 pub mod journal;
 pub mod keys;
+mod load;
 
 use std::fs;
 use std::io::{Read, Write};
@@ -30,6 +32,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+/// The usual polling interval.
+const PAUSE: Duration = Duration::from_millis(10);
+
 /// The programs that the tests run.
 #[derive(Clone, Debug)]
 pub struct Harness {
@@ -37,6 +42,10 @@ pub struct Harness {
     pub mainstay: PathBuf,
     /// The directory of the interop tool and of the etcd programs, such as `3.5/etcd`.
     pub peers: PathBuf,
+    /// Whether `peers` was given. If it wasn't, Mainstay stands in for etcdctl, for the checks of a data file and for
+    /// the etcd members of [`Harness::mixes`], and [`Harness::start_load`] uses a simpler client. Everything else that
+    /// needs etcd or the interop tool fails.
+    pub has_etcd: bool,
     /// Whether the tests run in their long form: `cargo xtask interop --all`.
     pub is_long: bool,
     /// Extra environment variables for the servers.
@@ -45,7 +54,7 @@ pub struct Harness {
 
 impl Harness {
     /// Finds the programs. Cargo builds the `mainstay` binary before the black-box tests, and `MAINSTAY_BIN` can name
-    /// another one. A test that uses etcd or the interop tool must be marked `#[ignore]`, because only
+    /// another one. A test that can't do without etcd or the interop tool must be marked `#[ignore]`, because only
     /// `cargo xtask interop` builds them.
     pub fn find() -> Harness {
         // Test executables are in `target/PROFILE/deps`, one directory below the `mainstay` binary.
@@ -62,6 +71,7 @@ impl Harness {
                 "MAINSTAY_PEERS",
                 "/MAINSTAY_PEERS is not set: run `cargo xtask interop`".into(),
             ),
+            has_etcd: std::env::var_os("MAINSTAY_PEERS").is_some(),
             is_long: std::env::var("MAINSTAY_INTEROP").is_ok_and(|form| form == "all"),
             env: Vec::new(),
         }
@@ -82,6 +92,36 @@ impl Harness {
             (Program::Etcd("3.5"), Program::Mainstay("3.5")),
         ];
         if self.is_long { &PAIRS } else { &PAIRS[..1] }
+    }
+
+    /// etcd 3.7 and Mainstay in both orders, for a scenario with two roles that either program can play. Without etcd,
+    /// Mainstay plays both.
+    pub fn mixes(&self) -> &'static [(Program, Program)] {
+        const ETCD: Program = Program::Etcd("3.7");
+        const OURS: Program = Program::Mainstay("3.7");
+        match self.has_etcd {
+            true => &[(ETCD, OURS), (OURS, ETCD)],
+            false => &[(OURS, OURS)],
+        }
+    }
+
+    /// Prepares to run etcdctl 3.7, or `mainstay ctl` without etcd.
+    pub fn etcdctl(&self) -> Command {
+        self.etcd_tool("ctl")
+    }
+
+    /// `name` is "ctl" or "utl".
+    fn etcd_tool(&self, name: &str) -> Command {
+        match self.has_etcd {
+            true => Command::new(self.etcd_program("3.7", &format!("etcd{name}"))),
+            false => self.own_tool(name),
+        }
+    }
+
+    fn own_tool(&self, name: &str) -> Command {
+        let mut command = Command::new(&self.mainstay);
+        command.arg(name);
+        command
     }
 
     /// The path of a binary from an etcd release line, for example `etcd_program("3.6", "etcdctl")`.
@@ -163,8 +203,12 @@ impl Harness {
     }
 
     /// Starts a background client (the interop tool's `load` command) that keeps writing keys until it is stopped. It
-    /// records each write in the file `journal`, so that the test can verify the data later.
+    /// records each write in the file `journal`, so that the test can verify the data later. Without etcd, a simpler
+    /// client takes its place, which ignores `args` and whose writes can't be verified.
     pub fn start_load(&self, endpoint: &str, journal: &Path, args: &[&str]) -> BackgroundTool {
+        if !self.has_etcd {
+            return BackgroundTool(Background::Load(load::Load::start(endpoint, journal)));
+        }
         let journal = journal.to_string_lossy();
         self.start_tool(&[&["load", "-endpoint", endpoint, "-journal", &journal], args].concat())
     }
@@ -176,7 +220,7 @@ impl Harness {
             .stdout(Stdio::null())
             .spawn()
             .expect("the tool runs");
-        BackgroundTool(child)
+        BackgroundTool(Background::Process(child))
     }
 }
 
@@ -230,22 +274,28 @@ pub fn without(value: &mut serde_json::Value, fields: &[&str]) {
 
 /// Calls `look` until it returns a value. Panics with `what` after 60 s.
 pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let start = Instant::now();
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < deadline, "after 60 s still not: {what}");
-        pause();
+        let waited = start.elapsed();
+        assert!(waited < Duration::from_secs(60), "after 60 s still not: {what}");
+        // Many looks start a process, so we slow down during a long wait. Otherwise we would take the processor from the
+        // very work that we are waiting for, especially from backups, which run at a low priority.
+        std::thread::sleep((waited / 20).clamp(PAUSE, 20 * PAUSE));
     }
 }
 
 /// Runs a program to its end. Returns whether it succeeded, and its output from both streams.
 pub fn run(program: &Path, args: &[&str]) -> (bool, String) {
-    let output = Command::new(program)
-        .args(args)
+    finish(Command::new(program).args(args))
+}
+
+fn finish(command: &mut Command) -> (bool, String) {
+    let output = command
         .output()
-        .unwrap_or_else(|error| panic!("{}: {error}", program.display()));
+        .unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
     (output.status.success(), text)
@@ -274,15 +324,25 @@ pub fn differences(one: &Path, other: &Path) -> String {
     .1
 }
 
-/// An interop tool process that keeps running in the background until the test stops it.
-pub struct BackgroundTool(Child);
+/// A client that keeps running in the background until the test stops it.
+pub struct BackgroundTool(Background);
+
+enum Background {
+    Process(Child),
+    Load(load::Load),
+}
 
 impl BackgroundTool {
-    /// Sends SIGTERM and waits. The tool must succeed.
-    pub fn end(mut self) {
-        signal(&self.0, "TERM");
-        let status = self.0.wait().expect("the load ends");
-        assert!(status.success(), "the load failed: {status}");
+    /// Stops the client and waits for it. It must succeed.
+    pub fn end(self) {
+        match self.0 {
+            Background::Process(mut child) => {
+                signal(&child, "TERM");
+                let status = child.wait().expect("the load ends");
+                assert!(status.success(), "the load failed: {status}");
+            }
+            Background::Load(load) => load.end(),
+        }
     }
 
     /// Waits until the background client has appended `lines` more lines to `journal`, its record of writes.
@@ -291,10 +351,11 @@ impl BackgroundTool {
         let (start, deadline) = (count(), Instant::now() + Duration::from_secs(60));
         while count() < start + lines {
             assert!(Instant::now() < deadline, "the load makes no progress");
-            assert!(
-                self.0.try_wait().expect("the process has a status").is_none(),
-                "the load ended early"
-            );
+            let has_ended = match &mut self.0 {
+                Background::Process(child) => child.try_wait().expect("the process has a status").is_some(),
+                Background::Load(load) => load.has_ended(),
+            };
+            assert!(!has_ended, "the load ended early");
             pause();
         }
     }
@@ -393,11 +454,10 @@ impl Member {
         format!("http://127.0.0.1:{}", self.peer)
     }
 
-    /// Runs etcdctl 3.7 against the server and returns its output. The command must succeed.
+    /// Runs [`Harness::etcdctl`] against the server and returns its output. The command must succeed.
     pub fn ctl(&self, harness: &Harness, args: &[&str]) -> String {
         let endpoint = format!("--endpoints={}", self.endpoint());
-        let args: Vec<&str> = [&[endpoint.as_str()], args].concat();
-        let (done, text) = run(&harness.etcd_program("3.7", "etcdctl"), &args);
+        let (done, text) = finish(harness.etcdctl().arg(endpoint).args(args));
         assert!(done, "etcdctl {args:?}: {text}");
         text
     }
@@ -528,20 +588,18 @@ impl Member {
         ])
     }
 
-    /// Checks the data file of a stopped server with bbolt and with etcdutl.
+    /// Checks the data file of a stopped server with bbolt and with etcdutl, or with our versions of them.
     pub fn check_file(&self, harness: &Harness) {
         let db = self.db();
-        harness.tool(&["check", &db.to_string_lossy()]);
-        let output = Command::new(harness.etcd_program("3.7", "etcdutl"))
-            .args(["hashkv", "-w", "json"])
-            .arg(&db)
-            .output()
-            .expect("etcdutl runs");
-        assert!(
-            output.status.success(),
-            "etcdutl hashkv: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        let utl = |args: &[&str]| {
+            let (done, text) = finish(harness.etcd_tool("utl").args(args).arg(&db));
+            assert!(done, "etcdutl {args:?}: {text}");
+        };
+        match harness.has_etcd {
+            true => drop(harness.tool(&["check", &db.to_string_lossy()])),
+            false => utl(&["bbolt", "check"]),
+        }
+        utl(&["hashkv", "-w", "json"]);
     }
 }
 
@@ -699,6 +757,21 @@ pub fn page(port: u16, path: &str) -> String {
     http(port, &format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n")).unwrap_or_default()
 }
 
+/// Sends a request to a route of the JSON gateway, such as `kv/put`. Returns the response, or the reason for a failure.
+pub fn post(port: u16, route: &str, request: &serde_json::Value) -> Result<serde_json::Value, String> {
+    let body = request.to_string();
+    let head = format!(
+        "POST /v3/{route} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}",
+        body.len()
+    );
+    let response = http(port, &format!("{head}\r\n\r\n{body}")).map_err(|error| error.to_string())?;
+    let parts = response.split_once("\r\n\r\n");
+    parts
+        .filter(|(head, _)| head.split(' ').nth(1) == Some("200"))
+        .and_then(|(_, body)| serde_json::from_str(body).ok())
+        .ok_or(response)
+}
+
 /// The value of a metric without labels, rounded down.
 pub fn metric(page: &str, name: &str) -> Option<u64> {
     let value = page
@@ -741,5 +814,5 @@ pub fn free_port() -> u16 {
 
 /// Sleeps for one polling interval.
 fn pause() {
-    std::thread::sleep(Duration::from_millis(10));
+    std::thread::sleep(PAUSE);
 }

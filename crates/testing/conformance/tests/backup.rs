@@ -114,7 +114,6 @@ fn restore_with_etcd(line: &'static str) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn backups_continue_without_the_member_that_made_them() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -208,7 +207,6 @@ fn no_fault_of_the_target_passes_for_a_success() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_stalled_upload_holds_no_pages_and_does_not_delay_the_stop() {
     let bucket = Bucket::start();
     let (plain, harness) = (Harness::find(), with_target(&bucket.url()));
@@ -329,7 +327,6 @@ fn wrong_settings_stop_the_start_and_are_not_logged() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
     let member = Member::new("backup-malformed");
     let mut harness = with_target("s3://bucket?endpoint=http://127.0.0.1:1");

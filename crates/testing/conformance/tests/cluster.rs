@@ -71,7 +71,6 @@ fn catch_up(harness: &Harness, name: &str, leader: Program, lagging: Program, th
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn members_of_mainstay_survive_restarts_and_send_snapshots() {
     let harness = Harness::find();
     let lines: &[&str] = if harness.is_long {

@@ -135,7 +135,6 @@ fn only_listeners_that_serve_keys_serve_the_console() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_session_follows_the_changes_of_its_user() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "console-session", &[OURS], &["--bcrypt-cost=4"]);
@@ -193,7 +192,6 @@ fn a_session_follows_the_changes_of_its_user() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_change_needs_the_flag_the_switch_and_the_permission() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "console-editing", &[OURS], &["--bcrypt-cost=4"]);
@@ -280,7 +278,6 @@ fn open_proxy(cluster: &Cluster<'_>, flags: &[String]) -> (Proxy, Console) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_certificate_signs_in_and_the_proxy_lends_it_to_one_browser() {
     let harness = Harness::find();
     let mut cluster = Cluster::new(&harness, "console-proxy", &[OURS], &["--bcrypt-cost=4"]);

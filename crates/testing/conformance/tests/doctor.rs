@@ -199,7 +199,6 @@ fn a_cluster_without_a_leader_is_examined_without_a_login() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn bundles_have_no_secrets() {
     let (harness, member) = (Harness::find(), Member::new("doctor-bundle"));
     let keys = Keys::new(&member.dir);

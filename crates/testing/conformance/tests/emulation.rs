@@ -286,7 +286,6 @@ fn a_leader_tells_restored_members_of_3_5_the_cluster_version() {
 /// The new member joins while the cluster has no leader, so it can't learn the cluster version from the raft log. It
 /// must still emulate the cluster's release, both after joining and after a restart.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_restarts_directly_after_its_join_keeps_the_release_line() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "joined-restart", &[Program::Mainstay("3.6"); 3], &[]);

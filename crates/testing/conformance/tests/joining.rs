@@ -92,10 +92,10 @@ fn a_member_of_the_lower_release_joins_after_a_downgrade() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_forwarded_promotion_needs_and_carries_the_token_of_root() {
     let harness = Harness::find();
-    for programs in [[ETCD, MAINSTAY, MAINSTAY], [MAINSTAY, ETCD, MAINSTAY]] {
+    for &(leader, follower) in harness.mixes() {
+        let programs = [leader, follower, MAINSTAY];
         let flags = ["--bcrypt-cost=4", "--strict-reconfig-check=false"];
         let mut cluster = Cluster::start(&harness, "promotion-token", &programs, &flags);
         cluster.make_leader(0);
@@ -180,11 +180,10 @@ fn sorted_words(error: &Value) -> Vec<String> {
 
 /// Removes a member from the cluster while it is down, and then starts it again.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_removed_member_exits_and_says_why() {
     let harness = Harness::find();
-    let mixes = [(ETCD, MAINSTAY), (MAINSTAY, ETCD), (MAINSTAY, MAINSTAY)];
-    for &(others, gone) in &mixes[..if harness.is_long { 3 } else { 2 }] {
+    let only_ours = harness.is_long.then_some(&(MAINSTAY, MAINSTAY));
+    for &(others, gone) in harness.mixes().iter().chain(only_ours) {
         let name = format!("removed-{others:?}-{gone:?}").replace(['(', ')', '"'], "");
         let mut cluster = Cluster::start(&harness, &name, &[others, others, gone], &[]);
         let id = cluster.id(2);
@@ -209,10 +208,9 @@ fn a_removed_member_exits_and_says_why() {
 
 /// A member of another cluster connects to the peer URLs of this one. It must not cause an election.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_of_another_cluster_is_rejected() {
     let harness = Harness::find();
-    for (others, stranger) in [(ETCD, MAINSTAY), (MAINSTAY, ETCD)] {
+    for &(others, stranger) in harness.mixes() {
         let name = format!("stranger-{others:?}").replace(['(', ')', '"'], "");
         let mut cluster = Cluster::new(&harness, &name, &[others, others, stranger], &[]);
         for at in [0, 1] {
@@ -296,7 +294,6 @@ fn a_member_whose_data_differs_does_not_start() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn etcdctl_skips_a_learner_among_its_endpoints() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "joining-learner-first", &[MAINSTAY; 3], &[]);

@@ -90,7 +90,6 @@ fn expect_present_state(cluster: &Cluster<'_>) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn each_second_of_a_run_with_faults_has_the_state_that_the_cluster_had() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -158,7 +157,6 @@ fn each_second_of_a_run_with_faults_has_the_state_that_the_cluster_had() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -212,7 +210,6 @@ fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
     let (bucket, keys) = (Bucket::start(), Member::new("archive-key"));
     let harness = with_target(&bucket.url());
@@ -324,7 +321,6 @@ fn write_during_outage<'a>(harness: &'a Harness, bucket: &Bucket, segments: u32,
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn an_outage_loses_no_entry_that_fits_into_the_held_segments() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -341,7 +337,6 @@ fn an_outage_loses_no_entry_that_fits_into_the_held_segments() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_only_base_of_the_archive_is_not_deleted_without_confirmation() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -359,7 +354,6 @@ fn the_only_base_of_the_archive_is_not_deleted_without_confirmation() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_backup_follows_a_gap() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -387,7 +381,6 @@ fn a_backup_follows_a_gap() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_stalled_target_delays_no_write_and_loses_no_second() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -422,7 +415,6 @@ fn a_stalled_target_delays_no_write_and_loses_no_second() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());
@@ -522,7 +514,6 @@ fn one_member_archives_a_cluster_of_etcd_and_etcd_restores_the_result() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_stops_uploads_its_last_changes_or_warns() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());

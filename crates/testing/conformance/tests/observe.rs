@@ -698,7 +698,6 @@ fn a_data_file_with_much_free_space_is_defragmented_at_the_start() {
 /// A member without a leader must not tell systemd that it is ready, because a rolling restart would then move on to
 /// the next member too early.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn systemd_is_not_notified_by_a_member_that_accepts_clients_without_a_leader() {
     let mut harness = Harness::find();
     let member = Member::new("notify-no-leader");

@@ -143,15 +143,15 @@ fn does_not_start(cluster: &mut Cluster, at: usize, program: Program, expected: 
 }
 
 #[test]
+fn one_survivor_begins_a_new_cluster_and_old_watches_end() {
+    lose_two(OURS);
+}
+
+#[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn one_survivor_of_each_release_begins_a_new_cluster_and_old_watches_end() {
     thread::scope(|scope| {
-        for program in [
-            OURS,
-            Program::Etcd("3.5"),
-            Program::Etcd("3.6"),
-            Program::Etcd("3.7"),
-        ] {
+        for program in ["3.5", "3.6", "3.7"].map(Program::Etcd) {
             scope.spawn(move || lose_two(program));
         }
     });
@@ -170,10 +170,11 @@ fn lose_two(program: Program) {
     let old = all_keys(&cluster, 0);
     kill(&mut cluster, &[0]);
 
-    // Make etcd's own client see a revision that the surviving member doesn't have. The client keeps its watch open
+    // Make a client see a revision that the surviving member doesn't have. The client keeps its watch open
     // throughout the recovery.
     cluster.put(1, "lost");
-    let mut watch = Command::new(harness.etcd_program("3.7", "etcdctl"))
+    let mut watch = harness
+        .etcdctl()
         .args([
             "watch",
             "lost",
@@ -239,7 +240,6 @@ fn lose_two(program: Program) {
 
 /// `MAINSTAY_RECOVERY_MEGABYTES` sets the amount of data.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
     let harness = Harness::find();
     let usual = if harness.is_long { 1000 } else { 2 };
@@ -260,10 +260,7 @@ fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
         );
     }
     cluster.ctl(0, &["put", "doomed", "1"]);
-    let alarm = "action: ACTIVATE memberID: 7 alarm: NOSPACE";
-    cluster
-        .ask(0, "etcdserverpb.Maintenance/Alarm", alarm)
-        .expect("an alarm");
+    cluster.raise_alarm(0, "7", "NOSPACE");
     assert!(!cluster.try_ctl(0, &["put", "refused", "1"], "").0);
     cluster.make_leader(0);
     for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
@@ -298,14 +295,10 @@ fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_corrupt_survivor_is_refused_and_another_one_is_taken() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "recover-corrupt", &[OURS; 2], &[]);
-    let alarm = format!("action: ACTIVATE memberID: 0x{} alarm: CORRUPT", cluster.id(0));
-    cluster
-        .ask(0, "etcdserverpb.Maintenance/Alarm", &alarm)
-        .expect("an alarm");
+    cluster.raise_alarm(0, &cluster.id(0), "CORRUPT");
     kill(&mut cluster, &[0, 1]);
     refuses(&cluster, 0, "", "has the alarm CORRUPT");
     recover(&cluster, 1, "", READY);
@@ -314,7 +307,6 @@ fn a_corrupt_survivor_is_refused_and_another_one_is_taken() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_recovered_member_does_not_start_without_its_data_file() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "recover-data-file", &[OURS; 2], &[]);
@@ -345,7 +337,6 @@ fn a_recovered_member_does_not_start_without_its_data_file() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_data_file_of_another_cluster_counts_as_damage() {
     let harness = Harness::find();
     let [mut cluster, other] = ["recover-own-file", "recover-other-file"].map(|name| {
@@ -371,7 +362,6 @@ fn the_data_file_of_another_cluster_counts_as_damage() {
 /// The member must notice that its data file belongs to another cluster. Being missing from the file's member list
 /// doesn't prove this, because a member that has just joined may be missing from its own file's list too.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_that_has_joined_refuses_the_data_file_of_another_cluster() {
     let harness = Harness::find();
     let mut other = Cluster::start(&harness, "joined-other-file", &[OURS], &[]);
@@ -393,7 +383,6 @@ fn contains(dir: &Path, text: &str) -> bool {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_in_time() {
     let (harness, outside) = (Harness::find(), Member::new("recover-target"));
     let (key, dir) = (
@@ -479,7 +468,6 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_moment_among_unarchived_changes_is_refused() {
     let (harness, outside) = (Harness::find(), Member::new("recover-unarchived"));
     let target = format!("--backup-target={}", outside.dir.join("target").display());
@@ -527,7 +515,6 @@ fn a_moment_among_unarchived_changes_is_refused() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_history_from_before_a_restore_does_not_replace_the_writes_after_it() {
     let (harness, outside) = (Harness::find(), Member::new("recover-restored"));
     let target = format!("--backup-target={}", outside.dir.join("target").display());
@@ -590,15 +577,10 @@ fn lose_all_and_go_back(mut cluster: Cluster, identity: &str, first: Value, seco
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_cluster_with_stopped_members_is_left_alone() {
     let harness = Harness::find();
-    let mut cluster = Cluster::start(
-        &harness,
-        "recover-stopped",
-        &[OURS, OURS, Program::Etcd("3.7")],
-        &[],
-    );
+    let (leader, _) = harness.mixes()[0];
+    let mut cluster = Cluster::start(&harness, "recover-stopped", &[OURS, OURS, leader], &[]);
     cluster.put(0, "a");
     let old = all_keys(&cluster, 0);
     let (id, join) = (cluster_id(&old), format!("--join={}", cluster.endpoint(1)));
@@ -676,7 +658,6 @@ fn a_cluster_with_stopped_members_is_left_alone() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
     let harness = Harness::find();
     let mut cluster = Cluster::new(&harness, "recover-tls", &[OURS; 3], &[]);
@@ -731,8 +712,17 @@ fn a_cluster_with_bad_certificates_or_closed_ports_is_left_alone() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn damaged_files_need_a_choice_and_no_server_starts_during_an_exchange() {
+    interrupt_an_exchange(&[]);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn etcd_does_not_start_during_an_exchange() {
+    interrupt_an_exchange(&["3.5", "3.6", "3.7"]);
+}
+
+fn interrupt_an_exchange(etcd_lines: &[&'static str]) {
     let harness = Harness::find();
     let mut cluster = Cluster::new(&harness, "recover-interrupted", &[Program::Mainstay("3.5")], &[]);
     let (wal, file) = (
@@ -757,7 +747,7 @@ fn damaged_files_need_a_choice_and_no_server_starts_during_an_exchange() {
     recover(&cluster, 0, &line, "does not start until");
     drop(reader);
     does_not_start(&mut cluster, 0, Program::Mainstay("3.5"), "has not finished");
-    for line in ["3.5", "3.6", "3.7"] {
+    for line in etcd_lines {
         does_not_start(&mut cluster, 0, Program::Etcd(line), "is a directory");
     }
     recover(&cluster, 0, "", READY);
@@ -767,7 +757,6 @@ fn damaged_files_need_a_choice_and_no_server_starts_during_an_exchange() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_successor_with_an_impossible_revision_is_refused() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "recover-forged", &[OURS], &[]);
@@ -787,7 +776,6 @@ fn a_successor_with_an_impossible_revision_is_refused() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn one_command_repairs_a_damaged_member_from_its_peers() {
     thread::scope(|scope| {
         for file in [
@@ -836,7 +824,6 @@ fn repair(damaged: Option<&str>) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "last-copy", &[OURS; 2], &[]);
@@ -862,7 +849,6 @@ fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     let harness = Harness::find();
     let mut cluster = Cluster::new(&harness, "empty-quorum", &[OURS; 3], &[]);

@@ -275,7 +275,6 @@ fn damaged_directories_of_etcd_are_refused() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn damaged_directories_of_mainstay_are_refused() {
     check_damages(Program::Mainstay("3.7"), DAMAGES, "damage-ours");
 }

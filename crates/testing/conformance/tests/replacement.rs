@@ -1,5 +1,5 @@
-//! `--join`, `--auto-promote` and `member replace`, with processes that are killed between their steps. The clusters
-//! have members of etcd and of Mainstay.
+//! `--join`, `--auto-promote` and `member replace`, with processes that are killed between their steps. Under
+//! `cargo xtask interop`, the clusters have members of both etcd and Mainstay.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,8 +12,11 @@ use conformance::{Harness, Member, Program, Stop, eventually};
 const JOINER: Program = Program::Mainstay("");
 
 /// The (leader, follower) combinations to test. The leader is etcd, in each of its release lines except 3.8. Long runs
-/// add one combination in which Mainstay leads.
+/// add one combination in which Mainstay leads. Without etcd, all members run Mainstay.
 fn leaders_and_followers(harness: &Harness) -> Vec<(Program, Program)> {
+    if !harness.has_etcd {
+        return harness.mixes().to_vec();
+    }
     let mut pairs = harness.pairs().to_vec();
     pairs.retain(|(etcd, _)| etcd.line() != "3.8");
     if harness.is_long {
@@ -100,7 +103,6 @@ fn expect_exit(command: &mut Command, code: i32, text: &str) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_member_with_an_empty_disk_replaces_itself_although_it_is_killed_at_each_step() {
     let harness = Harness::find();
     for (leader, follower) in leaders_and_followers(&harness) {
@@ -163,7 +165,6 @@ fn a_member_with_an_empty_disk_replaces_itself_although_it_is_killed_at_each_ste
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_joiner_waits_for_one_cluster_and_never_starts_its_own() {
     let harness = Harness::find();
     let mut cluster = Cluster::new(&harness, "join-waits", &[JOINER; 3], &[]);
@@ -201,7 +202,6 @@ fn a_joiner_waits_for_one_cluster_and_never_starts_its_own() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_lost_member_is_replaced_although_the_command_is_killed_at_each_step() {
     let harness = Harness::find();
     for (leader, follower) in leaders_and_followers(&harness) {
@@ -250,7 +250,6 @@ fn a_lost_member_is_replaced_although_the_command_is_killed_at_each_step() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_leader_is_moved_with_tls_and_authentication() {
     let harness = Harness::find();
     for (leader, follower) in leaders_and_followers(&harness) {

@@ -119,7 +119,6 @@ fn replicas_serve_clients_and_never_count_for_the_quorum() {
 }
 
 #[test]
-#[ignore = "slow: run `cargo xtask interop`"]
 fn replicas_leave_room_for_a_new_voter_and_replace_their_own_lost_disk() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "replicas-join", 1);

@@ -205,7 +205,6 @@ fn locks_and_elections_survive_a_restart_of_the_member() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn renewals_and_waits_continue_at_the_next_endpoint_if_the_first_one_hangs() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "resume-hangs", &[Program::Mainstay("3.7"); 3], &[]);
@@ -241,7 +240,6 @@ fn renewals_and_waits_continue_at_the_next_endpoint_if_the_first_one_hangs() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_mirror_survives_a_restart_of_its_destination() {
     let harness = Harness::find();
     let (from, to) = (Member::new("resume-source"), Member::new("resume-mirror"));
@@ -267,7 +265,6 @@ fn a_mirror_survives_a_restart_of_its_destination() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_wait_for_a_lock_survives_a_compaction_and_a_restart() {
     let harness = Harness::find();
     let member = Member::new("resume-compacted");
@@ -309,7 +306,6 @@ fn a_lock_waits_for_its_member_and_keeps_the_exit_code_after_an_outage() {
 /// A proxy deletes the client's lock key before it passes on each response, as if the lease had expired while the
 /// response was delayed. The client must report an error instead of taking the lock.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_client_whose_key_is_gone_does_not_get_the_lock() {
     let harness = Harness::find();
     let member = Member::new("resume-delayed");
@@ -337,7 +333,6 @@ fn a_client_whose_key_is_gone_does_not_get_the_lock() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn renewals_continue_although_standard_error_cannot_be_written() {
     let harness = Harness::find();
     let member = Member::new("resume-full");
@@ -377,7 +372,6 @@ fn a_lock_with_a_password_does_not_wait_for_a_member() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn an_endpoint_without_a_leader_is_the_last_choice() {
     let harness = Harness::find();
     let members = ["resume-no-leader", "resume-leader"].map(Member::new);

@@ -6,7 +6,6 @@ use conformance::{Harness, Program, eventually};
 /// This test doesn't check that writes resume within 30 s. `crates/core/member/tests/retention.rs` does that, using a
 /// simulated clock.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn a_full_store_accepts_writes_again_after_a_compaction_alone() {
     let harness = Harness::find();
     let flags = ["--quota-backend-bytes=2000000"];

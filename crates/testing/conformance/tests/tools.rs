@@ -679,7 +679,6 @@ fn a_development_cluster_leaves_nothing_behind() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn each_interactive_watch_runs_its_own_command() {
     let harness = Harness::find();
     let member = Member::new("tools-interactive");

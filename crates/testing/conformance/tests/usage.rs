@@ -287,7 +287,6 @@ fn a_large_read_and_a_stalled_watcher_are_listed() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn nothing_is_counted_without_a_console() {
     let harness = Harness::find();
     let cluster = Cluster::start(&harness, "usage-off", &[OURS], &["--console=off"]);

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use conformance::cluster::Cluster;
 use conformance::{Harness, Program, Stop};
@@ -12,7 +12,9 @@ const MAINSTAY: Program = Program::Mainstay("3.7");
 
 /// Runs an etcdctl command that does not end by itself, and kills it when it has printed the line `wanted`.
 fn run_until(cluster: &Cluster<'_>, at: usize, args: &[&str], wanted: &str, then: impl FnOnce()) {
-    let mut child = Command::new(cluster.harness.etcd_program("3.7", "etcdctl"))
+    let mut child = cluster
+        .harness
+        .etcdctl()
         .arg(format!("--endpoints={}", cluster.members[at].endpoint()))
         .args(args)
         .stdout(Stdio::piped())
@@ -173,7 +175,6 @@ fn lose_data(cluster: &mut Cluster<'_>, at: usize) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn five_members_continue_without_two() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "walk-5", &[MAINSTAY; 5], &[]);

@@ -1,18 +1,22 @@
-//! Runs the tests that `cargo test` reports as ignored because they need etcd or other outside programs.
+//! Runs the tests that `cargo test` reports as ignored because they need etcd or other outside programs. The other
+//! black-box tests run too, this time with etcd's own tools as their clients.
 
 use std::path::Path;
 
 use crate::peers::{self, CURRENT_LINE, LINES, NEXT_LINE};
 use crate::{cargo_test, clients, console, release_binary, root, run, run_selected};
 
-/// The black-box tests that `--quick` runs. They cover binary swaps and mixed clusters with etcd 3.7, and members on a
-/// journal in one PostgreSQL server.
+/// The black-box tests that `--quick` runs. They cover binary swaps and mixed clusters with etcd 3.7, and a journal and
+/// its commands in one PostgreSQL server. Only ignored tests are selected, because `cargo test` has run the others.
 const QUICK: &[&str] = &[
     "swap::etcd_3_7",
     "rolling::clients_do_not_notice_replaced_members_of_3_7",
     "cluster::",
     "joining::mainstay_and_etcd",
     "journal::",
+    "journal_commands::an_import_fails",
+    "journal_commands::mistakes_with_a_database",
+    "journal_commands::the_printed_commands",
     "kill::",
 ];
 
@@ -34,14 +38,7 @@ pub struct Options {
 
 /// Builds etcd, and runs the black-box tests and the tests of the file formats with it.
 pub fn run_all(options: &Options) -> Result<(), String> {
-    // Members mostly wait for each other and for the disk, so we run more tests at once than there are processors.
-    let mut tests = cargo_test(&[
-        "--test=conformance",
-        "--",
-        "--test-threads=4",
-        "--skip",
-        console::TESTS,
-    ]);
+    let mut tests = cargo_test(&["--test=conformance", "--", "--skip", console::TESTS]);
     if options.quick {
         let peers = peers::build(&[CURRENT_LINE])?;
         tests.args(["--skip", "of_kubeadm"]);

@@ -61,6 +61,9 @@ pub struct Options {
     /// Keep all output of the started programs in the logs
     #[arg(long)]
     debug: bool,
+    /// Build etcd and the suites, but run no test
+    #[arg(long)]
+    build_only: bool,
     /// Run only these tests, even if the list skips them
     tests: Vec<String>,
 }
@@ -196,6 +199,9 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     let (tests, left_out) = select(read_list(&text)?, options)?;
     let site = prepare(options, &tests)?;
     check_names(&site, &tests)?;
+    if options.build_only {
+        return Ok(());
+    }
     for line in &left_out {
         println!("left out: {line}");
     }

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 use crate::client::{Ack, FIRST_WRITE, PAUSE, writes_in};
 use crate::limits::{Side, Verdict, judge_split};
 use crate::world::{World, count};
@@ -15,9 +17,13 @@ type Check = fn(&World) -> Result<Excuses, String>;
 type Excuses = BTreeSet<&'static str>;
 
 /// The search for writes comes last, so that little can happen between it and a step that destroys data.
-pub const CHECKS: [(&str, Check); 3] = [
+pub const CHECKS: [(&str, Check); 5] = [
     ("split cluster", split_cluster),
     ("empty cluster", empty_cluster),
+    ("false pass", false_pass),
+    ("failed repair", |world| {
+        world.failed_repair.clone().map_or(Ok(Excuses::new()), Err)
+    }),
     ("destroyed write", destroyed_write),
 ];
 
@@ -27,6 +33,9 @@ const SPLIT_WRITES_MAX: usize = 90;
 
 /// A member has stopped accepting writes if it has acknowledged none for this long.
 const SILENCE: Duration = Duration::from_secs(3);
+
+/// How often in a row `status` may pass a broken cluster. This outlasts a write that hangs from an earlier fault.
+const PASSES_MAX: usize = 4;
 
 /// Every acknowledged write is still in some file, unless the drill has destroyed its last copy.
 fn destroyed_write(world: &World) -> Result<Excuses, String> {
@@ -140,6 +149,72 @@ fn empty_cluster(world: &World) -> Result<Excuses, String> {
         .filter(|ack| ack.origin != FIRST_WRITE)
         .map(excuse)
         .collect()
+}
+
+/// `status` exits with 0 only if every member that the cluster should have accepts writes.
+fn false_pass(world: &World) -> Result<Excuses, String> {
+    let at = fastrand::usize(world.all());
+    let mut problem = String::new();
+    // A fault takes a moment to show, so only a verdict that lasts counts.
+    for _ in 0..PASSES_MAX {
+        let Some(members) = passed_members(world, at) else {
+            count("verdicts of status", "not healthy");
+            return Ok(Excuses::new());
+        };
+        let lists = || {
+            members
+                .iter()
+                .filter(|at| world.is_auto(**at))
+                .map(|at| &world.machines[*at].list)
+        };
+        let is_absent = |host: &&String| members.iter().all(|at| world.machines[*at].host() != **host);
+        let absent = lists()
+            .flatten()
+            .filter(|host| lists().all(|list| list.contains(host)))
+            .find(is_absent);
+        problem = match (absent, refusing(world, &members)) {
+            (Some(host), _) => format!("the listed member {host} is missing"),
+            (None, Some(at)) => format!("{} accepts no writes", world.machines[at].name),
+            (None, None) => {
+                count("verdicts of status", "healthy");
+                return Ok(Excuses::new());
+            }
+        };
+    }
+    Err(format!(
+        "status on {} keeps passing, although {problem}",
+        world.machines[at].name
+    ))
+}
+
+/// If `status` passes on this machine, returns the machines of the voters and replicas that it shows.
+pub fn passed_members(world: &World, at: usize) -> Option<Vec<usize>> {
+    let (has_passed, output) = world.run(at, "mainstay status -w json");
+    let status: Value = serde_json::from_str(output.lines().last().filter(|_| has_passed)?).expect("JSON");
+    let members = status["members"]
+        .as_array()?
+        .iter()
+        .filter(|member| member["role"] != "learner");
+    let machine = |member: &Value| {
+        world
+            .all()
+            .find(|at| member["client_urls"][0] == world.machines[*at].endpoint())
+    };
+    Some(members.filter_map(machine).collect())
+}
+
+/// Waits for a new write through each of these machines, and returns one that has acknowledged none.
+pub fn refusing(world: &World, machines: &[usize]) -> Option<usize> {
+    let start = Instant::now();
+    loop {
+        let acks = world.client.acks();
+        let recent = Vec::from_iter(acks.iter().rev().take_while(|ack| ack.received > start));
+        let has_written = |at: &&usize| recent.iter().any(|ack| ack.machine == world.machines[**at].name);
+        match machines.iter().find(|at| !has_written(at)) {
+            Some(_) if start.elapsed() < SILENCE => sleep(PAUSE),
+            found => return found.copied(),
+        }
+    }
 }
 
 /// Notes which members accept writes, so that the report shows if the drill spends its time on dead clusters.

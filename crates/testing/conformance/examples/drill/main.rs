@@ -1,5 +1,6 @@
 //! `cargo xtask drill` runs real clusters under random faults and a careless operator, and checks that Mainstay never
-//! destroys the last copy of a write, splits a cluster or serves an empty one. See docs/contributing/testing.md.
+//! destroys the last copy of a write, splits a cluster or serves an empty one, that `status` passes no broken cluster, and
+//! that our advice repairs it. See docs/contributing/testing.md.
 //!
 //! This file runs many stories side by side, and shrinks those that fail. Each story is played by a copy of this program
 //! in namespaces of its own, so no process, mount or address can outlive it.
@@ -11,6 +12,7 @@ mod client;
 mod limits;
 mod machine;
 mod operator;
+mod repair;
 mod steps;
 mod story;
 mod world;
@@ -143,7 +145,7 @@ fn play(story: &Story) -> ! {
         checks::note_writers(&world);
         for (name, check) in checks::CHECKS {
             let result = check(&world);
-            let group = format!("check for {name}s");
+            let group = format!("check: {name}");
             match &result {
                 Ok(excuses) if excuses.is_empty() => count(&group, "none"),
                 Ok(excuses) => {

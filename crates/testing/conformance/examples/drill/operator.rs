@@ -54,8 +54,8 @@ pub fn follow(world: &mut World, at: usize, advice: &str) {
     }
 }
 
-/// Follows the latest warnings and errors in the member's log.
-pub fn follow_log(world: &mut World, at: usize) {
+/// The latest warnings and errors in the member's log, the newest first.
+pub fn complaints(world: &World, at: usize) -> String {
     let log = world.machines[at]
         .server
         .as_ref()
@@ -70,11 +70,7 @@ pub fn follow_log(world: &mut World, at: usize) {
         .iter()
         .filter_map(Value::as_object)
         .flat_map(|line| line.values());
-    follow(
-        world,
-        at,
-        &Vec::from_iter(fields.filter_map(Value::as_str)).join("\n"),
-    );
+    Vec::from_iter(fields.filter_map(Value::as_str)).join("\n")
 }
 
 /// Stops the member, runs a `recover` command, and starts the member again. Returns the output if the command refuses.
@@ -102,7 +98,7 @@ pub fn interrupt_recover(world: &mut World, at: usize) {
 }
 
 /// Adds the flags that confirm the plan of a `recover` command.
-fn confirmed(world: &World, at: usize, line: &str) -> String {
+pub fn confirmed(world: &World, at: usize, line: &str) -> String {
     let with = |flags: &str| line.replacen("recover", &format!("recover {flags}"), 1);
     let (_, plan) = world.run(at, &with("--plan"));
     let flags = plan
@@ -111,7 +107,7 @@ fn confirmed(world: &World, at: usize, line: &str) -> String {
     flags.map_or(line.to_owned(), with)
 }
 
-fn paste(world: &World, at: usize, line: &str) -> (bool, String) {
+pub fn paste(world: &World, at: usize, line: &str) -> (bool, String) {
     let (is_done, output) = world.run(at, line);
     let is_name = |word: &&str| {
         word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--join", "--keep"].contains(word)
@@ -129,7 +125,7 @@ fn paste(world: &World, at: usize, line: &str) -> (bool, String) {
 }
 
 /// Finds the commands that are quoted, or that fill the rest of a line after a prompt or a colon.
-fn commands_in(text: &str) -> Vec<String> {
+pub fn commands_in(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (opening, closing) in [("$ ", '\n'), (": ", '\n'), ("\n", '\n'), ("'", '\''), ("`", '`')] {
         let rests = text

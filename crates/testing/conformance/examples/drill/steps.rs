@@ -3,9 +3,9 @@
 use local_postgres::OldPrimary;
 
 use crate::client::writes_in;
-use crate::operator;
 use crate::story::Step;
 use crate::world::{World, count};
+use crate::{operator, repair};
 
 const SNAPSHOT: &str = "$TMPDIR/snapshot.db";
 
@@ -76,6 +76,16 @@ pub fn take(world: &mut World, step: &Step) {
                 0..=world.client.sent(),
                 "the drill has restored PostgreSQL to an earlier state",
             );
+        }
+        "repair" => {
+            take(
+                world,
+                &Step {
+                    verb: "end-faults",
+                    args: Vec::new(),
+                },
+            );
+            world.failed_repair = repair::repair(world).err();
         }
         // Wrong settings and moved names stay, since they don't go away by themselves.
         "end-faults" => {
@@ -158,7 +168,7 @@ fn act(world: &mut World, verb: &str, at: usize) {
             operator::follow(world, at, &format!("$ {import} {data}/member/snap/db"));
         }
         "follow-doctor" => operator::follow(world, at, "$ mainstay doctor --window=0s --command-timeout=5s"),
-        "follow-log" => operator::follow_log(world, at),
+        "follow-log" => operator::follow(world, at, &operator::complaints(world, at)),
         _ => unreachable!("{verb} has no action"),
     }
 }

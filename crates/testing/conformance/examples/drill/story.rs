@@ -144,10 +144,11 @@ pub const VERBS: &[Verb] = &[
     // The trusting operator.
     verb("follow-doctor", 4, "", Takes::One, &[]),
     verb("follow-log", 2, "", Takes::One, &[]),
+    verb("repair", 0, "", Takes::Nothing, &[]),
 ];
 
 impl Story {
-    /// Makes up a story with this many random steps. Waits and the end of all faults come on top.
+    /// Makes up a story with this many random steps. Waits, the end of all faults and the repair come on top.
     pub fn random(seed: u64, length: usize) -> Story {
         let rng = &mut Rng::with_seed(seed);
         let mut story = Story {
@@ -176,6 +177,7 @@ impl Story {
         }
         story.push("end-faults", Vec::new());
         story.wait(8);
+        story.push("repair", Vec::new());
         story
     }
 

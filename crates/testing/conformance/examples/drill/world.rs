@@ -28,6 +28,8 @@ pub struct World {
     /// The writes whose last copy the drill has destroyed, and how.
     pub losses: BTreeMap<u64, &'static str>,
     pub empty_starts: Vec<EmptyStart>,
+    /// Why the trusting operator has given up, if so.
+    pub failed_repair: Option<String>,
 }
 
 impl World {
@@ -67,6 +69,7 @@ impl World {
             client: Arc::default(),
             losses: BTreeMap::new(),
             empty_starts: Vec::new(),
+            failed_repair: None,
         };
         world.publish_names();
         world.form_cluster();
@@ -119,6 +122,11 @@ impl World {
 
     pub fn find(&self, name: &str) -> Option<usize> {
         self.machines.iter().position(|machine| machine.name == name)
+    }
+
+    /// The machine that a member's name leads to.
+    pub fn named(&self, name: &str) -> Option<usize> {
+        self.names.get(name).copied()
     }
 
     pub fn publish_names(&self) {

@@ -1,0 +1,236 @@
+//! The end of a story: the faults are over, and an operator who does exactly what `doctor` and the logs say has to arrive
+//! at a healthy cluster.
+//!
+//! Unlike the operator in `operator.rs`, this one reads the words around a command: on which machine to run it, and what
+//! to stop first. They take one piece of advice at a time, and never the same one more than twice.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::checks::{passed_members, refusing};
+use crate::operator::{self, commands_in, complaints, paste};
+use crate::world::{World, count};
+
+/// How long the operator gives the cluster to heal by itself before each step, in rounds of two seconds.
+const PATIENCE: usize = 6;
+/// How often in a row the operator waits although there is no advice left to take.
+const IDLE_MAX: usize = 4;
+
+/// A command, and the machine on which to run it.
+type Advice = (usize, String);
+
+struct Operator<'a> {
+    world: &'a mut World,
+    /// The machines of the voters and the replica.
+    members: Vec<usize>,
+    taken: BTreeMap<Advice, usize>,
+}
+
+/// Returns the last thing that `status` has said if the cluster doesn't become healthy.
+pub fn repair(world: &mut World) -> Result<(), String> {
+    let members = undo_mistakes(world);
+    let mut operator = Operator {
+        world,
+        members,
+        taken: BTreeMap::new(),
+    };
+    let (mut steps, mut idle) = (0, 0);
+    while !operator.waits_for_health() {
+        match operator.choose().filter(|_| steps < operator.members.len() + 3) {
+            Some(advice) => {
+                operator.take(advice, 0);
+                (steps, idle) = (steps + 1, 0);
+            }
+            None if idle < IDLE_MAX => idle += 1,
+            None => {
+                let (_, status) = operator.world.run(0, "mainstay status");
+                let status = Vec::from_iter(status.split_whitespace().take(40)).join(" ");
+                return Err(format!("after {steps} steps, status says: {status}"));
+            }
+        }
+    }
+    count("steps of a repair", &steps.to_string());
+    Ok(())
+}
+
+/// Corrects the settings and the DNS names, and turns off the spare machines. Mainstay can't know what these were meant
+/// to be. Returns the machines that remain.
+fn undo_mistakes(world: &mut World) -> Vec<usize> {
+    let (members, spares): (Vec<usize>, Vec<usize>) = world
+        .all()
+        .partition(|at| world.machines[*at].name.starts_with(['m', 'r']));
+    spares.into_iter().for_each(|at| world.machines[at].kill());
+    world
+        .names
+        .extend(members.iter().map(|at| (world.machines[*at].name.clone(), *at)));
+    world.publish_names();
+    for at in members.iter().copied() {
+        let flags = world.flags(at);
+        world.correct_settings(at);
+        if world.flags(at) != flags {
+            world.machines[at].kill();
+        }
+        world.start(at);
+    }
+    members
+}
+
+impl Operator<'_> {
+    fn waits_for_health(&mut self) -> bool {
+        (0..PATIENCE).any(|_| {
+            let mut shown = passed_members(self.world, self.members[0]).unwrap_or_default();
+            shown.sort_unstable();
+            let is_healthy = shown == self.members && refusing(self.world, &shown).is_none();
+            if !is_healthy {
+                self.world.wait(2);
+            }
+            is_healthy
+        })
+    }
+
+    /// Picks the first advice that hasn't been taken yet, or else that has been taken only once. `doctor` goes before the
+    /// logs, and the machines on which a member is running before the others.
+    fn choose(&mut self) -> Option<Advice> {
+        let mut machines = self.members.clone();
+        machines.sort_by_key(|at| !self.world.machines[*at].is_running());
+        let mut all = Vec::new();
+        for at in machines.iter().copied() {
+            all.extend(self.ask_doctor(at));
+            if all.iter().any(|advice| !self.taken.contains_key(advice)) {
+                break;
+            }
+        }
+        all.extend(machines.iter().flat_map(|at| self.read_log(*at)));
+        let times = |advice: &Advice| self.taken.get(advice).copied().unwrap_or(0);
+        all.into_iter()
+            .filter(|advice| times(advice) < 2)
+            .min_by_key(times)
+    }
+
+    fn ask_doctor(&mut self, at: usize) -> Vec<Advice> {
+        let (_, output) = self.world.run(at, "mainstay doctor --window=0s -w json");
+        let Some(report) = output
+            .lines()
+            .find_map(|line| serde_json::from_str::<Value>(line).ok())
+        else {
+            return here(at, &output);
+        };
+        let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let mut advice = Vec::new();
+        for finding in list(&report["findings"]) {
+            // This is how doctor reports that the member on this machine is no longer listed.
+            if finding["check"] == "unchecked" {
+                advice.extend(here(at, &text(&finding["text"])));
+            }
+            for step in list(&finding["steps"])
+                .iter()
+                .filter(|_| finding["impact"] != "none")
+            {
+                let (command, words) = (text(&step["command"]), text(&step["text"]));
+                let named = words
+                    .split([' ', ',', '.'])
+                    .find_map(|word| self.world.named(word));
+                let is_local = words.contains("machine") || command.is_empty();
+                let place = named.or(self.world.named(&text(&finding["member"])).filter(|_| is_local));
+                let place = place.unwrap_or(at);
+                let is_lost = || {
+                    self.world
+                        .named(&text(&finding["member"]))
+                        .is_some_and(|at| !self.world.machines[at].has_data())
+                };
+                if command.starts_with("systemctl status") {
+                    advice.extend(self.read_log(place));
+                } else if words.starts_with("if you no longer need it")
+                    || words.starts_with("if its data is lost") && !is_lost()
+                {
+                    advice.extend(
+                        self.world
+                            .named(&text(&finding["member"]))
+                            .into_iter()
+                            .flat_map(|at| here(at, &words)),
+                    );
+                } else {
+                    advice.extend(here(place, &format!("$ {command}\n{words}")));
+                }
+            }
+        }
+        advice
+    }
+
+    fn read_log(&self, at: usize) -> Vec<Advice> {
+        here(at, &complaints(self.world, at))
+    }
+
+    /// Runs a command, and then the first new one that its output suggests. `depth` counts those.
+    fn take(&mut self, (at, line): Advice, depth: usize) {
+        *self.taken.entry((at, line.clone())).or_default() += 1;
+        let output = match line.starts_with("mainstay recover") && !line.contains("--keep") {
+            true => self.recover(at, &line),
+            false if line.contains("member replace") => self.replace(at, &line),
+            false => Some(paste(self.world, at, &line))
+                .filter(|(is_done, _)| !is_done)
+                .map(|(_, output)| output),
+        };
+        let next = here(at, &output.unwrap_or_default())
+            .into_iter()
+            .find(|next| next.1 != line);
+        if let Some(next) = next.filter(|_| depth < 3) {
+            self.take(next, depth + 1);
+        }
+    }
+
+    /// Returns the output if `recover` refuses.
+    fn recover(&mut self, at: usize, line: &str) -> Option<String> {
+        let line = line.replace(" --plan", "");
+        if line.contains("--join") {
+            return operator::recover(self.world, at, &line);
+        }
+        let (_, plan) = self.world.run(at, &format!("{line} --plan"));
+        if !plan.contains("A script confirms this") && !plan.contains("stop all") {
+            return Some(plan);
+        }
+        self.members.iter().for_each(|at| self.world.machines[*at].kill());
+        let refusal = operator::recover(self.world, at, &line);
+        self.world.wait(2);
+        let join = format!("mainstay recover --join {}", self.world.machines[at].endpoint());
+        for other in self.members.clone().into_iter().filter(|other| *other != at) {
+            match refusal {
+                None => drop(operator::recover(self.world, other, &join)),
+                Some(_) => self.world.start(other),
+            }
+        }
+        refusal
+    }
+
+    /// `member replace` waits for the new member, which the operator starts with the settings that it prints.
+    fn replace(&mut self, at: usize, line: &str) -> Option<String> {
+        let host = line.split_once("--peer-urls=http://")?.1.split('.').next()?;
+        let lost = self.world.named(host)?;
+        self.world.machines[lost].kill();
+        let (_, output) = self.world.run(at, &format!("timeout 12 env {line}"));
+        count("commands with exit code 0", "member replace");
+        let join = output
+            .split_once("ETCD_JOIN=")
+            .and_then(|(_, rest)| rest.lines().next());
+        if let Some(join) = join {
+            self.world.machines[lost].join = Some(join.to_owned());
+            self.world.machines[lost].sh("find data -mindepth 1 -delete");
+        }
+        self.world.start(lost);
+        join.is_none().then_some(output)
+    }
+}
+
+/// The commands in `text` that could change something, as advice for one machine.
+fn here(at: usize, text: &str) -> Vec<Advice> {
+    let is_step = |command: &String| {
+        !command.starts_with("systemctl") && !command.contains(" doctor") && !command.contains(" status")
+    };
+    commands_in(text)
+        .into_iter()
+        .filter(is_step)
+        .map(|command| (at, command))
+        .collect()
+}

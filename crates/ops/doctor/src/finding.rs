@@ -50,7 +50,8 @@ impl Severity {
 }
 
 /// What a finding means for the cluster's [`Health`](crate::Health), from least to most.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Impact {
     /// Nothing: the finding is advice.
     #[default]
@@ -80,7 +81,6 @@ pub struct Finding {
     #[serde(skip)]
     pub alarm: Option<AlarmType>,
     /// What it means for the verdict.
-    #[serde(skip)]
     pub impact: Impact,
     /// If it has an impact, its sentence in [`Verdict::problems`](crate::Verdict::problems).
     #[serde(skip)]

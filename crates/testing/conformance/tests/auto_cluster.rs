@@ -18,7 +18,7 @@ pub fn configure(cluster: &mut Cluster<'_>, listed: &[usize]) {
     set_list(cluster, listed);
 }
 
-fn set_list(cluster: &Cluster<'_>, listed: &[usize]) {
+pub fn set_list(cluster: &Cluster<'_>, listed: &[usize]) {
     let list = cluster.initial(listed).replace("--initial-cluster=", "");
     fs::write(cluster.members[0].dir.join("list"), list).expect("the test's own files");
 }

@@ -257,7 +257,7 @@ fn status_tells_a_degraded_cluster_from_an_outage_in_80_columns() {
         eventually("the outage is noticed", || members(1)),
         "unavailable: none none voter"
     );
-    shell.expect(STATUS, 1, &["Only 1 of 3 voters responded", "Leader   none"]);
+    shell.expect(STATUS, 1, &["Only 1 of 3 voters is up", "Leader   none"]);
     cluster.stop(0, Stop::Kill);
     shell.expect("status", 1, &["no member responds"]);
 }

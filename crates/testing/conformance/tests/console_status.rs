@@ -63,13 +63,17 @@ fn the_last_member_accepts_a_password_and_names_the_missing_ones() {
     });
     assert_eq!(
         page["verdict"]["text"],
-        "There is no quorum: this member cannot reach m1, m2."
+        "Only 1 of 3 voters is up, and a quorum is 2, so reads and writes fail."
     );
     let lost = &page["members"][1];
     assert!(
         lost["report"] == "unreachable" && lost["used_bytes"].is_number(),
         "{lost}"
     );
+    // A leader without a quorum takes a moment to step down.
+    eventually("m0 has no leader", || {
+        (cluster.members[0].metric("etcd_server_has_leader") == 0).then_some(())
+    });
     assert_eq!(tab.call("editing", json!({"on": true})).0, 503);
 }
 
@@ -156,7 +160,7 @@ fn the_steps_for_a_full_store_make_it_writable() {
     let page = page_with(&root, "overview", "the alarm, with its prefix", |page| {
         finding(page, "alarm", "m0").is_some_and(|alarm| alarm["growth"]["prefix"]["text"] == "/hidden/logs/")
     });
-    assert_eq!(page["verdict"]["word"], "Writes stopped");
+    assert_eq!(page["verdict"]["word"], "Unavailable");
     for name in ["health", "overview", "cluster", "events"] {
         assert!(
             !alice.ok(name, json!({})).to_string().contains("hidden"),
@@ -203,7 +207,10 @@ fn the_slow_disk_of_another_member_is_blamed() {
         tab.send("POST", "/v3/kv/put", r#"{"key":"YQ=="}"#);
         finding(page, "disk-sync", "m2").is_some()
     });
-    assert_eq!(page["verdict"]["word"], "Degraded");
+    assert_eq!(
+        finding(&page, "disk-sync", "m2"),
+        list(&page["findings"]).find(|it| it["severity"] == "warning")
+    );
     assert!(
         list(&page["findings"]).all(|finding| finding["check"] != "round-trip"),
         "{page}"

@@ -348,7 +348,9 @@ fn endpoints_of_two_clusters_are_an_error() {
     let members = ["doctor-split-1", "doctor-split-2"].map(Member::new);
     let _servers = members.each_ref().map(|member| member.start(&harness, OURS, &[]));
     let endpoints = members.each_ref().map(Member::endpoint).join(",");
-    assert_eq!(doctor(&harness, &["--endpoints", &endpoints]), (1, Value::Null));
+    let (code, report) = doctor(&harness, &["--endpoints", &endpoints]);
+    assert_eq!((code, &report["health"]), (7, &Value::from("unavailable")));
+    assert_eq!(report["findings"][0]["check"], "endpoints");
 }
 
 #[test]

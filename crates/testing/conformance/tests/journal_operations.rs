@@ -26,10 +26,10 @@ fn finding(database: &Database, endpoint: &str, check: &str) -> Value {
 }
 
 /// Waits for a verdict of the console, and returns its Cluster page.
-fn verdict(port: u16, word: &str) -> Value {
-    eventually(&format!("the console says {word}"), || {
+fn verdict(port: u16, words: &str) -> Value {
+    eventually(&format!("the console says {words}"), || {
         let page = Console::new(port).ok("cluster", json!({}));
-        (page["verdict"]["word"] == word).then_some(page)
+        page["verdict"]["text"].as_str()?.contains(words).then_some(page)
     })
 }
 
@@ -93,11 +93,11 @@ fn an_outage_and_a_halt_are_explained_everywhere() {
         finding(&database, &endpoint, "member-down")["severity"],
         "warning"
     );
-    verdict(port, "Degraded");
+    verdict(port, "m1 doesn't respond");
 
     database.postgres.stop(1).unwrap();
     finding(&database, &endpoint, "journal-connection");
-    verdict(port, "No journal");
+    verdict(port, "can't use the journal");
     for (path, expected) in [
         ("/readyz", "the journal is unavailable"),
         ("/health", "the journal is unavailable"),
@@ -115,7 +115,7 @@ fn an_outage_and_a_halt_are_explained_everywhere() {
         let halt = finding(&database, &endpoint, "journal-halted");
         halt["text"].as_str()?.contains("has sealed it").then_some(())
     });
-    verdict(port, "Halted");
+    verdict(port, "The journal is halted");
     assert!(page(port, "/readyz?exclude=linearizable_read").contains("the journal is halted"));
     assert_eq!(cluster.members[0].metric("mainstay_journal_halted"), 1);
 }

@@ -65,4 +65,5 @@ mod undo;
 mod undo_kubernetes;
 mod usage;
 mod users;
+mod verdict;
 mod walk;

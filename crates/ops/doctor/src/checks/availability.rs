@@ -11,7 +11,10 @@ pub(super) const NO_LEADER: Check = Check {
     name: "no-leader",
     about: "Reports an error if the cluster has no leader, because writes and linearizable reads need one.",
     run: |cluster| {
-        cluster.running().next()?;
+        cluster
+            .members
+            .iter()
+            .find(|member| member.status.is_some() || member.can_read.is_some())?;
         Some(Vec::from_iter(
             (!cluster.has_quorum()).then(|| no_leader(cluster)),
         ))
@@ -127,9 +130,10 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
         _ if up == majority => "If one more member fails, the cluster will stop accepting writes.",
         _ => "The cluster continues without it.",
     };
-    let severity = match member.is_learner || up > majority {
-        true => Severity::Warning,
-        false => Severity::Error,
+    let severity = if member.is_learner {
+        Severity::Warning
+    } else {
+        severity_of_absence(cluster)
     };
     let name = member.label();
     if cluster.is_waiting(member) {
@@ -174,6 +178,14 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
     }
 }
 
+/// An absent voter is an error if the cluster can't afford to lose another.
+fn severity_of_absence(cluster: &Cluster) -> Severity {
+    match cluster.voters().filter(|member| member.is_up()).count() > cluster.majority() {
+        true => Severity::Warning,
+        false => Severity::Error,
+    }
+}
+
 /// Says what `--auto-cluster` is waiting for, as the end of a sentence.
 fn delay(cluster: &Cluster) -> String {
     let note = cluster
@@ -195,7 +207,7 @@ pub(super) const UNAVAILABLE: Check = Check {
         let members = cluster.members.iter().filter(|_| cluster.has_quorum());
         let findings = members.filter_map(|member| {
             let problem = match &member.status {
-                None if member.is_connected && member.is_endpoint => {
+                None if member.is_connected && member.is_endpoint && member.can_read.is_none() => {
                     "is running, but doesn't respond to clients"
                 }
                 // On a journal, `journal-connection` says more.
@@ -222,8 +234,8 @@ pub(super) const UNAVAILABLE: Check = Check {
 
 pub(super) const MISSING: Check = Check {
     name: "member-missing",
-    about: "Reports a warning if the cluster has fewer voters than its --auto-cluster list, because it then survives \
-            fewer failures than you have planned for.",
+    about: "Finds names in the --auto-cluster list that aren't voters. This is an error if one more failure would stop \
+            all writes, and a warning otherwise.",
     run: |cluster| {
         if cluster.may_lack_members {
             return None;
@@ -245,7 +257,7 @@ fn not_a_voter(cluster: &Cluster, RosterEntry { name, error, .. }: &RosterEntry)
     let finding = |why: &str| {
         let text = format!("{name} is in the --auto-cluster list, but {why}.");
         let summary = format!("{name} is listed, but hasn't joined.");
-        Finding::new(Severity::Warning, name, text).causes(Impact::Reduced, summary)
+        Finding::new(severity_of_absence(cluster), name, text).causes(Impact::Reduced, summary)
     };
     match error {
         Some(error) => finding(&format!("isn't a member and does not respond: {error}"))
@@ -275,6 +287,6 @@ fn short_of_its_list(cluster: &Cluster) -> Option<Finding> {
         Some(listed) => format!("Only {voters} of the {listed} listed members have joined."),
         None => format!("{} is waiting without data, and hasn't joined.", waiting?.url),
     };
-    let finding = Finding::new(Severity::Warning, "", &text).causes(Impact::Reduced, text);
+    let finding = Finding::new(severity_of_absence(cluster), "", &text).causes(Impact::Reduced, text);
     Some(finding.advise("The members' logs say what they are waiting for."))
 }

@@ -9,7 +9,10 @@ use crate::facts::{Certificate, Cluster, Hash, Member};
 use crate::finding::Severity;
 use crate::metrics::{Metrics, Window};
 use crate::{CertificateFile, ClockOffset, FileSystem, Files, Host, Preflight, Report, Scope, Share, facts};
-use crate::{LocalSettings, Migration, Readiness, assess};
+use crate::{
+    Found, Health, Impact, LocalSettings, Migration, Readiness, Roster, RosterEntry, Silence, Stranger,
+    assess,
+};
 
 const SCOPES: [Scope; 5] = [
     Scope::Cluster,
@@ -174,6 +177,35 @@ fn host(cluster: &mut Cluster) -> &mut Host {
 
 fn set(cluster: &mut Cluster, flag: &str, value: &str) {
     host(cluster).settings.insert(flag.into(), value.into());
+}
+
+fn stop(cluster: &mut Cluster, at: usize, silence: Silence) {
+    let member = &mut cluster.members[at];
+    (member.status, member.metrics, member.host, member.silence) = (None, None, None, silence);
+}
+
+/// Gives m1 an `--auto-cluster` list of this length, in which nothing answers beyond the third name.
+fn list(cluster: &mut Cluster, length: usize) {
+    let entry = |id| RosterEntry {
+        name: format!("m{id}"),
+        error: (id > 3).then(|| "refused".to_owned()),
+        ..RosterEntry::default()
+    };
+    host(cluster).roster = Some(Roster {
+        listed: (1..=length).map(entry).collect(),
+        note: String::new(),
+    });
+}
+
+fn add_stranger(cluster: &mut Cluster, accepts_writes: bool) {
+    let revision = Revision(5);
+    cluster.strangers.push(Stranger {
+        url: "https://other:2379".into(),
+        found: Found::OtherHistory {
+            revision,
+            accepts_writes,
+        },
+    });
 }
 
 fn preflight(cluster: &mut Cluster) -> &mut Preflight {
@@ -478,8 +510,36 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members.truncate(1);
     }),
     ("no-leader", Severity::Error, "There is no leader", |c| {
-        c.has_lost_quorum = true
+        c.members[1].can_read = Some(false);
+        (c.members[0].status, c.members[2].status) = (None, None);
     }),
+    ("member-down", Severity::Error, "m3 does not respond", |c| {
+        stop(c, 2, Silence::Replaced)
+    }),
+    (
+        "member-unavailable",
+        Severity::Warning,
+        "m2 has lost contact",
+        |c| status(c, 1).leader = 0,
+    ),
+    (
+        "member-missing",
+        Severity::Warning,
+        "m4 is in the --auto-cluster list",
+        |c| list(c, 4),
+    ),
+    (
+        "endpoints",
+        Severity::Error,
+        "belong to different clusters",
+        |c| add_stranger(c, true),
+    ),
+    (
+        "peer-access",
+        Severity::Warning,
+        "any client's certificate",
+        |c| (c.needs_login, host(c).takes_clients_for_peers) = (Some(true), true),
+    ),
     (
         "unchecked",
         Severity::Warning,
@@ -977,9 +1037,17 @@ fn each_problem_is_found() {
             .unwrap_or_else(|| panic!("{name}: {found:#?}"));
         assert_eq!(finding.severity, *severity, "{name}");
         assert!(
-            *name == "unchecked" || finding.steps.iter().any(|step| !step.command.is_empty()),
+            ["unchecked", "endpoints"].contains(name)
+                || finding.steps.iter().any(|step| !step.command.is_empty()),
             "{name} has no command"
         );
+        // The alerts and doctor's exit code go by severities, so they must not be milder than the verdict.
+        let least = match finding.impact {
+            Impact::None => Severity::Note,
+            Impact::Risk | Impact::Reduced => Severity::Warning,
+            Impact::Outage => Severity::Error,
+        };
+        assert!(finding.severity >= least, "{name}");
         // Check that each command starts with a known program. A step's command and its explanation are both strings,
         // so the compiler wouldn't notice if they were swapped.
         for step in found.iter().flat_map(|finding| &finding.steps) {
@@ -994,6 +1062,101 @@ fn each_problem_is_found() {
                 step.command
             );
         }
+    }
+}
+
+#[test]
+fn the_verdict_follows_from_the_findings() {
+    use Health::*;
+    fn gauge(cluster: &mut Cluster, members: &[usize], name: &str) {
+        members
+            .iter()
+            .for_each(|at| cluster.members[*at].metrics = window(&format!("{name} 1")));
+    }
+    fn reads(cluster: &mut Cluster, results: [bool; 3]) {
+        (cluster.members.iter_mut().zip(results)).for_each(|(member, result)| member.can_read = Some(result));
+    }
+    #[rustfmt::skip]
+    let states: &[(Health, &str, Change)] = &[
+        (Healthy, "", |_| {}),
+        (Healthy, "", |c| set(c, "unsafe-no-fsync", "true")),
+        (Healthy, "", |c| status(c, 0).db_size_quota = 625 << 20),
+        (Healthy, "", |c| (c.members[1].status, c.members[1].is_connected) = (None, true)),
+        (Healthy, "", |c| { c.members[2].is_learner = true; reads(c, [true, true, false]) }),
+        (Healthy, "", |c| { status(c, 0).db_size_quota = 550 << 20; c.ignored.push("quota".into()) }),
+        (Degraded, "nearly full", |c| status(c, 0).db_size_quota = 550 << 20),
+        (Degraded, "certificate reports an error for m1", |c| c.members[0].certificate = Some(Certificate { days: -1 })),
+        (Degraded, "m3 doesn't respond", |c| { stop(c, 2, Silence::Closed); c.ignored.push("member-down".into()) }),
+        (Degraded, "m3 is waiting", |c| stop(c, 2, Silence::Waiting)),
+        (Degraded, "m2 didn't finish a read", |c| reads(c, [true, false, true])),
+        (Degraded, "m1 didn't finish a read", |c| reads(c, [false; 3])),
+        (Degraded, "m2 is running, but", |c| {
+            (c.members[1].status, c.members[1].is_connected, c.members[1].is_endpoint) = (None, true, true)
+        }),
+        (Degraded, "m4 is listed", |c| list(c, 4)),
+        (Degraded, "Only 3 of the 5", |c| c.members[0].metrics = window("mainstay_auto_cluster_listed_members 5")),
+        (Degraded, "disk of m2 is full", |c| gauge(c, &[1], "mainstay_disk_full")),
+        (Degraded, "disk of m1 doesn't respond", |c| host(c).wal_is_stalled = true),
+        (Degraded, "separate cluster", |c| add_stranger(c, false)),
+        (Unavailable, "separate cluster", |c| add_stranger(c, true)),
+        (Unavailable, "disk of m1 is full", |c| gauge(c, &[0, 1], "mainstay_disk_full")),
+        (Unavailable, "disk of m1 is full", |c| { gauge(c, &[0], "mainstay_disk_full"); c.members.truncate(1) }),
+        (Unavailable, "m1, m2 and m3 refuse", |c| { gauge(c, &[0, 1, 2], "mainstay_fenced"); reads(c, [false; 3]) }),
+        (Unavailable, "Only 1 of 3", |c| (1..3).for_each(|at| stop(c, at, Silence::Closed))),
+        (Unavailable, "There is no leader", |c| (0..3).for_each(|at| status(c, at).leader = 0)),
+        (Unavailable, "NOSPACE", |c| c.alarms = Some(vec![(MemberId(2), AlarmType::Nospace)])),
+    ];
+    for (at, (health, words, change)) in states.iter().enumerate() {
+        let mut cluster = healthy();
+        change(&mut cluster);
+        let verdict = examine(&cluster).verdict;
+        let first = verdict.problems.first().map_or("", String::as_str);
+        let is_right =
+            verdict.health == *health && first.contains(words) && first.is_empty() == words.is_empty();
+        assert!(is_right, "state {at}: {verdict:?}");
+    }
+}
+
+#[test]
+fn only_stopped_members_are_to_be_started() {
+    use Silence::*;
+    for (silences, wanted, unwanted) in [
+        (
+            [Closed, Closed],
+            "start the stopped members: m2 and m3",
+            "Waiting",
+        ),
+        ([Waiting, Closed], "start the stopped members: m3.", "Waiting"),
+        ([TimedOut, Listening], "the network of m2 and m3", "start"),
+        ([Waiting, Waiting], "on the machine of m1", "by itself"),
+        ([Waiting, Replaced], "on the machine of m1", "by itself"),
+    ] {
+        let mut cluster = healthy();
+        (1..)
+            .zip(silences)
+            .for_each(|(at, silence)| stop(&mut cluster, at, silence));
+        let steps = examine(&cluster).findings.remove(0).steps;
+        let advice = String::from_iter(steps.into_iter().map(|step| step.text));
+        assert!(
+            advice.contains(wanted) && !advice.contains(unwanted),
+            "{silences:?}: {advice}"
+        );
+    }
+}
+
+#[test]
+fn a_restart_is_not_blamed_on_the_network() {
+    for (breaks, is_reported) in [(0, true), (1, false), (5, true)] {
+        let mut cluster = healthy();
+        cluster.members[0].metrics = window(&format!(
+            "etcd_network_peer_sent_failures_total{{To=\"3\"}} 12\n\
+             etcd_network_disconnected_peers_total{{Remote=\"3\"}} {breaks}"
+        ));
+        assert_eq!(
+            examine(&cluster).findings.len(),
+            usize::from(is_reported),
+            "{breaks}"
+        );
     }
 }
 

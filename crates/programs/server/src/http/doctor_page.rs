@@ -290,10 +290,12 @@ fn host(common: &Common) -> doctor::Host {
     // to be older than the backups.
     let backups = common.backups.as_ref().filter(|_| common.shared.is_ready());
     let fence = common.fencing.current();
+    // The lock must not be held while we read files, because the disk may hang.
+    let roster = mutex::lock(&common.metrics.findings.roster).clone();
     doctor::Host {
         fence_reason: fence.reason(),
         fence,
-        roster: mutex::lock(&common.metrics.findings.roster).clone(),
+        roster,
         earlier_data: backups
             .into_iter()
             .flat_map(|status| mutex::lock(status).earlier_data())

@@ -39,5 +39,5 @@ pub use compare::{Difference, FieldChange, Line, LineOp, compare, summary};
 pub use edit::{complete_edit, count_placeholders};
 pub use key::{KUBERNETES_ROOTS, SECRET_NAME_PREFIXES, has_secret_name, title};
 pub use mask::Mask;
-pub use text::shorten;
+pub use text::{count, is_deceptive, shorten, shown};
 pub use value::{Format, Value};

@@ -6,11 +6,23 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 /// Whether a character is a control character, is invisible, or changes the direction of text.
-pub(crate) fn is_deceptive(character: char) -> bool {
+pub fn is_deceptive(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}'
             | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{3164}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
             | '\u{e0000}'..='\u{e007f}')
+}
+
+/// A key as text. It is quoted if it is empty or has spaces or unusual bytes.
+pub fn shown(key: &[u8]) -> String {
+    let is_plain =
+        |text: &&str| !text.is_empty() && text.chars().all(|c| c.is_ascii_graphic() || c.is_alphanumeric());
+    (str::from_utf8(key).ok().filter(is_plain)).map_or_else(|| gocompat::quote(key), str::to_owned)
+}
+
+/// A number with its noun, such as "1 key" or "3 keys".
+pub fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// At most `chars_max` characters of the first line. An ellipsis stands for the rest.

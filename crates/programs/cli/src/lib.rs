@@ -402,6 +402,21 @@ impl From<clap::Error> for Failure {
     }
 }
 
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+impl From<Box<dyn std::error::Error>> for Failure {
+    /// Takes back a failure that one of our callbacks has returned to a library.
+    fn from(error: Box<dyn std::error::Error>) -> Failure {
+        (error.downcast()).map_or_else(|other| Failure::new(EXIT_ERROR, other.to_string()), |own| *own)
+    }
+}
+
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Failure {
         Failure::new(EXIT_ERROR, text::of_system(&error))

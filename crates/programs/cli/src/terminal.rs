@@ -5,9 +5,9 @@ use std::io::{IsTerminal, Write, stderr, stdin, stdout};
 
 use clap::builder::styling::{AnsiColor, Style};
 use console_values::{Format, Mask, Value};
+pub(crate) use console_values::{count, shown};
 use terminal_size::{Width, terminal_size_of};
 
-use crate::text::quote;
 use crate::{EXIT_ERROR, Failure};
 
 pub(crate) const GOOD: Style = AnsiColor::Green.on_default().bold();
@@ -75,13 +75,6 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
     }
 }
 
-/// A key as text. It is quoted if it is empty or has spaces or unusual bytes.
-pub(crate) fn shown(key: &[u8]) -> String {
-    let is_plain =
-        |text: &&str| !text.is_empty() && text.chars().all(|c| c.is_ascii_graphic() || c.is_alphanumeric());
-    (str::from_utf8(key).ok().filter(is_plain)).map_or_else(|| quote(key), str::to_owned)
-}
-
 /// A value in one line of up to `chars_max` characters. Secrets are masked as in the web console, because the user
 /// didn't ask to see this particular value.
 pub(crate) fn brief(key: &[u8], value: &[u8], chars_max: usize) -> String {
@@ -94,11 +87,6 @@ pub(crate) fn brief(key: &[u8], value: &[u8], chars_max: usize) -> String {
         _ => format!("‹{}›", value.label()),
     };
     console_values::shorten(&text, chars_max)
-}
-
-/// A number with its noun, such as "1 key" or "3 keys".
-pub(crate) fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// How long ago a Unix time was, such as "3 minutes ago".

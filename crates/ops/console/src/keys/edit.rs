@@ -4,6 +4,7 @@
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use types::Revision;
+use undo::Skip;
 
 use super::parts;
 use super::store::{Change, Store, Write, Written};
@@ -80,6 +81,9 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
         )
     })?;
     let current = original(&store, &request.key, request.expected)?;
+    if let Some(skip) = old.obstacle(current.as_ref()) {
+        return Err(refusal(Kind::Invalid, skip));
+    }
     if current.is_some_and(|current| {
         [&current, &old]
             .iter()
@@ -99,14 +103,21 @@ pub(crate) fn put_back(context: &Context<'_>, request: PutBackRequest) -> Result
         Write::Again(&old),
     )
     .map_err(|error| match error.kind {
-        // We don't silently drop the lease, because a lock key without its lease would block other clients forever.
-        Kind::NotFound => Error {
-            message: "This key's lease has ended. To store the value without a lease, save it as a new key."
-                .to_owned(),
-            ..error
-        },
+        Kind::NotFound => refusal(Kind::NotFound, Skip::LeaseEnded).with_detail(error.detail),
         _ => error,
     })
+}
+
+fn refusal(kind: Kind, skip: Skip) -> Error {
+    let advice = match skip {
+        Skip::LeaseEnded => "To store the value without a lease, save it as a new key.",
+        Skip::Terminating => "Choose an earlier revision from its history.",
+        _ => "An old value could block other clients, or let two of them act as the holder.",
+    };
+    Error::new(
+        kind,
+        format!("This key can't be put back, because {skip}. {advice}"),
+    )
 }
 
 /// Looks up the put at revision `expected`, which is the value that the user was looking at. Returns `None` if there is

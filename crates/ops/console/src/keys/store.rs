@@ -335,21 +335,21 @@ impl<'a> Store<'a> {
     }
 
     /// Changes a key if its mod revision is `expected`. An `expected` of 0 requires that the key doesn't exist. An
-    /// existing key keeps its lease. A deleted key that is restored with `Write::Again` gets its old lease back.
+    /// edited key keeps its lease, while `Write::Again` brings back the old lease along with the old value.
     pub fn write(&self, key: &Bytes, expected: Revision, write: Write<'_>) -> Result<Written, Error> {
         self.check_key(key)?;
-        let put = |value, lease: LeaseId| {
+        let put = |value, lease: Option<LeaseId>| {
             request_op::Request::RequestPut(pb::PutRequest {
                 key: key.clone(),
                 value,
-                lease: if expected == Revision::ZERO { lease.0 } else { 0 },
-                ignore_lease: expected != Revision::ZERO,
+                lease: lease.map_or(0, |lease| lease.0),
+                ignore_lease: lease.is_none() && expected != Revision::ZERO,
                 ..Default::default()
             })
         };
         let (action, operation) = match write {
-            Write::Text(edited) => ("saved", put(edited.0.clone(), LeaseId::NONE)),
-            Write::Again(old) => ("put back", put(old.value.clone(), old.lease)),
+            Write::Text(edited) => ("saved", put(edited.0.clone(), None)),
+            Write::Again(old) => ("put back", put(old.value.clone(), Some(old.lease))),
             Write::Delete => {
                 let delete = pb::DeleteRangeRequest {
                     key: key.clone(),
@@ -430,6 +430,17 @@ impl Change {
             lease: record.lease,
             value: encoded.slice_ref(record.value),
         })
+    }
+
+    /// Why this put must not be repeated over the `current` one, by the rules of `mainstay undo`.
+    pub fn obstacle(&self, current: Option<&Change>) -> Option<undo::Skip> {
+        let pair = |put: &Change| api::mvccpb::KeyValue {
+            key: put.key.clone(),
+            value: put.value.clone(),
+            lease: put.lease.0,
+            ..Default::default()
+        };
+        undo::obstacle(&pair(self), current.map(pair).as_ref())
     }
 
     pub fn is_put(&self) -> bool {

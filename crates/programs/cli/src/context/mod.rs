@@ -446,16 +446,17 @@ impl Context {
         let (method, span) = (format!("/etcdserverpb.{method}"), self.timeout());
         match tokio::time::timeout(span, client.unary(&method, message)).await {
             Ok(answer) => Ok(answer?),
-            Err(_) => {
-                let tip = format!(
-                    "{} did not respond within {}: it hangs, or its cluster has no leader. The command 'doctor' says which",
-                    client.authority(),
-                    duration(span)
-                );
-                Err(timed_out().with_tip(tip))
-            }
+            Err(_) => Err(no_response(client.authority(), span)),
         }
     }
+}
+
+/// The failure when a member didn't answer a request in time.
+pub(crate) fn no_response(authority: &str, span: Duration) -> Failure {
+    timed_out().with_tip(format!(
+        "{authority} did not respond within {}: it hangs, or its cluster has no leader. The command 'doctor' says which",
+        duration(span)
+    ))
 }
 
 pub(crate) async fn within<T>(

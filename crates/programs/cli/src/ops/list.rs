@@ -6,10 +6,10 @@ use bytes::Bytes;
 use client::Client;
 use serde_json::{Value, json};
 use types::LeaseId;
+use undo::keys;
 
-use super::keys;
-use crate::context::Context;
 use crate::context::print::Format;
+use crate::context::{Context, decode};
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::terminal::{self, FAINT, NAME, brief, count, paint, shown};
 use crate::text::{bytes, hex_lease_id};
@@ -126,9 +126,12 @@ async fn list(context: &Context, client: &Client, prefix: Bytes, depth: usize) -
         keys_only: context.parsed.command.path == TREE.path && context.printer.format != Format::Json,
         ..keys::under(&prefix, 0)
     };
+    let range = async |request: &pb::RangeRequest| {
+        decode::<pb::RangeResponse>(&context.call(client, "KV/Range", request).await?)
+    };
     let (mut entries, mut total) = (Vec::new(), 0);
     loop {
-        let page = keys::range(context, client, &request).await?;
+        let page = range(&request).await?;
         if request.revision == 0 {
             request.revision = page.header.unwrap_or_default().revision;
             total = usize::try_from(page.count).unwrap_or(0);
@@ -153,7 +156,7 @@ async fn list(context: &Context, client: &Client, prefix: Bytes, depth: usize) -
                     count_only: true,
                     ..keys::under(folder, request.revision)
                 };
-                *keys = usize::try_from(keys::range(context, client, &counting).await?.count).unwrap_or(0);
+                *keys = usize::try_from(range(&counting).await?.count).unwrap_or(0);
                 request.key = counting.range_end;
             }
         }

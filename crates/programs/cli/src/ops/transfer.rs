@@ -5,12 +5,12 @@ use std::io::{BufWriter, IsTerminal, Read, Write};
 use std::path::Path;
 
 use api::mvccpb::KeyValue;
+use tokio::runtime::Runtime;
+use undo::{Plan, Skip, is_locked, keys};
 
 use super::contexts::replace_file;
 use super::document::Document;
-use super::keys;
-use super::locks::{OF_LOCK, is_held};
-use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Plan, YES};
+use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Proposal, YES};
 use crate::context::Context;
 use crate::flags::{Command, command, switch, text_flag};
 use crate::output::{file_to_replace, open_stream};
@@ -49,7 +49,7 @@ pub(crate) const IMPORT: Command = command(
     ALLOW_EMPTY,
 ]);
 
-pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
+pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let (prefix, file) = match context.args() {
         [prefix] => (prefix, "-"),
         [prefix, file] => (prefix, file.as_str()),
@@ -65,13 +65,12 @@ pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
         "" | "json" => Document::write_json,
         _ => return Err(Failure::bad_args("--format is json or yaml")),
     };
-    let (client, mut pairs, mut leased) = (context.connect().await?, Vec::new(), 0);
+    let (member, mut pairs, mut leased) = (plan::connect(context, runtime)?, Vec::new(), 0);
     let request = keys::under(prefix.as_bytes(), 0);
-    let revision = keys::scan(context, &client, request, |kv| match kv.lease {
+    let revision = member.scan(request, |kv| match kv.lease {
         0 => pairs.push((kv.key.to_vec(), kv.value.to_vec())),
         _ => leased += 1,
-    })
-    .await?;
+    })?;
     let document = Document {
         prefix: Some(prefix.clone()),
         pairs,
@@ -118,7 +117,7 @@ pub(crate) async fn export(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
+pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let (parsed, [file]) = (&context.parsed, context.args()) else {
         return Err(Failure::bad_args(
             "give the file to import, or - for standard input",
@@ -171,18 +170,17 @@ pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
             ..keys::only(first, 0)
         }),
     };
-    let (client, mut present) = (context.connect().await?, BTreeMap::new());
+    let (member, mut present) = (plan::connect(context, runtime)?, BTreeMap::new());
     if let Some(request) = request {
         let is_listed = |key: &[u8]| pairs.binary_search_by(|pair| pair.0.as_slice().cmp(key)).is_ok();
-        keys::scan(context, &client, request, |kv| {
+        member.scan(request, |kv| {
             if parsed.is("prune") || is_listed(&kv.key) {
                 present.insert(kv.key.clone(), kv);
             }
-        })
-        .await?;
+        })?;
     }
     let mut plan = Plan::default();
-    plan.heading = format!("Importing {} from {file}.", count(pairs.len(), "key"));
+    let heading = format!("Importing {} from {file}.", count(pairs.len(), "key"));
     let is_after_end = |kv: &KeyValue| kv.lease == 0 && pairs.last().is_none_or(|(last, _)| kv.key > *last);
     if present.values().any(is_after_end) {
         if pairs.is_empty() {
@@ -203,23 +201,25 @@ pub(crate) async fn import(context: &Context) -> Result<(), Failure> {
             lease: present.as_ref().map_or(0, |kv| kv.lease),
             ..Default::default()
         };
-        match present {
-            Some(kv) if kv.value != wanted.value && is_held(&kv) => plan.skipped.push((kv.key, OF_LOCK)),
-            present => plan.put(wanted, present),
+        let differs = present.as_ref().is_none_or(|kv| kv.value != wanted.value);
+        match differs && is_locked(&wanted, present.as_ref()) {
+            true => plan.skipped.push((wanted.key, Skip::Lock)),
+            false => plan.put(wanted, present),
         }
     }
     let prefix_len = prefix.map_or(0, |prefix| prefix.len());
     for kv in present.into_values().filter(|kv| kv.lease == 0) {
         match separator.zip(kv.key.get(prefix_len).copied()) {
-            _ if is_held(&kv) => plan.skipped.push((kv.key, OF_LOCK)),
+            _ if is_locked(&kv, Some(&kv)) => plan.skipped.push((kv.key, Skip::Lock)),
             Some((separator, next)) if next != separator && prefix_len > 0 => {
-                plan.skipped
-                    .push((kv.key, "its name only begins like the prefix"));
+                plan.skipped.push((kv.key, Skip::Neighbour));
             }
             _ => plan.delete(kv),
         }
     }
-    plan.run(&context.pinned_to(&client)).await
+    let context = context.pinned_to(&member.client);
+    drop(member);
+    Proposal::new(heading, plan).run(&context, runtime)
 }
 
 /// Whether a prefix ends in the middle of a name, so that `prod` also covers `products/`.

@@ -193,6 +193,8 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
         ["backup", command] => backup::run(&context, &runtime, command),
         ["journal", command] => journal::run(&context, &runtime, command),
         ["undo"] => undo::run(&context, &runtime),
+        ["export"] => transfer::export(&context, &runtime),
+        ["import"] => transfer::import(&context, &runtime),
         ["recover"] => recover::run(&context, &runtime),
         _ => runtime.block_on(dispatch(&context)),
     };
@@ -236,8 +238,6 @@ async fn dispatch(context: &Context) -> Result<(), Failure> {
     match parsed.command.path {
         ["status"] => doctor::status::status(context).await,
         ["ls" | "tree"] => list::run(context).await,
-        ["export"] => transfer::export(context).await,
-        ["import"] => transfer::import(context).await,
         ["put"] if parsed.given("ttl") => ctl::own::put_with_ttl(context).await,
         ["lock"] if context.is_native() => supervise::lock(context).await,
         ["elect"] if supervises_election && !parsed.is("listen") => supervise::elect(context).await,

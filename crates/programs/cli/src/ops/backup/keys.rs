@@ -1,16 +1,17 @@
 //! The commands `backup find` and `backup get`, which read keys from backups. They never change a key that exists.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use api::etcdserverpb as pb;
-use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use api::mvccpb::KeyValue;
 use backup::{Change, ChangeKind, Entry, Moment, Snapshot, format_time};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use client::Client;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use types::Revision;
+use undo::{Outcome, Plan, Skip};
 
 use super::{Backups, CLUSTER_ID, FROM, IDENTITY, TARGET, WORK_DIR, failed, print_rows};
 use crate::Failure;
@@ -18,8 +19,7 @@ use crate::context::{Context, decode};
 use crate::flags::key_range;
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
 use crate::moment::{AT, BEFORE, BEFORE_CHANGE, REVISION};
-use crate::ops::plan::{ALLOW_EMPTY, check_empty};
-use crate::progress::Progress;
+use crate::ops::plan::{self, ALLOW_EMPTY, check_empty};
 use crate::terminal::{count, shown};
 
 /// Limits the results of `find`, which are buffered in memory at about a kilobyte each.
@@ -194,7 +194,7 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
         .map(|pair| decode(&pair))
         .collect::<Result<Vec<KeyValue>, _>>()?;
     if parsed.is("put") {
-        return runtime.block_on(put_missing(context, &kvs));
+        return put_missing(context, runtime, &kvs);
     }
     let header = pb::ResponseHeader {
         cluster_id: backups.archive.cluster_id,
@@ -300,37 +300,54 @@ pub(super) fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) ->
     )
 }
 
-async fn put_missing(context: &Context, kvs: &[KeyValue]) -> Result<(), Failure> {
-    if kvs.is_empty() {
+fn put_missing(context: &Context, runtime: &Runtime, kvs: &[KeyValue]) -> Result<(), Failure> {
+    let Some((first, last)) = kvs.first().zip(kvs.last()) else {
         return Err(failed("there was no such key at this revision")
             .with_tip("'mainstay backup find KEY --deleted' shows the value for --rev"));
+    };
+    let (member, writes) = (plan::connect(context, runtime)?, context.parsed.is("yes"));
+    let names = pb::RangeRequest {
+        range_end: undo::keys::after(&last.key),
+        keys_only: true,
+        ..undo::keys::only(&first.key, 0)
+    };
+    let (mut plan, mut present) = (Plan::default(), BTreeSet::new());
+    member.scan(names, |kv| present.extend([kv.key]))?;
+    for kv in kvs.iter().filter(|kv| !present.contains(&kv.key)) {
+        match undo::obstacle(kv, None) {
+            Some(skip) => plan.skipped.push((kv.key.clone(), skip)),
+            None => plan.put(
+                KeyValue {
+                    lease: 0,
+                    ..kv.clone()
+                },
+                None,
+            ),
+        }
     }
-    let (client, writes) = (context.connect().await?, context.parsed.is("yes"));
-    let (mut rows, mut outcome) = (Vec::new(), Ok(()));
-    let mut progress = Progress::of_keys(if writes { "writing" } else { "comparing" });
-    progress.set_total(kvs.len() as u64);
-    for kv in kvs {
-        let result = match create(context, &client, kv, writes).await {
-            Ok(false) => "exists",
-            Ok(true) if writes => "created",
-            Ok(true) => "missing",
-            Err(failure) => {
-                outcome = Err(failure.wrapped(
-                    &format!("stopped at {}: ", shown(&kv.key)),
-                    "; it is safe to repeat this command",
-                ));
-                break;
-            }
+    let outcome = if writes {
+        plan::write(&mut plan, &member)
+    } else {
+        Ok(())
+    };
+    let skipped = plan
+        .skipped
+        .iter()
+        .map(|(key, skip)| (key, Outcome::Skipped(*skip)));
+    let steps = plan.steps.iter().map(|step| (&step.wanted.key, step.outcome));
+    let outcomes: BTreeMap<_, _> = skipped.chain(steps).collect();
+    let row = |kv: &KeyValue| {
+        let lease = if kv.lease == 0 { "" } else { " (loses its lease)" };
+        let (result, note) = match outcomes.get(&kv.key) {
+            None | Some(Outcome::Skipped(Skip::Changed)) => ("exists", String::new()),
+            Some(Outcome::Skipped(skip)) => ("skipped", format!(": {skip}")),
+            Some(Outcome::Planned) => ("missing", lease.to_owned()),
+            Some(Outcome::Done) => ("created", lease.to_owned()),
         };
         let value = json!({"result": result, "key": BASE64.encode(&kv.key), "had_lease": kv.lease != 0});
-        let note = if kv.lease != 0 && result != "exists" {
-            " (loses its lease)"
-        } else {
-            ""
-        };
-        rows.push((value, vec![format!("{result}{note}"), shown(&kv.key)]));
-        progress.add(1);
-    }
+        (value, vec![format!("{result}{note}"), shown(&kv.key)])
+    };
+    let rows = kvs.iter().map(row).collect();
     print_rows(context, &["result", "key"], rows);
     if !writes {
         note!("Nothing was written. Add --yes to create the missing keys.");
@@ -338,29 +355,5 @@ async fn put_missing(context: &Context, kvs: &[KeyValue]) -> Result<(), Failure>
     if kvs.iter().any(|kv| kv.key.starts_with(b"/registry/")) {
         note!("Kubernetes deletes an object again if its owner is missing, so restore owners first.");
     }
-    outcome
-}
-
-/// Returns whether the key is missing from the cluster. If `writes` is set, also creates it in the same transaction.
-async fn create(context: &Context, client: &Client, kv: &KeyValue, writes: bool) -> Result<bool, Failure> {
-    let put = pb::PutRequest {
-        key: kv.key.clone(),
-        value: kv.value.clone(),
-        ..Default::default()
-    };
-    let put = pb::RequestOp {
-        request: Some(pb::request_op::Request::RequestPut(put)),
-    };
-    let is_missing = pb::Compare {
-        key: kv.key.clone(),
-        target: CompareTarget::Version.into(),
-        target_union: Some(TargetUnion::Version(0)),
-        ..Default::default()
-    };
-    let txn = pb::TxnRequest {
-        compare: vec![is_missing],
-        success: writes.then_some(put).into_iter().collect(),
-        failure: Vec::new(),
-    };
-    Ok(decode::<pb::TxnResponse>(&context.call(client, "KV/Txn", &txn).await?)?.succeeded)
+    outcome.map_err(|failure| failure.wrapped("", "; it is safe to repeat this command"))
 }

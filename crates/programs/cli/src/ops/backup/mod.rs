@@ -16,6 +16,7 @@ use backup::{Archive, Entry, Error, Inventory, Location, Moment, Snapshot};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use types::Revision;
+use undo::HostError;
 
 use crate::context::Context;
 use crate::context::print::Format;
@@ -133,18 +134,6 @@ impl Backups<'_> {
         Backups::at(context, location, cluster_id)
     }
 
-    pub(crate) fn newest_revision(&self) -> Option<Revision> {
-        self.inventory.newest().map(|point| point.revision)
-    }
-
-    /// Loads a state whose history includes `revision`.
-    pub(crate) fn state_with(&self, revision: Revision) -> Result<Snapshot, Failure> {
-        match self.restore(&Moment::Revision(revision)) {
-            Ok(restored) => Ok(restored.snapshot),
-            Err(failure) => self.fetch_for_use(keys::with_revision(self, revision).ok_or(failure)?),
-        }
-    }
-
     fn at(context: &Context, location: Location, cluster_id: u64) -> Result<Backups<'_>, Failure> {
         let archive = Archive { location, cluster_id };
         let inventory = archive.inventory()?;
@@ -182,6 +171,33 @@ impl Backups<'_> {
             note!("{warning}");
         }
         Ok(self.fetch(entry)?)
+    }
+}
+
+impl undo::Backups for Backups<'_> {
+    fn newest_revision(&self) -> Option<Revision> {
+        self.inventory.newest().map(|point| point.revision)
+    }
+
+    fn state_at(&self, moment: &Moment) -> Result<backup::Restored, HostError> {
+        Ok(self.restore(moment)?)
+    }
+
+    fn state_with(&self, revision: Revision) -> Result<Snapshot, HostError> {
+        match self.restore(&Moment::Revision(revision)) {
+            Ok(restored) => Ok(restored.snapshot),
+            Err(failure) => Ok(self.fetch_for_use(keys::with_revision(self, revision).ok_or(failure)?)?),
+        }
+    }
+
+    fn find(
+        &self,
+        range: backup::KeyRange<'_>,
+        since: i64,
+        see: &mut dyn FnMut(i64, backup::Change),
+    ) -> Result<Vec<String>, HostError> {
+        let damage = self.with_restorer(|restorer| restorer.find(range, since, see));
+        Ok(damage.map_err(Failure::from)?)
     }
 }
 

@@ -1,4 +1,4 @@
-//! `mainstay undo --namespace`, which restores a deleted Kubernetes namespace.
+//! Restores a deleted Kubernetes namespace.
 //!
 //! Kubernetes first marks a namespace as terminating, then deletes its objects, and deletes the namespace last. We
 //! restore the state just before the mark, since anything later would be deleted again. Values are written back byte for
@@ -9,17 +9,15 @@ use std::collections::BTreeMap;
 
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
+use console_values::count;
 use serde_json::Value;
 
-use super::history::History;
-use super::{add_steps, by_key};
-use crate::ops::backup::failed;
-use crate::ops::keys;
-use crate::ops::plan::Plan;
-use crate::terminal::{ago, count};
-use crate::{Cause, Failure};
-
-const TERMINATING: &str = "it was already being deleted";
+use crate::error::Error;
+use crate::history::{History, by_key};
+use crate::keys;
+use crate::options::{Changed, Undo};
+use crate::plan::Plan;
+use crate::rules::{Skip, decode, is_terminating, kubernetes_path};
 
 const SERVICES: &str = "services/specs";
 const CLAIMS: &str = "persistentvolumeclaims";
@@ -63,43 +61,31 @@ fn split(path: &[u8]) -> Option<(&str, &str, &str)> {
 
 /// Prepares the Kubernetes objects among the `past` keys of a prefix. An object with finalizers is marked as terminating
 /// before it is deleted, and would be deleted again in that form, so we take its last version without the mark.
-pub(super) fn revive(
+pub(crate) fn revive(
     history: &mut History<'_>,
     plan: &mut Plan,
-    past: &mut Vec<KeyValue>,
+    mut past: Vec<KeyValue>,
     present: &BTreeMap<Bytes, KeyValue>,
-) {
+) -> Result<Vec<KeyValue>, Error> {
     let mut has_namespace = false;
-    past.retain_mut(|kv| {
-        let mut roots = console_values::KUBERNETES_ROOTS.iter();
-        let path = roots.find_map(|root| kv.key.strip_prefix(root.as_bytes()));
-        let Some(path) = path.filter(|_| !present.contains_key(&kv.key)) else {
-            return true;
+    for kv in past.iter_mut().filter(|kv| !present.contains_key(&kv.key)) {
+        let Some(path) = kubernetes_path(&kv.key) else {
+            continue;
         };
         has_namespace |= path.starts_with(b"namespaces/");
-        if is_terminating(&decode(kv)) {
-            let Ok((earlier, _)) = before_termination(history, &kv.key, kv.mod_revision - 1) else {
-                plan.skipped.push((kv.key.clone(), TERMINATING));
-                return false;
-            };
+        // If there is no such version, the rules will skip the object.
+        if is_terminating(&decode(kv))
+            && let Some((earlier, _)) =
+                if_recorded(before_termination(history, &kv.key, kv.mod_revision - 1))?
+        {
             *kv = earlier;
         }
-        true
-    });
+    }
     if has_namespace {
         plan.warnings
             .push("To get a namespace back along with its objects, use --namespace=NAME instead.".to_owned());
     }
-}
-
-fn decode(kv: &KeyValue) -> Value {
-    console_values::Value::revealed(&kv.key, &kv.value)
-        .document()
-        .unwrap_or_default()
-}
-
-fn is_terminating(fields: &Value) -> bool {
-    !fields["metadata"]["deletionTimestamp"].is_null()
+    Ok(past)
 }
 
 fn items(list: &Value) -> &[Value] {
@@ -211,30 +197,24 @@ fn in_order(objects: &[Object]) -> Vec<&Object> {
     ranked
 }
 
-/// Plans the restore of the namespace `name`, as of `revision` or else its last deletion. `root` is the API server's
-/// `--etcd-prefix`.
-pub(super) fn plan(
-    history: &mut History<'_>,
-    root: &str,
-    name: &str,
-    revision: Option<i64>,
-) -> Result<Plan, Failure> {
+/// Plans the restore of the namespace `name`, as of `revision` or else its last deletion.
+pub(crate) fn plan(history: &mut History<'_>, name: &str, revision: Option<i64>) -> Result<Undo, Error> {
     if name.is_empty() || name.contains('/') {
-        return Err(Failure::bad_args("--namespace needs the name of a namespace")
-            .with_tip("for example, write --namespace=shop"));
+        return Err(Error::InvalidNamespace);
     }
-    let root = format!("{}/", root.trim_end_matches('/'));
+    let root = format!("{}/", history.options.prefix.trim_end_matches('/'));
     let key = format!("{root}namespaces/{name}").into_bytes();
     let current = history.present(keys::only(&key, 0))?.pop();
     if current.as_ref().is_some_and(|kv| is_terminating(&decode(kv))) {
-        return Err(failed(format!("the namespace {name} is still terminating, so Kubernetes would delete anything that we restore"))
-            .with_tip(format!("wait with 'kubectl wait --for=delete namespace/{name}'. If that takes long, run 'mainstay backup now' so that the history isn't lost, and see what 'kubectl describe namespace {name}' is waiting for")));
+        return Err(Error::StillTerminating(name.to_owned()));
     }
-    let mut plan = Plan::default();
-    plan.expects_conflicts = true;
+    let mut plan = Plan {
+        expects_conflicts: true,
+        ..Plan::default()
+    };
+    let mut deleted = None;
     let (mut namespace, revision) = match revision {
         Some(revision) => {
-            plan.heading = format!("Restoring the namespace {name}");
             let found = before_termination(history, &key, revision)?;
             let is_encrypted = decode(&found.0).is_null();
             let earlier =
@@ -245,14 +225,15 @@ pub(super) fn plan(
                 .unwrap_or(found)
         }
         None => {
-            let deletion = history.last_deletion_of(&key).map_err(|failure| match current {
-                Some(_) => failure.with_tip("the namespace exists. To bring back objects that were deleted from it, add a time, as in --at=\"10m ago\""),
-                None => failure.with_tip("check the name. If the API server has another --etcd-prefix than /registry, give that as an argument"),
+            let deletion = history.last_deletion_of(&key).map_err(|error| match error {
+                Error::NoDeletionOf(key, searched) => Error::NamespaceNotDeleted {
+                    key,
+                    searched,
+                    exists: current.is_some(),
+                },
+                error => error,
             })?;
-            let when = history
-                .time_of(&deletion)
-                .map_or(String::new(), |time| format!(" {}", ago(time)));
-            plan.heading = format!("The namespace {name} was deleted{when}. Restoring it");
+            deleted = Some(history.describe(&deletion));
             let mut found = before_termination(history, &key, deletion.before)?;
             if decode(&found.0).is_null() {
                 found = before_encrypted_termination(history, &root, name, found)?;
@@ -268,12 +249,6 @@ pub(super) fn plan(
     if decode(&namespace).is_null() {
         namespace = surely_active(history, namespace, &past, &mut plan)?;
     }
-    let source = if history.has_read_backups() {
-        ", from the backups"
-    } else {
-        ""
-    };
-    plan.heading += &format!(" as it was at revision {revision}{source}.");
     let mut present = by_key(history.live(keys::under(root.as_bytes(), 0), Some(&is_inside))?);
     present.extend(current.map(|kv| (kv.key.clone(), kv)));
     let objects = select(
@@ -287,10 +262,14 @@ pub(super) fn plan(
     plan.warnings.extend(conflicts(history, &root, &missing)?);
     let ordered =
         std::iter::once(namespace).chain(in_order(&objects).into_iter().map(|object| object.kv.clone()));
-    let overwrites = history.context.parsed.is("overwrite");
-    add_steps(history, &mut plan, ordered.collect(), present, overwrites)?;
-    plan.facts.insert("revision".into(), revision.into());
-    Ok(plan)
+    let overwrites = history.options.changed == Changed::Overwrite;
+    history.add_steps(&mut plan, ordered.collect(), present, overwrites)?;
+    Ok(Undo {
+        plan,
+        revision,
+        is_from_backups: history.has_read_backups(),
+        deleted,
+    })
 }
 
 /// Goes back from `revision` to the last revision at which the namespace wasn't terminating.
@@ -298,13 +277,10 @@ fn before_termination(
     history: &mut History<'_>,
     key: &[u8],
     mut revision: i64,
-) -> Result<(KeyValue, i64), Failure> {
+) -> Result<(KeyValue, i64), Error> {
     loop {
         let Some(kv) = history.read(keys::only(key, revision), None)?.pop() else {
-            return Err(
-                failed(format!("the namespace didn't exist at revision {revision}"))
-                    .with_tip("leave out the time or revision to go back to before its deletion"),
-            );
+            return Err(Error::NoNamespace(revision));
         };
         if !is_terminating(&decode(&kv)) {
             return Ok((kv, revision));
@@ -322,7 +298,7 @@ fn before_encrypted_termination(
     root: &str,
     name: &str,
     (last, revision): (KeyValue, i64),
-) -> Result<(KeyValue, i64), Failure> {
+) -> Result<(KeyValue, i64), Error> {
     let account = format!("{root}serviceaccounts/{name}/default");
     // If the account still existed, this state is from an older backup, and the termination had not begun.
     if !history
@@ -331,13 +307,12 @@ fn before_encrypted_termination(
     {
         return Ok((last, revision));
     }
-    let deletion = history.last_deletion_of(account.as_bytes()).map_err(|failure| {
-        (failure.wrapped(
-            "the namespace is encrypted, so we can't see when its termination began, and we ",
-            "",
-        ))
-        .with_tip("give a time before the deletion, as in --at=\"10m ago\"")
-    })?;
+    let deletion = history
+        .last_deletion_of(account.as_bytes())
+        .map_err(|error| match error {
+            Error::NoDeletionOf(key, searched) => Error::UnknownTermination(key, searched),
+            error => error,
+        })?;
     let (marked, _) = before_termination(history, &last.key, deletion.before)?;
     before_termination(history, &last.key, marked.mod_revision - 1)
 }
@@ -350,7 +325,7 @@ fn surely_active(
     mut namespace: KeyValue,
     objects: &[KeyValue],
     plan: &mut Plan,
-) -> Result<KeyValue, Failure> {
+) -> Result<KeyValue, Error> {
     let newest = objects
         .iter()
         .map(|kv| kv.create_revision)
@@ -375,16 +350,9 @@ fn surely_active(
 }
 
 /// Turns a failure to find something in the history into `None`, unless the member just didn't answer.
-fn if_recorded<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+fn if_recorded<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
-        Err(failure)
-            if matches!(
-                failure.cause,
-                Cause::TimedOut | Cause::LoginTimedOut | Cause::NoConnection(_)
-            ) =>
-        {
-            Err(failure)
-        }
+        Err(error) if error.is_silence() => Err(error),
         result => Ok(result.ok()),
     }
 }
@@ -407,7 +375,7 @@ fn select(objects: Vec<Object>, plan: &mut Plan) -> Vec<Object> {
             let resource = object.resource.rsplit('/').next().unwrap_or_default();
             *left_out.entry(resource.to_owned()).or_default() += 1;
         } else if is_terminating(&object.fields) {
-            plan.skipped.push((object.kv.key, TERMINATING));
+            plan.skipped.push((object.kv.key, Skip::Terminating));
         } else {
             selected.push(object);
         }
@@ -450,10 +418,10 @@ fn allocations(service: &Value) -> Vec<String> {
 }
 
 /// Checks the objects that we are about to create against what they refer to outside of their namespace.
-fn conflicts(history: &History<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Failure> {
+fn conflicts(history: &History<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Error> {
     let read = |path: String| history.present(keys::under(format!("{root}{path}").as_bytes(), 0));
     let get = |path: String| {
-        Ok::<_, Failure>(
+        Ok::<_, Error>(
             history
                 .present(keys::only(format!("{root}{path}").as_bytes(), 0))?
                 .pop(),

@@ -1,0 +1,125 @@
+//! What this crate needs from the program that runs it: connections, the backups, and a user to talk to.
+
+use std::time::Duration;
+
+use api::etcdserverpb as pb;
+use api::mvccpb::KeyValue;
+use backup::{Change, KeyRange, Moment, Restored, Snapshot};
+use client::Client;
+use prost::Message;
+use tokio::runtime::Runtime;
+use types::Revision;
+
+use crate::error::{Error, HostError};
+use crate::keys;
+
+/// With values of the largest default size, a page still fits in a response.
+const PAGE_KEYS: i64 = 500;
+
+/// The program that has the user's settings and credentials.
+pub trait Host {
+    /// Connects to one endpoint, and logs in.
+    fn connect(&self, endpoint: &str) -> Result<Connection<'_>, HostError>;
+
+    /// Asks a member about the times of its revisions. Returns `None` if it doesn't answer.
+    fn ask_times(&self, endpoint: &str, name: &str, number: i64) -> Option<serde_json::Value>;
+
+    /// Opens the backups of the running cluster, or those of the other cluster that the user has chosen.
+    fn backups(&self, cluster_id: u64) -> Result<Box<dyn Backups + '_>, HostError>;
+
+    /// Tells the user something at once.
+    fn note(&self, text: &str);
+}
+
+/// The backups of one cluster.
+pub trait Backups {
+    /// The last revision that can be restored.
+    fn newest_revision(&self) -> Option<Revision>;
+
+    /// Loads the state at a moment.
+    fn state_at(&self, moment: &Moment) -> Result<Restored, HostError>;
+
+    /// Loads a state whose history includes `revision`.
+    fn state_with(&self, revision: Revision) -> Result<Snapshot, HostError>;
+
+    /// Does what [`backup::Restorer::find`] does, and returns its descriptions of the parts that it couldn't read.
+    fn find(
+        &self,
+        range: KeyRange<'_>,
+        since: i64,
+        see: &mut dyn FnMut(i64, Change),
+    ) -> Result<Vec<String>, HostError>;
+}
+
+/// Counts keys as done. The task is over when this is dropped.
+type Progress = Box<dyn FnMut(u64)>;
+
+/// A connection to one member, with blocking calls.
+pub struct Connection<'a> {
+    /// The runtime on which `client` was connected.
+    pub runtime: &'a Runtime,
+    /// The client.
+    pub client: Client,
+    /// How long one request may take.
+    pub timeout: Duration,
+    /// Begins to show the progress of a task, given its name and its number of keys, or 0 if that is unknown.
+    pub progress: fn(&'static str, u64) -> Progress,
+}
+
+impl Connection<'_> {
+    /// Sends a request. `method` names the service and the method, such as `KV/Range`.
+    pub(crate) fn call<R: Message + Default>(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<R, Error> {
+        let method = format!("/etcdserverpb.{method}");
+        let call = async { tokio::time::timeout(self.timeout, self.client.unary(&method, request)).await };
+        let response = self.runtime.block_on(call).map_err(|_| Error::TimedOut {
+            authority: self.client.authority().to_owned(),
+            timeout: self.timeout,
+        })?;
+        Ok(R::decode(response?)?)
+    }
+
+    pub(crate) fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        self.call("KV/Range", request)
+    }
+
+    /// Passes each key of a range to `see`, in order. All keys are from one revision, which is returned.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub fn scan(&self, mut request: pb::RangeRequest, mut see: impl FnMut(KeyValue)) -> Result<i64, Error> {
+        let mut progress = (self.progress)("reading", 0);
+        request.limit = if request.keys_only {
+            20 * PAGE_KEYS
+        } else {
+            PAGE_KEYS
+        };
+        loop {
+            let page = self.range(&request)?;
+            if request.revision == 0 {
+                request.revision = page.header.unwrap_or_default().revision;
+            }
+            let next = page
+                .kvs
+                .last()
+                .filter(|_| page.more)
+                .map(|last| keys::after(&last.key));
+            progress(page.kvs.len() as u64);
+            page.kvs.into_iter().for_each(&mut see);
+            match next {
+                Some(next) => request.key = next,
+                None => return Ok(request.revision),
+            }
+        }
+    }
+
+    /// Returns all keys of a range, in order.
+    pub(crate) fn read(&self, request: pb::RangeRequest) -> Result<Vec<KeyValue>, Error> {
+        let mut kvs = Vec::new();
+        self.scan(request, |kv| kvs.push(kv))?;
+        Ok(kvs)
+    }
+}

@@ -1,0 +1,265 @@
+//! A set of changes that the user previews and confirms, and the code that writes them.
+//!
+//! Each write is conditional on the key being as it was in the preview, so a plan never replaces a change that the user
+//! hasn't seen. Writes are sent in order, in transactions of several keys. A plan that is interrupted leaves some keys
+//! written, and the next run finds nothing left to do for those.
+
+use std::collections::VecDeque;
+
+use api::error::{Code, LEASE_NOT_FOUND, PERMISSION_DENIED, REQUEST_TOO_LARGE, Status, TOO_MANY_OPS};
+use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{self as pb, response_op::Response};
+use api::mvccpb::KeyValue;
+use bytes::Bytes;
+
+use crate::error::Error;
+use crate::host::Connection;
+use crate::keys;
+use crate::rules::{Skip, is_same};
+
+/// The size of a transaction. Both limits are below those of a member with default settings.
+const BATCH_KEYS: usize = 100;
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Changes to keys, and what the user should know before agreeing to them.
+#[derive(Default)]
+pub struct Plan {
+    /// The changes, in the order in which they are made.
+    pub steps: Vec<Step>,
+    /// Keys that we leave alone, each with the reason.
+    pub skipped: Vec<(Bytes, Skip)>,
+    /// The number of keys that are already as they should be.
+    pub unchanged: usize,
+    /// What may not work as the user expects.
+    pub warnings: Vec<String>,
+    /// Advice that follows the preview.
+    pub notes: Vec<String>,
+    /// Set if others are expected to create some of the keys while we work, so that this is no reason to fail.
+    pub expects_conflicts: bool,
+}
+
+/// The change to one key.
+pub struct Step {
+    /// What kind of change it is.
+    pub action: Action,
+    /// The key with its new value and lease.
+    pub wanted: KeyValue,
+    /// The key as the preview saw it. For a missing key, the mod revision is 0.
+    pub seen: KeyValue,
+    /// What has become of the change.
+    pub outcome: Outcome,
+}
+
+/// The kind of a [`Step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Writes a key that is missing.
+    Create,
+    /// Writes a key that exists.
+    Overwrite,
+    /// Deletes a key.
+    Delete,
+}
+
+/// What has become of a [`Step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// It hasn't been tried, or the member hasn't confirmed it.
+    Planned,
+    /// The member has made the change.
+    Done,
+    /// The change couldn't be made.
+    Skipped(Skip),
+}
+
+impl Plan {
+    /// Plans to write `wanted`, unless the key, which is now `present`, is already the same.
+    pub fn put(&mut self, wanted: KeyValue, present: Option<KeyValue>) {
+        match present {
+            Some(present) if is_same(&present, &wanted) => self.unchanged += 1,
+            Some(present) => self.steps.push(Step::new(Action::Overwrite, wanted, present)),
+            None => self
+                .steps
+                .push(Step::new(Action::Create, wanted, KeyValue::default())),
+        }
+    }
+
+    /// Plans to delete a key.
+    pub fn delete(&mut self, present: KeyValue) {
+        self.steps
+            .push(Step::new(Action::Delete, present.clone(), present));
+    }
+
+    /// The steps that have this outcome.
+    pub fn having(&self, outcome: Outcome) -> impl Iterator<Item = &Step> {
+        self.steps.iter().filter(move |step| step.outcome == outcome)
+    }
+
+    /// Makes the changes, and records the outcome of each. A key that the member refuses doesn't hold up the others.
+    ///
+    /// # Errors
+    /// If a request fails for a reason that isn't particular to one key. It began with the first step that is still
+    /// [`Outcome::Planned`].
+    pub fn write(&mut self, member: &Connection<'_>) -> Result<(), Error> {
+        let mut progress = (member.progress)("writing", self.steps.len() as u64);
+        let mut batches = VecDeque::from([&mut self.steps[..]]);
+        while let Some(steps) = batches.pop_front().filter(|steps| !steps.is_empty()) {
+            let mut size = 0;
+            let fitting = steps.iter().take(BATCH_KEYS).take_while(|step| {
+                size += 2 * step.wanted.key.len() + step.wanted.value.len();
+                size <= BATCH_BYTES
+            });
+            let length = fitting.count().max(1);
+            let (batch, rest) = steps.split_at_mut(length);
+            if !rest.is_empty() {
+                batches.push_front(rest);
+            }
+            if let [step] = batch {
+                step.outcome = step.write_alone(member)?;
+            } else if !write_together(member, batch)? {
+                let (first, second) = batch.split_at_mut(length / 2);
+                batches.push_front(second);
+                batches.push_front(first);
+                continue;
+            }
+            progress(length as u64);
+        }
+        Ok(())
+    }
+}
+
+/// Makes several changes in one transaction. Returns false if the member refused it, but may accept a part of it.
+fn write_together(member: &Connection<'_>, steps: &mut [Step]) -> Result<bool, Error> {
+    let nested = steps
+        .iter()
+        .map(|step| operation(Request::RequestTxn(step.transaction())));
+    let request = pb::TxnRequest {
+        success: nested.collect(),
+        ..Default::default()
+    };
+    let response: pb::TxnResponse = match member.call("KV/Txn", &request) {
+        Err(Error::Status(status)) if status == TOO_MANY_OPS || refusal(&status).is_some() => {
+            return Ok(false);
+        }
+        response => response?,
+    };
+    for (step, result) in steps.iter_mut().zip(response.responses) {
+        step.outcome =
+            outcome(matches!(result.response, Some(Response::ResponseTxn(inner)) if inner.succeeded));
+    }
+    Ok(true)
+}
+
+/// The errors that one key can cause, and that reject its whole transaction.
+fn refusal(status: &Status) -> Option<Skip> {
+    // gRPC itself refuses a request that is far too large, with a status that isn't one of etcd's.
+    let is_beyond_grpc =
+        status.code == Code::ResourceExhausted && api::error::from_message(&status.message).is_none();
+    match status {
+        _ if *status == REQUEST_TOO_LARGE || is_beyond_grpc => Some(Skip::TooLarge),
+        _ if *status == LEASE_NOT_FOUND => Some(Skip::LeaseEnded),
+        _ if *status == PERMISSION_DENIED => Some(Skip::Denied),
+        _ => None,
+    }
+}
+
+/// Turns a [`refusal`] into an outcome.
+fn or_skipped(result: Result<Outcome, Error>) -> Result<Outcome, Error> {
+    match result {
+        Err(Error::Status(status)) => refusal(&status).map(Outcome::Skipped).ok_or(status.into()),
+        result => result,
+    }
+}
+
+fn outcome(was_unchanged: bool) -> Outcome {
+    match was_unchanged {
+        true => Outcome::Done,
+        false => Outcome::Skipped(Skip::Changed),
+    }
+}
+
+fn operation(request: Request) -> pb::RequestOp {
+    pb::RequestOp {
+        request: Some(request),
+    }
+}
+
+impl Step {
+    fn new(action: Action, wanted: KeyValue, seen: KeyValue) -> Step {
+        Step {
+            action,
+            wanted,
+            seen,
+            outcome: Outcome::Planned,
+        }
+    }
+
+    fn write_alone(&self, member: &Connection<'_>) -> Result<Outcome, Error> {
+        let response = member.call::<pb::TxnResponse>("KV/Txn", &self.transaction());
+        match or_skipped(response.map(|response| outcome(response.succeeded)))? {
+            Outcome::Skipped(Skip::TooLarge) if self.action != Action::Delete => {
+                or_skipped(self.put_plainly(member))
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Writes a value that is so close to the member's size limit that there is no room for a condition. We check the
+    /// key just before the write and again afterwards. If another client got in between, its change is put back.
+    fn put_plainly(&self, member: &Connection<'_>) -> Result<Outcome, Error> {
+        let key = &self.wanted.key;
+        let read = |revision| Ok::<_, Error>(member.range(&keys::only(key, revision))?.kvs.pop());
+        let is_as_seen =
+            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.mod_revision) == self.seen.mod_revision;
+        if !is_as_seen(&read(0)?) {
+            return Ok(outcome(false));
+        }
+        let response: pb::PutResponse = member.call("KV/Put", &self.put())?;
+        let ours = KeyValue {
+            mod_revision: response.header.unwrap_or_default().revision,
+            ..self.wanted.clone()
+        };
+        let repair = match read(ours.mod_revision - 1)? {
+            replaced if is_as_seen(&replaced) => return Ok(Outcome::Done),
+            Some(theirs) => Step::new(Action::Overwrite, theirs, ours),
+            None => Step::new(Action::Delete, ours.clone(), ours),
+        };
+        // If the repair is refused too, then our value stays, and the outcome has to say so.
+        Ok(match repair.write_alone(member)? {
+            Outcome::Done | Outcome::Skipped(Skip::Changed) => outcome(false),
+            _ => Outcome::Done,
+        })
+    }
+
+    fn put(&self) -> pb::PutRequest {
+        pb::PutRequest {
+            key: self.wanted.key.clone(),
+            value: self.wanted.value.clone(),
+            lease: self.wanted.lease,
+            ..Default::default()
+        }
+    }
+
+    /// A transaction that makes the change if the key is still as the preview saw it.
+    fn transaction(&self) -> pb::TxnRequest {
+        let is_unchanged = pb::Compare {
+            key: self.wanted.key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(self.seen.mod_revision)),
+            ..Default::default()
+        };
+        let write = match self.action {
+            Action::Delete => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                key: self.wanted.key.clone(),
+                ..Default::default()
+            }),
+            Action::Create | Action::Overwrite => Request::RequestPut(self.put()),
+        };
+        pb::TxnRequest {
+            compare: vec![is_unchanged],
+            success: vec![operation(write)],
+            failure: Vec::new(),
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! The time series behind the charts. They are kept in memory at three resolutions, and need less than 256 KiB for each
+//! The time series behind the charts. They are kept in memory at three resolutions, and need about 270 KiB for each
 //! member.
 //!
 //! Every member takes its samples at the same moments (multiples of [`STEP_MS`] on its clock), so the points of
@@ -14,10 +14,9 @@ use crate::source::Reading;
 /// The time between two points of the finest resolution.
 pub(crate) const STEP_MS: u64 = 10_000;
 
-/// The names of the series. The first [`RATES`] series are rates per second, which are averaged when points are
-/// combined. The others keep their maximum. Members exchange points as arrays in this order, so a release that changes
-/// the list must also rename the reports in [`Period::report`].
-const NAMES: [&str; 7] = [
+/// The names of the series. Members exchange points as arrays in this order. Version 1.1.0 only accepts arrays that end
+/// before [`ERRORS`], so that series has a field of its own in a [`Report`].
+const NAMES: [&str; 8] = [
     "writes",
     "reads",
     "used_bytes",
@@ -25,10 +24,13 @@ const NAMES: [&str; 7] = [
     "wal_sync_p99_ms",
     "watchers",
     "memory_bytes",
+    "errors",
 ];
-const RATES: usize = 2;
 const USED_BYTES: usize = 2;
 const WATCHERS: usize = 5;
+const ERRORS: usize = 7;
+/// The series that are rates per second, which are averaged when points are combined. The others keep their maximum.
+const RATES: [usize; 3] = [0, 1, ERRORS];
 
 /// The number of samples over which we measure growth, which comes to six minutes. The used size peaks before each
 /// compaction, and Kubernetes compacts every five minutes. Each span therefore includes a peak, which we can compare
@@ -77,7 +79,10 @@ const MISSING: Values = [f64::NAN; NAMES.len()];
 pub(crate) struct Report {
     /// The time on the sender's clock.
     now_ms: u64,
-    points: Vec<(u64, [Option<f64>; NAMES.len()])>,
+    points: Vec<(u64, [Option<f64>; ERRORS])>,
+    /// The error rate at each of the points.
+    #[serde(default)]
+    errors: Vec<Option<f64>>,
 }
 
 /// The points of one member, oldest first, for each [`Period`].
@@ -102,6 +107,7 @@ impl Series {
             p99_ms(&now.wal_syncs, &before.wal_syncs),
             now.watchers as f64,
             now.memory_bytes as f64,
+            now.rates.errors,
         ];
         self.push(Period::Hour, at_ms, values);
         self.update_longer_periods(at_ms);
@@ -130,10 +136,10 @@ impl Series {
     /// Skips the `skipped` newest points, and combines the `steps` points before them into one.
     fn summary(&self, skipped: usize, steps: usize) -> Values {
         let mut summary = MISSING;
-        summary[..RATES].fill(0.0);
+        RATES.into_iter().for_each(|column| summary[column] = 0.0);
         for (_, values) in self.points[0].iter().rev().skip(skipped).take(steps) {
             for (column, value) in values.iter().enumerate() {
-                match column < RATES {
+                match RATES.contains(&column) {
                     true => summary[column] += value / steps as f64,
                     false => summary[column] = summary[column].max(*value),
                 }
@@ -155,7 +161,10 @@ impl Series {
         let points = self.points[period as usize].iter();
         Report {
             now_ms,
-            points: points.map(|(at, values)| (*at, values.map(Some))).collect(),
+            errors: points.clone().map(|(_, values)| Some(values[ERRORS])).collect(),
+            points: points
+                .map(|(at, values)| (*at, std::array::from_fn(|column| Some(values[column]))))
+                .collect(),
         }
     }
 
@@ -166,10 +175,15 @@ impl Series {
         let step = i128::from(period.step_ms());
         let shift = (i128::from(received_ms) - i128::from(report.now_ms) + step / 2).div_euclid(step) * step;
         let known_until = self.points[0].back().map(|(at_ms, _)| *at_ms);
-        for (at_ms, values) in report.points.iter().take(period.points_max()) {
+        for (position, (at_ms, values)) in report.points.iter().take(period.points_max()).enumerate() {
             let at_ms = u64::try_from(i128::from(*at_ms) + shift).ok();
             if let Some(at_ms) = at_ms.filter(|at_ms| *at_ms <= received_ms + period.step_ms()) {
-                self.push(period, at_ms, values.map(|value| value.unwrap_or(f64::NAN)));
+                let value = |column| *values.get(column).or(report.errors.get(position))?;
+                self.push(
+                    period,
+                    at_ms,
+                    std::array::from_fn(|column| value(column).unwrap_or(f64::NAN)),
+                );
                 // The longer periods are rarely copied, but should also reach up to the moment of a crash.
                 if matches!(period, Period::Hour) && Some(at_ms) > known_until {
                     self.update_longer_periods(at_ms);
@@ -216,7 +230,7 @@ impl Axis {
             let points = all.iter().map(|series| series.at(self.period, at_ms));
             points.fold(MISSING, |total, values| {
                 std::array::from_fn(|column| match total[column] + values[column] {
-                    sum if !sum.is_nan() && (column < RATES || column == WATCHERS) => round(sum),
+                    sum if !sum.is_nan() && (RATES.contains(&column) || column == WATCHERS) => round(sum),
                     _ => total[column].max(values[column]),
                 })
             })
@@ -250,6 +264,7 @@ mod tests {
                 ..Reading::default()
             };
             now.rates.reads = (step % 2 * 2) as f64;
+            now.rates.errors = 3.0;
             series.add(step * STEP_MS + 123, &Reading::default(), &now);
         }
         series
@@ -323,15 +338,39 @@ mod tests {
     }
 
     #[test]
+    fn errors_travel_in_a_form_that_version_1_1_0_understands() {
+        let own = series([1], |_| 5);
+        let new = json!(own.report(Period::Hour, STEP_MS));
+        assert_eq!(new["points"][0][1].as_array().unwrap().len(), 7);
+        let old = json!({"now_ms": STEP_MS, "points": new["points"]});
+        for (report, errors) in [(new, 6.0), (old, 3.0)] {
+            let mut copy = Series::default();
+            copy.merge(Period::Hour, &serde_json::from_value(report).unwrap(), STEP_MS);
+            let totals = Axis::new(Period::Hour, STEP_MS, [&own].into_iter()).totals(&[&own, &copy]);
+            assert_eq!(
+                json!([totals["reads"], totals["errors"]]),
+                json!([[4.0], [errors]])
+            );
+        }
+    }
+
+    #[test]
     fn a_hostile_report_stays_within_the_limits() {
         let extremes = [0, 1, 1 << 40, u64::MAX];
         for now_ms in extremes {
             let times = extremes.into_iter().chain((0..5000).map(|step| step * STEP_MS));
-            let points = times
-                .map(|at_ms| (at_ms, [Some(f64::MAX); NAMES.len()]))
-                .collect();
+            let points = times.map(|at_ms| (at_ms, [Some(f64::MAX); ERRORS])).collect();
             let mut copy = Series::default();
-            copy.merge(Period::Hour, &Report { now_ms, points }, 1 << 40);
+            let errors = vec![Some(f64::MAX)];
+            copy.merge(
+                Period::Hour,
+                &Report {
+                    now_ms,
+                    points,
+                    errors,
+                },
+                1 << 40,
+            );
             assert!(copy.points[0].len() <= 360);
             assert!(sizes(&copy, (1 << 40) / STEP_MS).as_array().unwrap().len() <= 360);
         }

@@ -144,8 +144,8 @@ impl Recorder {
             None => &mut self.batch.clients[client].rest,
         };
         counts.add(Counts {
-            reads: u64::from(!operation.is_write()),
-            writes: u64::from(operation.is_write()),
+            reads: u64::from(call.result.is_ok() && !operation.is_write()),
+            writes: u64::from(call.result.is_ok() && operation.is_write()),
             bytes_in: call.request.len() as u64,
             bytes_out: call.bytes_out as u64,
             errors: u64::from(call.result.is_err()),

@@ -181,6 +181,20 @@ fn the_steps_for_a_full_store_make_it_writable() {
     wait_for_event(&root, "disarmed", "");
 }
 
+#[test]
+fn refused_writes_are_errors_in_the_figures_and_the_charts() {
+    let (shell, _server, member) = crate::command_line::alone("console-errors", &["--quota-backend-bytes=1"]);
+    let tab = Console::new(member.client_port());
+    let page = page_with(&tab, "overview", "a point with errors", |page| {
+        shell.expect("put a 1", 1, &["space exceeded"]);
+        let is_positive = |rate: &Value| rate.as_f64() > Some(0.0);
+        is_positive(&page["figures"]["errors"]) && list(&page["series"]["errors"]).any(is_positive)
+    });
+    assert_eq!(page["figures"]["writes"], 0.0);
+    assert!(list(&page["series"]["writes"]).all(|rate| rate == 0.0));
+    assert!(list(&page["series"]["write_p99_ms"]).all(Value::is_null));
+}
+
 /// A library for `LD_PRELOAD` that delays each sync.
 const SLOW_DISK: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\
                          int fdatasync(int fd) { usleep(140000); return syscall(SYS_fdatasync, fd); }\n";

@@ -75,7 +75,7 @@ impl Load {
     fn rank(&self, sort: Option<Sort>) -> (u64, u64) {
         let count = self.count;
         let first = match sort.unwrap_or(Sort::Requests) {
-            Sort::Requests => count.reads.saturating_add(count.writes),
+            Sort::Requests => count.requests(),
             Sort::Writes => count.writes,
             Sort::Reads => count.reads,
             Sort::BytesIn => count.bytes_in,

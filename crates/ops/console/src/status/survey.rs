@@ -380,6 +380,7 @@ fn figures(rows: &[Row<'_>]) -> Value {
     json!({
         "writes": rows.iter().filter_map(rates).map(|rates| rates.writes).sum::<f64>(),
         "reads": rows.iter().filter_map(rates).map(|rates| rates.reads).sum::<f64>(),
+        "errors": rows.iter().filter_map(rates).map(|rates| rates.errors).sum::<f64>(),
         "watchers": watchers.reduce(|sum, count| sum + count),
         "used_bytes": rows.iter().filter_map(|row| Some(row.current()?.used_bytes)).max(),
         "without": without.map(|row| &row.report.name).collect::<Vec<_>>(),

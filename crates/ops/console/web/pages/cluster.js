@@ -9,7 +9,7 @@ import { Events, latencies, Members, MemberState, reportNote } from "../parts/me
 import { Card, Choices, Empty, Facts, Fold, Heading, Loaded, Select, Status, Table } from "../parts/ui.js";
 
 const PERIODS = { "1h": "1 hour", "1d": "1 day", "14d": "14 days" };
-const CHARTS = ["writes", "reads", "write_p99_ms", "wal_sync_p99_ms", "used_bytes", "memory_bytes"];
+const CHARTS = ["writes", "errors", "write_p99_ms", "wal_sync_p99_ms", "reads", "used_bytes", "memory_bytes"];
 const KINDS = [
   "election",
   "connection",

@@ -52,10 +52,11 @@ function Figures({ figures: current, series, space }) {
   const figures = { ...current, write_p99_ms: series.write_p99_ms.at(-1) };
   const share = space?.quota_bytes ? `${format.percent(figures.used_bytes / space.quota_bytes)} of quota` : null;
   const forecast = space?.full_in_ms ? `full in ${format.seconds(space.full_in_ms / 1000)}` : null;
+  const isFailing = (name) => name === "errors" && figures.errors > figures.writes;
   const tile = ([name, { title, show, href }]) =>
     href &&
     html`
-    <a class="tile" href=${href}>
+    <a class="tile ${isFailing(name) ? "failing" : ""}" href=${href}>
       <small>${title}</small>
       <div><b>${show(figures[name])}</b>${name === "used_bytes" && html`<small>${forecast ?? share}</small>`}</div>
       ${series.at_ms.length > 1 && html`<${Sparkline} times=${series.at_ms} values=${series[name]} />`}

@@ -10,6 +10,7 @@ import { Mark } from "./ui.js";
 export const SERIES = {
   writes: { title: "Writes", show: format.rate, href: "#/traffic?sort=writes" },
   reads: { title: "Reads", show: format.rate, href: "#/traffic?sort=reads" },
+  errors: { title: "Errors", show: format.rate, href: "#/traffic?sort=errors" },
   write_p99_ms: { title: "Write latency, p99", show: format.latency, href: "#/cluster" },
   wal_sync_p99_ms: {
     get title() {

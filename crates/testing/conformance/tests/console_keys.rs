@@ -618,20 +618,35 @@ fn locks_show_their_queues_and_changes_keep_the_lease() {
         json!([3, "no keys"])
     );
 
-    let saved = tab.ok("save", json!({"key": "/job/b", "expected": 2, "text": "x"}));
-    assert_eq!(stored(tab, "/job/b")["lease"], "11");
-    tab.ok("delete", json!({"key": "/job/b", "expected": saved["revision"]}));
-    let put_back = || {
-        tab.call("put-back", json!({"key": "/job/b", "expected": 0, "revision": 2}))
-            .0
+    let put_back = |key: &str, expected: &Value, revision: &Value| {
+        tab.call(
+            "put-back",
+            json!({"key": key, "expected": expected, "revision": revision}),
+        )
+        .0
     };
-    assert_eq!((put_back(), &stored(tab, "/job/b")["lease"]), (200, &json!("11")));
-    setup.ctl("lease revoke b");
+    let revision_of = |key: &str| tab.ok("key", json!({"key": key}))["latest"].take();
+    let (none, leader) = (json!(0), "/service/pg/leader");
+    for (key, lease, status) in [("/job/b", "11", 400), ("/vote/1", "1", 400), (leader, "1", 200)] {
+        let old = revision_of(key);
+        let saved = tab.ok("save", json!({"key": key, "expected": old, "text": "x"}));
+        assert_eq!(stored(tab, key)["lease"], lease);
+        tab.ok("delete", json!({"key": key, "expected": saved["revision"]}));
+        assert_eq!(put_back(key, &none, &old), status, "{key}");
+        assert_eq!(stored(tab, key)["lease"] == lease, status == 200, "{key}");
+    }
+    let old = revision_of(leader);
+    setup.ctl("put /service/pg/leader pg-2 --lease=2");
+    assert_eq!(put_back(leader, &revision_of(leader), &old), 400);
+    setup.ctl("lease revoke 1; lease revoke 2");
     assert_eq!(
-        tab.ok("key", json!({"key": "/job/b"}))["origin"]["cause"],
+        tab.ok("key", json!({"key": leader}))["origin"]["cause"],
         "lease revoked"
     );
-    assert_eq!((put_back(), stored(tab, "/job/b")), (404, Value::Null));
+    assert_eq!(
+        (put_back(leader, &none, &old), stored(tab, leader)),
+        (404, Value::Null)
+    );
 }
 
 #[test]

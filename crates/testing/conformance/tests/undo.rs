@@ -181,6 +181,56 @@ fn neither_undo_nor_import_rewinds_a_kubernetes_election() {
     shell.expect("import old.json --prune", 0, &["nothing to change: 4 skipped"]);
     shell.ok("del /registry/leases/a/new");
     shell.expect("undo /r --yes", 0, &["+ /registry/plain", "1 created, 1 skipped"]);
+    shell.ok("del /registry/leases/a/encrypted");
+    shell.expect("import old.json", 0, &["nothing to change: 3 skipped"]);
+}
+
+#[test]
+fn the_limits_of_a_member_hold_up_no_other_key() {
+    const LIMIT: usize = 10_000;
+    let flags = [&*format!("--max-request-bytes={LIMIT}"), "--max-txn-ops=1"];
+    let (shell, _server, _member) = alone("undo-limits", &flags);
+    let fits = |size: &usize| shell.attempt(&format!("put app/big {}", "x".repeat(*size))).0 == Some(0);
+    // The size of a request ID varies a little, so stay a few bytes below the largest value.
+    let size = (0..LIMIT - 20).rev().find(fits).expect("a size") - 4;
+    shell.put(&format!("app/a=1 app/big={} app/z=1", "x".repeat(size)));
+    let before = shell.pairs("app/");
+    shell.ok("del app/ --prefix");
+    shell.expect("undo app/ --yes", 0, &["3 created"]);
+    assert_eq!(shell.pairs("app/"), before);
+
+    // The member refuses the first of the large values, and gRPC refuses the second.
+    let keys = [("new/a", 1), ("new/b", LIMIT), ("new/c", 900_000), ("new/d", 1)];
+    let keys = keys.map(|(key, size)| serde_json::json!({"key": key, "value": "x".repeat(size)}));
+    shell.write("large.json", serde_json::json!({"keys": keys}).to_string());
+    shell.expect(
+        "import large.json --yes",
+        1,
+        &[
+            "new/c  skipped: it is larger",
+            "2 created, 2 skipped",
+            "refused 2 keys",
+        ],
+    );
+    assert_eq!(shell.pairs("new/"), "new/a=x new/d=x");
+}
+
+#[test]
+fn backup_get_puts_back_missing_keys_but_no_lock() {
+    let (shell, _server, _member) = with_backups("undo-put", "--backup-log-interval=0");
+    let granted = shell.ok("lease grant 3600");
+    let lease = granted.split(' ').nth(1).expect("an ID").trim_start_matches('0');
+    shell.ok(&format!("put app/lock/{lease} x --lease={lease}"));
+    shell.put("app/a=1 app/b=2");
+    shell.ok("backup now");
+    shell.ok("del app/ --prefix");
+    shell.put("app/b=newer");
+    let rows = json(&shell.ok("backup get app/ --prefix --put --yes -w json"));
+    assert_eq!(
+        [0, 1, 2].map(|row| &rows[row]["result"]),
+        ["created", "exists", "skipped"]
+    );
+    assert_eq!(shell.pairs("app/"), "app/a=1 app/b=newer");
 }
 
 /// Waits for the next second to begin, and returns it as `--at` takes it.
@@ -356,6 +406,15 @@ fn a_user_can_undo_within_their_own_prefix() {
         &["1 to create"],
     );
     shell.expect("undo app/ --yes --user=app:secret", 0, &["1 created"]);
+
+    shell.ok("role grant-permission app read '' --prefix --user=root:secret");
+    shell.ok("put a 1 --user=root:secret");
+    shell.ok("del a b --user=root:secret");
+    shell.expect(
+        "undo a --yes --user=app:secret",
+        1,
+        &["a  skipped: you may not", "1 created, 1 skipped"],
+    );
 }
 
 #[test]

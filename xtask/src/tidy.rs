@@ -76,6 +76,16 @@ const ABSENCES: &[Absence] = &[
         reason: "handlers read keys only through `Store`, which checks permissions and masks values",
     },
     Absence {
+        folders: &["crates/programs/cli/src"],
+        // `output.rs` only finds out whether a file is one of the standard streams.
+        except: &[
+            "crates/programs/cli/src/screen.rs",
+            "crates/programs/cli/src/output.rs",
+        ],
+        words: &["stdout()", "stderr()", "print!(", "println!("],
+        reason: "commands print only through `screen`, which escapes what could control a terminal",
+    },
+    Absence {
         folders: &["crates/core/state-machine/src"],
         except: &[],
         words: &["disk::", "std::fs"],

@@ -6,19 +6,20 @@
 //! Start with `tools`, whose tables list all commands, and from which `flags` builds the parser, the help and the shell
 //! completion. `ctl` and `utl` hold the commands that etcd also has, and `ops` those that Mainstay adds, such as `undo`,
 //! `backup` and `doctor`. Those only parse, ask and print, and leave the work to the crates of the `ops` layer. The
-//! remaining modules are shared helpers, mostly for formatting output.
+//! remaining modules are shared helpers, mostly for formatting output. All output passes through `screen`, which
+//! escapes it.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 /// Prints a line to standard output. Unlike `println!`, exits quietly if the reader has closed the pipe.
 macro_rules! say {
-    ($($arg:tt)*) => { $crate::say_line(format_args!($($arg)*)) };
+    ($($arg:tt)*) => { $crate::screen::say_bytes(format!($($arg)*).as_bytes()) };
 }
 
 /// Prints a line to standard error. Unlike `eprintln!`, it doesn't panic if the write fails. In the `lock` command, a
 /// panic would stop the lease renewals and so lose the lock.
 macro_rules! note {
-    ($($arg:tt)*) => { $crate::note_line(format_args!($($arg)*)) };
+    ($($arg:tt)*) => { $crate::screen::write_error((format!($($arg)*) + "\n").as_bytes()) };
 }
 
 mod completion;
@@ -33,13 +34,13 @@ mod moment;
 mod ops;
 mod output;
 mod progress;
+mod screen;
 mod table;
 mod terminal;
 mod text;
 mod tools;
 mod utl;
 
-use std::io::{self, StdoutLock, Write};
 use std::process::ExitCode;
 
 pub use ctl::watchdog::{LAUNCH, launch};
@@ -83,7 +84,7 @@ impl std::fmt::Display for Program {
 pub fn ctl(program: Program, args: &[String]) -> ExitCode {
     let result = check_arguments().and_then(|()| tools::run_client(program, args));
     finish_with(result, |label| match program.is_ours() {
-        true => terminal::paint_for(&io::stderr(), terminal::BAD, label),
+        true => terminal::paint_for(screen::Stream::Error, terminal::BAD, label),
         false => label.to_owned(),
     })
 }
@@ -147,44 +148,6 @@ pub fn commands() -> [clap::Command; 3] {
 /// Prints the shell completion script for `program`. `args` selects the shell.
 pub fn complete(program: clap::Command, args: &[String]) -> ExitCode {
     finish(completion::print(program, args))
-}
-
-/// The exit code of a program that is killed by SIGPIPE: 128 plus the signal number.
-const EXIT_PIPE: i32 = 141;
-
-fn say_line(line: std::fmt::Arguments<'_>) {
-    write_stdout(|stdout| {
-        stdout.write_fmt(line)?;
-        stdout.write_all(b"\n")
-    });
-}
-
-fn note_line(line: std::fmt::Arguments<'_>) {
-    progress::clear();
-    let _ = writeln!(io::stderr(), "{line}");
-}
-
-/// Prints a line that need not be UTF-8.
-fn say_bytes(line: &[u8]) {
-    write_stdout(|stdout| {
-        stdout.write_all(line)?;
-        stdout.write_all(b"\n")
-    });
-}
-
-/// Writes to standard output, and exits the program if that fails. If the reader has closed the pipe, it exits without
-/// an error message.
-fn write_stdout(write: impl FnOnce(&mut StdoutLock<'_>) -> io::Result<()>) {
-    progress::clear();
-    let mut stdout = io::stdout().lock();
-    match write(&mut stdout).and_then(|()| stdout.flush()) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => std::process::exit(EXIT_PIPE),
-        Err(error) => {
-            note!("Error: standard output: {}", text::of_system(&error));
-            std::process::exit(EXIT_ERROR.into());
-        }
-    }
 }
 
 fn finish(result: Result<(), Failure>) -> ExitCode {

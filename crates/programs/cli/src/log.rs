@@ -1,13 +1,12 @@
 //! Log lines on standard error, in the formats of etcd's tools: JSON for `etcdctl`, plain text for `etcdutl`.
 
-use std::io::{IsTerminal, Write};
 use std::panic::Location;
 use std::time::SystemTime;
 
 use gocompat::zap::{Line, Style};
 use serde_json::Value;
 
-use crate::progress;
+use crate::screen::{self, Stream};
 
 /// The fields of a log line, in order.
 pub(crate) type Fields<'a> = &'a [(&'a str, Value)];
@@ -15,7 +14,7 @@ pub(crate) type Fields<'a> = &'a [(&'a str, Value)];
 /// Logs a JSON line as `etcdctl` does, unless standard error is a terminal, where we show a progress bar instead.
 #[track_caller]
 pub(crate) fn json_info(text: &str, fields: Fields<'_>) {
-    if !std::io::stderr().is_terminal() {
+    if !Stream::Error.is_terminal() {
         write(Style::Json, "info", text, fields);
     }
 }
@@ -44,7 +43,5 @@ fn write(style: Style, level: &str, text: &str, fields: Fields<'_>) {
     for (name, value) in fields {
         line.field(name, value);
     }
-    progress::clear();
-    // The tool continues even if standard error is closed.
-    let _ = std::io::stderr().write_all(&line.finish());
+    screen::write_error(&line.finish());
 }

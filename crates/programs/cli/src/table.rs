@@ -3,7 +3,8 @@
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, CellAlignment, ContentLineStyle, LineStyle, Table, TableStyle};
-use terminal_size::{Width, terminal_size_of};
+
+use crate::screen;
 
 /// The borders that etcdctl draws.
 const BORDERS: TableStyle = TableStyle::new()
@@ -18,8 +19,8 @@ const BORDERS: TableStyle = TableStyle::new()
 pub(crate) fn render(head: &[&str], rows: &[Vec<String>]) -> String {
     let table = draw(head, rows);
     let width = table.lines().next().unwrap_or_default().chars().count();
-    match terminal_size_of(std::io::stdout()) {
-        Some((Width(columns), _)) if usize::from(columns) < width => narrow(head, rows, usize::from(columns)),
+    match screen::width() {
+        Some(columns) if columns < width => narrow(head, rows, columns),
         _ => table,
     }
 }
@@ -32,7 +33,9 @@ pub(crate) fn aligned(head: &[&str], mut rows: Vec<Vec<String>>) -> String {
 
 fn without_borders(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_style(NOTHING).add_rows(rows);
+    table
+        .load_style(NOTHING)
+        .add_rows(rows.into_iter().map(|row| cells(&row)));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
@@ -60,13 +63,19 @@ fn columns(head: &[&str], rows: &[Vec<String>]) -> String {
     }))
 }
 
+fn cells(row: &[String]) -> Vec<Cell> {
+    row.iter().map(|text| Cell::new(screen::one_line(text))).collect()
+}
+
 fn title(name: &str) -> String {
     name.to_uppercase().replace('_', " ")
 }
 
 fn draw(head: &[&str], rows: &[Vec<String>]) -> String {
     let mut table = Table::new();
-    table.load_style(BORDERS).add_rows(rows);
+    table
+        .load_style(BORDERS)
+        .add_rows(rows.iter().map(|row| cells(row)));
     let widths = table.column_max_content_widths();
     table.set_header(head.iter().enumerate().map(|(at, name)| {
         // If a title can't be centred exactly, etcd's etcdctl puts the spare space on the right, whereas comfy-table

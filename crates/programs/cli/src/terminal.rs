@@ -1,13 +1,14 @@
 //! Output for people: colour, wrapped text, questions, and short forms of keys, values and times.
 
 use std::fmt::Display;
-use std::io::{IsTerminal, Write, stderr, stdin, stdout};
+use std::io::{IsTerminal, stdin};
 
 use clap::builder::styling::{AnsiColor, Style};
 use console_values::{Format, Mask, Value};
 pub(crate) use console_values::{count, shown};
-use terminal_size::{Width, terminal_size_of};
 
+pub(crate) use crate::screen::width;
+use crate::screen::{self, Stream, trusted};
 use crate::{EXIT_ERROR, Failure};
 
 pub(crate) const GOOD: Style = AnsiColor::Green.on_default().bold();
@@ -18,28 +19,23 @@ pub(crate) const FAINT: Style = Style::new().dimmed();
 
 /// Styles text for standard output.
 pub(crate) fn paint(style: Style, text: impl Display) -> String {
-    paint_for(&stdout(), style, text)
+    paint_for(Stream::Out, style, text)
 }
 
 /// Styles text if `stream` is a terminal and the user hasn't turned colour off (<https://no-color.org>).
-pub(crate) fn paint_for(stream: &impl IsTerminal, style: Style, text: impl Display) -> String {
+pub(crate) fn paint_for(stream: Stream, style: Style, text: impl Display) -> String {
     let variable = |name| std::env::var_os(name).unwrap_or_default();
     match stream.is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb" {
-        true => format!("{style}{text}{style:#}"),
+        true => format!("{}{text}{}", trusted(style), trusted(style.render_reset())),
         false => text.to_string(),
     }
-}
-
-/// The number of columns, if standard output is a terminal.
-pub(crate) fn width() -> Option<usize> {
-    terminal_size_of(stdout()).map(|(Width(columns), _)| columns.into())
 }
 
 /// Breaks text at spaces so that it fits in `width` columns, given that each line starts at column `indent`. The first
 /// line is returned without its indentation.
 pub(crate) fn wrap(text: &str, indent: usize, width: usize) -> String {
     let (mut wrapped, mut column) = (String::new(), indent);
-    for word in text.split(' ') {
+    for word in screen::one_line(text).split(' ') {
         let length = word.chars().count();
         if column > indent && column + 1 + length > width {
             wrapped += &format!("\n{:indent$}", "");
@@ -56,7 +52,10 @@ pub(crate) fn wrap(text: &str, indent: usize, width: usize) -> String {
 
 /// Like [`wrap`] for the terminal's width. Text that goes to a pipe stays on one line.
 pub(crate) fn fit(text: &str, indent: usize) -> String {
-    width().map_or_else(|| text.to_owned(), |width| wrap(text, indent, width))
+    width().map_or_else(
+        || screen::one_line(text).into_owned(),
+        |width| wrap(text, indent, width),
+    )
 }
 
 /// Asks a question at the terminal, and fails unless the user agrees. Without a terminal, it fails without asking.
@@ -65,8 +64,7 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
     if !stdin().is_terminal() {
         return Err(refused.with_tip("there is no terminal to ask at, so add --yes to go ahead"));
     }
-    crate::progress::clear();
-    write!(stderr(), "{question} [y/N] ")?;
+    screen::write_error(format!("{question} [y/N] ").as_bytes());
     let mut answer = String::new();
     stdin().read_line(&mut answer)?;
     match answer.trim().to_lowercase().as_str() {

@@ -105,7 +105,7 @@ impl Shell {
         self.ok("import many.json --yes");
     }
 
-    fn write(&self, file: &str, content: impl AsRef<[u8]>) {
+    pub(crate) fn write(&self, file: &str, content: impl AsRef<[u8]>) {
         fs::write(self.dir.join(file), content).expect("a file");
     }
 
@@ -193,6 +193,52 @@ pub(crate) fn alone(name: &str, flags: &[&str]) -> (Shell, Server, Member) {
         member.start(&harness, OURS, flags),
         member,
     )
+}
+
+#[test]
+fn hostile_text_is_escaped_for_people_and_exact_for_scripts() {
+    const HOSTILE: &str = "\x1b[35m\u{9b}2J\u{202e}\r.";
+    const ESCAPED: &str = r"\u001b[35m\u009b2J\u202e\r.";
+    let (shell, _server, _member) = alone("hostile", &[&format!("--name=m{HOSTILE}")]);
+    shell.put(&format!("k{HOSTILE}=v{HOSTILE}"));
+    shell.ok(&format!("user add u{HOSTILE} --no-password"));
+    for (line, code) in [
+        ("get k --prefix", 0),
+        ("user list", 0),
+        ("member list -w table", 0),
+        (&format!("import {HOSTILE}"), 1),
+    ] {
+        let screen = shell.in_terminal(line).finish("", code);
+        assert!(
+            screen.contains(ESCAPED) && !screen.contains("\x1b[35m"),
+            "{screen:?}"
+        );
+    }
+    assert!(
+        shell
+            .in_terminal("get k --prefix")
+            .finish("", 0)
+            .contains("\x1b[34mk")
+    );
+    assert_eq!(shell.ok("get k --prefix"), format!("k{HOSTILE}\nv{HOSTILE}\n"));
+    assert_eq!(shell.ok("user list"), format!("u{HOSTILE}\n"));
+    for line in ["status", "status -w json", "doctor", "ls", "ls -w json", "tree"] {
+        let (_, out, errors) = shell.attempt(line);
+        assert!(
+            !(out + &errors).contains(['\x1b', '\u{9b}', '\u{202e}', '\r']),
+            "{line}"
+        );
+    }
+
+    let claim = json!({"metadata": {}, "spec": {"volumeName": format!("{HOSTILE}\nforged")}});
+    shell.put(&format!(
+        "/registry/namespaces/shop={{\"metadata\":{{}}}} /registry/persistentvolumeclaims/shop/c={claim}"
+    ));
+    shell.ok("del /registry/ --prefix --yes");
+    let line = "undo --namespace=shop --dry-run";
+    shell.expect(line, 0, &[&format!(r"The volume {ESCAPED}\nforged of")]);
+    let warning = json(&shell.ok(&format!("{line} -w json")))["warnings"][0].take();
+    assert!(warning.as_str().expect("a warning").contains(HOSTILE));
 }
 
 #[test]

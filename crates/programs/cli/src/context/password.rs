@@ -1,8 +1,9 @@
 //! Reads passwords from a flag, from a pipe, or from the terminal without echo. Never prints them.
 
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::{BufRead, IsTerminal};
 
 use crate::Failure;
+use crate::screen;
 use client::Identity;
 
 /// The longest line that is read as a password.
@@ -52,12 +53,11 @@ pub(crate) fn from_input() -> Result<String, Failure> {
 /// does.
 fn ask(prompt: &str) -> std::io::Result<String> {
     if std::io::stdin().is_terminal() {
-        return rpassword::prompt_password(prompt);
+        return rpassword::prompt_password(screen::safe(prompt.as_bytes()));
     }
-    let mut stdout = std::io::stdout();
-    stdout.write_all(prompt.as_bytes())?;
+    screen::write_out(|out| out.write_all(prompt.as_bytes()));
     let line = read_line(std::io::stdin().lock());
-    stdout.write_all(b"\n")?;
+    say!("");
     line
 }
 

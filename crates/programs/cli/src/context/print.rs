@@ -1,7 +1,5 @@
 //! Prints responses in the formats `simple`, `fields`, `json`, `protobuf` and `table`.
 
-use std::io::{IsTerminal, Write};
-
 use api::etcdserverpb::{ResponseHeader, response_op::Response};
 use api::{etcdserverpb as pb, mvccpb};
 use bytes::Bytes;
@@ -10,9 +8,10 @@ use types::LeaseId;
 
 use super::decode;
 use crate::flags::Parsed;
+use crate::screen::{Stream, say_bytes, write_out};
 use crate::terminal::{BAD, GOOD, NAME, paint};
 use crate::text::{hex, hex_lease_id, quote};
-use crate::{EXIT_BAD_FEATURE, Failure, json, say_bytes, table, write_stdout};
+use crate::{EXIT_BAD_FEATURE, Failure, json, table};
 
 /// An output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +58,7 @@ impl Printer {
     fn json(&self, value: Value) {
         match self.is_friendly {
             false => say!("{}", json::line(&value)),
-            true if std::io::stdout().is_terminal() => say!("{:#}", json::readable(value)),
+            true if Stream::Out.is_terminal() => say!("{:#}", json::readable(value)),
             true => say!("{}", json::readable(value)),
         }
     }
@@ -69,7 +68,7 @@ impl Printer {
     pub(crate) fn raw(&self, name: &str, answer: &[u8]) -> Result<bool, Failure> {
         match self.format {
             Format::Json => self.json(json::message(name, answer)?),
-            Format::Protobuf => write_stdout(|stdout| stdout.write_all(answer)),
+            Format::Protobuf => write_out(|out| out.write_all(answer)),
             Format::Table => return Err(self.unsupported()),
             Format::Simple | Format::Fields => return Ok(false),
         }
@@ -176,7 +175,7 @@ impl Printer {
 
     pub(crate) fn watch(&self, answer: &[u8], message: &pb::WatchResponse) -> Result<(), Failure> {
         match self.format {
-            Format::Protobuf => write_stdout(|stdout| stdout.write_all(answer)),
+            Format::Protobuf => write_out(|out| out.write_all(answer)),
             Format::Table => return Err(self.unsupported()),
             Format::Json => {
                 let plain = json::message("WatchResponse", answer)?;

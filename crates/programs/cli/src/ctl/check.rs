@@ -3,7 +3,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, Write};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::context::{Context, decode};
 use crate::flags::{Command, Flag, Kind, command, flag, switch};
+use crate::screen::count_up;
 use crate::text::quote;
 use crate::{EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, Failure};
 use client::Client;
@@ -282,15 +282,6 @@ impl Run {
     }
 }
 
-/// Prints the progress to standard error. If that is not a terminal, only the final count is printed.
-fn progress(done: u32, of: u32) {
-    let mut stderr = std::io::stderr();
-    if stderr.is_terminal() || done == of {
-        let end = if done == of { "\n" } else { "" };
-        let _ = write!(stderr, "\r{done} / {of}{end}");
-    }
-}
-
 pub(crate) async fn perf(context: &Context) -> Result<(), Failure> {
     let load = load(context.parsed.text("load"), &PERF_LOADS)?;
     let prefix = context.parsed.text("prefix");
@@ -313,7 +304,7 @@ pub(crate) async fn perf(context: &Context) -> Result<(), Failure> {
     let shown = async {
         for second in 1..=PERF_SECONDS {
             tokio::time::sleep_until(start + Duration::from_secs(u64::from(second))).await;
-            progress(second, PERF_SECONDS);
+            count_up(second, PERF_SECONDS);
         }
     };
     let written = async {
@@ -407,7 +398,7 @@ pub(crate) async fn datascale(context: &Context) -> Result<(), Failure> {
     let step = move || {
         written.set(written.get() + 1);
         if written.get().is_multiple_of(1000) || written.get() == load.limit {
-            progress(written.get(), load.limit);
+            count_up(written.get(), load.limit);
         }
     };
     let outcome = run.write(feed, requests, step).await;

@@ -1,6 +1,5 @@
 //! `mainstay certs`: its command line and its output. The `certs` crate does the work.
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use certs::{
@@ -244,15 +243,14 @@ fn print_table(entries: &[Entry], now: i64) {
     };
     let head = ["name", "kind", "status", "expires", "days left", "hosts"];
     let table = table::aligned(&head, entries.iter().map(row).collect());
-    let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let problems = std::iter::once(None).chain(entries.iter().map(|entry| entry.problem));
     for (line, problem) in table.lines().zip(problems) {
-        let style = match problem.filter(|_| has_colour) {
+        let style = match problem {
             None | Some(Problem::NoKey) => Default::default(),
             Some(Problem::Expiring | Problem::ExposedKey) => AnsiColor::Yellow.on_default(),
             Some(_) => AnsiColor::Red.on_default(),
         };
-        say!("{style}{line}{style:#}");
+        say!("{}", crate::terminal::paint(style, line));
     }
 }
 

@@ -6,7 +6,6 @@
 //! cookie stays in this process.
 
 use std::convert::Infallible;
-use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -100,13 +99,13 @@ pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
     let listener = listener
         .map_err(|error| Failure::new(EXIT_ERROR, format!("port {port}: {error}; choose another --port")))?;
     let link = random_token();
-    if std::io::stderr().is_terminal() {
+    if crate::screen::Stream::Error.is_terminal() {
         note!(
             "Open this link for the console of {}. It works once. Ctrl-C ends the access.",
             member.config.endpoints.concat()
         );
     }
-    crate::say_line(format_args!("http://{}/?token={link}", listener.local_addr()?));
+    say!("http://{}/?token={link}", listener.local_addr()?);
     let proxy = Arc::new(Proxy {
         member,
         link: Mutex::new(Some(link)),

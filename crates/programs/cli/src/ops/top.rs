@@ -1,7 +1,6 @@
 //! The `top` command, a terminal version of the console's Traffic and Space pages. It uses the console's API, so it
 //! works even without a leader.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use client::{Config, Identity, page};
@@ -10,6 +9,7 @@ use serde_json::{Value, json};
 use crate::context::print::Format;
 use crate::context::{Context, within};
 use crate::flags::{Command, Kind, command, flag, text_flag};
+use crate::screen::{Stream, one_line, trusted};
 use crate::{EXIT_ERROR, Failure, json, table, text};
 
 pub(crate) const TOP: Command = command(
@@ -150,8 +150,8 @@ async fn show(session: &mut Session<'_>, view: &str, columns: &[Column]) -> Resu
         if context.printer.format == Format::Json {
             say!("{}", json::line(&response));
         } else {
-            if !interval.is_zero() && std::io::stdout().is_terminal() {
-                say!("\x1b[H\x1b[2J");
+            if !interval.is_zero() && Stream::Out.is_terminal() {
+                say!("{}", trusted("\x1b[H\x1b[2J"));
             }
             print(context, &response, columns);
         }
@@ -334,7 +334,7 @@ fn list(value: &Value) -> &[Value] {
 fn plain(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(text) => text.replace(char::is_control, "?"),
+        Value::String(text) => one_line(text).into_owned(),
         other => other.to_string(),
     }
 }

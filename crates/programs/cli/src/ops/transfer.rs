@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::flags::{Command, command, switch, text_flag};
 use crate::output::{file_to_replace, open_stream};
 use crate::terminal::{count, shown};
-use crate::{EXIT_ERROR, EXIT_INVALID_INPUT, Failure, write_stdout};
+use crate::{EXIT_ERROR, EXIT_INVALID_INPUT, Failure, screen};
 
 pub(crate) const EXPORT: Command = command(
     &["export"],
@@ -82,7 +82,7 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
     };
     let path = Path::new(file);
     if file == "-" {
-        write_stdout(|stdout| write(stdout));
+        screen::write_out(write);
     } else {
         let has_keys = || {
             std::fs::read(path).is_ok_and(|old| Document::parse(&old).is_ok_and(|old| !old.pairs.is_empty()))

@@ -3,8 +3,6 @@
 
 pub(crate) mod own;
 
-use std::io::IsTerminal;
-
 use api::error::USER_NOT_FOUND;
 
 use crate::completion::{self, COMPLETION};
@@ -12,6 +10,7 @@ use crate::context::{self, Context};
 use crate::ctl::{auth, check, cluster, kv, lease, lock, member, mirror, snapshot, supervise, txn, watch};
 use crate::flags::{Command, Parsed, Tool, command};
 use crate::ops::{backup, console, contexts, doctor, journal, list, recover, replace, top, transfer, undo};
+use crate::screen::{self, Stream};
 use crate::{EXIT_ERROR, Failure, Program, ctl, examples, utl};
 
 pub(crate) static ETCDCTL: Tool = Tool {
@@ -135,9 +134,27 @@ const VERSION: Command = command(
 
 const OPTIONS: Command = command(&["options"], "", "Lists the options that all commands accept");
 
+/// Whether scripts rely on the exact bytes of a command's output. That goes for the commands that etcd's tools have too,
+/// and for `export`.
+fn prints_data(command: &Command) -> bool {
+    match command.path {
+        ["member", "replace"] => false,
+        ["export"] => true,
+        [first, ..] => [
+            "get", "put", "del", "txn", "watch", "lease", "lock", "elect", "user", "role", "member",
+            "endpoint", "defrag", "snapshot", "bbolt",
+        ]
+        .contains(first),
+        [] => false,
+    }
+}
+
 /// Runs one command line of `etcdutl`. `program` is the name that the user typed.
 pub(crate) fn run_etcdutl(program: &str, args: &[String]) -> Result<(), Failure> {
     let parsed = ETCDUTL.parse(program, args)?;
+    if prints_data(&parsed.command) {
+        screen::print_data(program == ETCDUTL.name);
+    }
     match parsed.command.path {
         ["completion"] => completion::print(ETCDUTL.clap(ETCDUTL.name, true), &parsed.args)
             .map_err(|failure| failure.with_help(program, &parsed.command)),
@@ -158,6 +175,9 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
         tool.check_values(&parsed)?;
     }
     own::check_empty_values(&parsed)?;
+    if prints_data(&parsed.command) {
+        screen::print_data(!is_own);
+    }
     if let ["context", command] = parsed.command.path {
         return contexts::run(&parsed, command);
     }
@@ -216,7 +236,7 @@ fn warn_of_star(program: Program, parsed: &Parsed) {
         _ => return,
     };
     if let Some(prefix) = key.strip_suffix('*')
-        && std::io::stderr().is_terminal()
+        && Stream::Error.is_terminal()
     {
         note!(
             "{key:?} is one key, because * is an ordinary character. For all keys that begin with {prefix:?}: {program} {} ... {prefix:?} --prefix",

@@ -207,6 +207,7 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
         kvs,
         more: false,
     };
+    crate::screen::print_data(!context.program.is_ours());
     context.printer.get(&response.encode_to_vec())
 }
 

@@ -9,7 +9,7 @@ use super::{at_least, check_exists, exactly, failed, formatted, hex, is_printabl
 use crate::Failure;
 use crate::flags::{Parsed, parse_unsigned};
 use crate::progress::Progress;
-use crate::say_bytes;
+use crate::screen::say_bytes;
 use crate::text::quote;
 
 const SEPARATOR: &str = "===============================================";

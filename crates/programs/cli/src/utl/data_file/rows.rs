@@ -12,7 +12,7 @@ use crate::Failure;
 use crate::flags::Parsed;
 use crate::json;
 use crate::progress::Progress;
-use crate::say_bytes;
+use crate::screen::say_bytes;
 use crate::text::quote;
 
 pub(super) fn buckets(parsed: &Parsed) -> Result<(), Failure> {

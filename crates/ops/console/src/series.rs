@@ -99,11 +99,17 @@ impl Series {
                 .quantile(0.99)
                 .map_or(f64::NAN, |seconds| seconds * 1e3)
         };
+        // A refusal is quick, so the latency would look its best when no write succeeds.
+        let is_failing = now.rates.writes == 0.0 && now.rates.errors > 0.0;
         let values = [
             now.rates.writes,
             now.rates.reads,
             now.used_bytes as f64,
-            p99_ms(&now.writes, &before.writes),
+            if is_failing {
+                f64::NAN
+            } else {
+                p99_ms(&now.writes, &before.writes)
+            },
             p99_ms(&now.wal_syncs, &before.wal_syncs),
             now.watchers as f64,
             now.memory_bytes as f64,

@@ -78,7 +78,7 @@ pub struct Examined {
 /// One sample for the time series: counters since the member started, and current values.
 #[derive(Clone, Debug, Default)]
 pub struct Reading {
-    /// The durations of the puts, deletes and write transactions that succeeded for this member's clients.
+    /// The durations of the puts, deletes and write transactions that this member's clients requested.
     pub writes: doctor::Buckets,
     /// The requests per second of this member's clients, as the Traffic page counts them.
     pub rates: usage_stats::Counts<f64>,

@@ -192,7 +192,8 @@ fn refused_writes_are_errors_in_the_figures_and_the_charts() {
     });
     assert_eq!(page["figures"]["writes"], 0.0);
     assert!(list(&page["series"]["writes"]).all(|rate| rate == 0.0));
-    assert!(list(&page["series"]["write_p99_ms"]).all(Value::is_null));
+    let mut points = list(&page["series"]["errors"]).zip(list(&page["series"]["write_p99_ms"]));
+    assert!(points.all(|(errors, latency)| errors == 0.0 || latency.is_null()));
 }
 
 /// A library for `LD_PRELOAD` that delays each sync.

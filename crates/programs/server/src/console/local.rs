@@ -86,14 +86,12 @@ impl Member for Local {
 
     fn reading(&self) -> Reading {
         let metrics = &self.common.metrics;
-        // A refusal is quick, so failed writes would make the latency look best during an outage.
-        let succeeded = usize::from(true);
         let requests = |kinds: &[RequestKind]| {
             buckets(
                 metrics
                     .fronts
                     .iter()
-                    .flat_map(|front| kinds.iter().map(|kind| &front.requests[kind.number()][succeeded])),
+                    .flat_map(|front| kinds.iter().flat_map(|kind| &front.requests[kind.number()])),
             )
         };
         let memory = procfs::process::Process::myself().and_then(|process| process.statm());

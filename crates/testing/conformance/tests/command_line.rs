@@ -199,7 +199,13 @@ pub(crate) fn alone(name: &str, flags: &[&str]) -> (Shell, Server, Member) {
 fn hostile_text_is_escaped_for_people_and_exact_for_scripts() {
     const HOSTILE: &str = "\x1b[35m\u{9b}2J\u{202e}\r.";
     const ESCAPED: &str = r"\u001b[35m\u009b2J\u202e\r.";
-    let (shell, _server, _member) = alone("hostile", &[&format!("--name=m{HOSTILE}")]);
+    let peer = "http://127.0.0.1:1";
+    let flags = [
+        format!("--name=m{HOSTILE}"),
+        format!("--initial-cluster=m{HOSTILE}={peer}"),
+        format!("--initial-advertise-peer-urls={peer}"),
+    ];
+    let (shell, _server, _member) = alone("hostile", &flags.each_ref().map(String::as_str));
     shell.put(&format!("k{HOSTILE}=v{HOSTILE}"));
     shell.ok(&format!("user add u{HOSTILE} --no-password"));
     for (line, code) in [

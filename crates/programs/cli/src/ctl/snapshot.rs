@@ -5,15 +5,19 @@ use std::path::Path;
 use std::time::Instant;
 
 use client::Client;
+use journal_transfer::kine;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::download::fetch;
 use crate::flags::{Command, command, switch};
-use crate::ops::journal::kine;
+use crate::ops::journal::Operator;
 use crate::output::Output;
 use crate::text::{bytes, duration};
 use crate::{EXIT_INTERRUPTED, Failure, log};
+
+/// How kine refuses a snapshot request. The error has no status code of its own.
+const NO_SNAPSHOTS: &str = "snapshot is not supported";
 
 pub(crate) const SAVE: Command = command(
     &["snapshot", "save"],
@@ -53,7 +57,9 @@ pub(crate) async fn save(context: &Context) -> Result<(), Failure> {
     }
     let saved = async {
         match context.parsed.is("from-kine") {
-            true => kine::save(&client, &mut output).await.map(|()| String::new()),
+            true => Ok(kine::save(&client, &mut output, &Operator)
+                .await
+                .map(|()| String::new())?),
             false => fetch_and_log(&client, &mut output, &endpoints[0]).await,
         }
     };
@@ -64,7 +70,7 @@ pub(crate) async fn save(context: &Context) -> Result<(), Failure> {
         saved.await
     };
     let version = saved.and_then(|version| output.finish().map(|()| version));
-    let version = version.map_err(|failure| match failure.text.ends_with(kine::NO_SNAPSHOTS) {
+    let version = version.map_err(|failure| match failure.text.ends_with(NO_SNAPSHOTS) {
         true => failure.with_tip("if the server is kine, add --from-kine"),
         false => failure,
     });

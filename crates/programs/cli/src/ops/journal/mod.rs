@@ -4,22 +4,15 @@
 //! The engine's calls are blocking, so these commands run outside the async runtime, and enter it only for requests to
 //! the source of an import.
 
-mod data;
-mod export;
-mod import;
-pub(crate) mod kine;
-mod replace;
-mod source;
 mod status;
-#[cfg(test)]
-mod tests;
 
+use std::fs::File;
 use std::io::{IsTerminal, stdin};
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
 use journal::Postgres;
 use journal_protocol::{Description, Engine, Error, ErrorKind};
+use journal_transfer::{self as transfer, HostError, Import, Origin, Outcome};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
@@ -29,9 +22,8 @@ use crate::context::Context;
 use crate::context::print::Format;
 use crate::flags::{Command, Flag, Kind, command, flag, switch, text_flag};
 use crate::output::Output;
+use crate::progress::Progress;
 use crate::text::bytes;
-use data::{FirstSnapshot, Scratch};
-use import::Outcome;
 
 const URL: Flag = text_flag(
     "journal",
@@ -179,15 +171,14 @@ fn settings(context: &Context) -> Result<config::Journal, Failure> {
     Ok(journal)
 }
 
-/// Connects, and creates the tables if there is no journal yet. Returns the journal that was there, if any.
-fn open_for_founding(settings: &config::Journal) -> Result<(Postgres, Option<Description>), Failure> {
+/// Connects, and creates the tables if there is no journal yet.
+fn open_for_founding(settings: &config::Journal) -> Result<Postgres, Failure> {
     let mut engine = Postgres::new(settings)?;
-    let existing = import::existing(&mut engine)?;
-    if existing.is_none() {
+    if transfer::existing(&mut engine)?.is_none() {
         // This also reports the other kinds of misconfiguration, such as a wrong password.
         engine.create_schema()?;
     }
-    Ok((engine, existing))
+    Ok(engine)
 }
 
 /// Where the journal is, for messages.
@@ -197,8 +188,8 @@ fn place(settings: &config::Journal) -> String {
 
 fn create(context: &Context) -> Result<(), Failure> {
     let settings = settings(context)?;
-    let (mut engine, _) = open_for_founding(&settings)?;
-    let outcome = import::create(&mut engine)?;
+    let mut engine = open_for_founding(&settings)?;
+    let outcome = transfer::create(&mut engine, &Operator)?;
     let (cluster_id, place) = (format!("{:x}", outcome.cluster_id), place(&settings));
     let text = match outcome.is_new {
         true => format!("Created the journal of cluster {cluster_id} in {place}."),
@@ -211,7 +202,7 @@ fn create(context: &Context) -> Result<(), Failure> {
         &json!({"cluster_id": cluster_id, "created": outcome.is_new}),
         &text,
     );
-    if let Some(description) = import::existing(&mut engine)?
+    if let Some(description) = transfer::existing(&mut engine)?
         && let Some(halt) = description.halt
     {
         note!("Warning: {}.", halt.explain(&description.members));
@@ -220,60 +211,37 @@ fn create(context: &Context) -> Result<(), Failure> {
 }
 
 fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<(), Failure> {
-    let (replaces, bump) = (context.parsed.is("replace"), context.parsed.int("bump-revision"));
+    let (parsed, bump) = (&context.parsed, context.parsed.int("bump-revision"));
     if bump < 0 {
         return Err(Failure::bad_args("--bump-revision can't be negative"));
     }
     let settings = settings(context)?;
-    let (mut engine, existing) = open_for_founding(&settings)?;
-    let replaced = existing.as_ref().filter(|_| replaces);
-    let (scratch, source) = match file {
-        Some(file) => (Scratch::copy_of(Path::new(file))?, None),
-        None => {
-            let endpoints = context.parsed.list(FROM_ENDPOINTS.name);
-            let (scratch, source) = runtime.block_on(source::Source::fetch(context, endpoints))?;
-            (scratch, Some(source))
-        }
+    let (mut engine, place) = (open_for_founding(&settings)?, place(&settings));
+    let cluster = transfer::Cluster {
+        runtime,
+        timeout: context.timeout(),
+        connect: &|| Ok(runtime.block_on(context.connect_to(parsed.list(FROM_ENDPOINTS.name)))?),
+        download: &|client, file| {
+            let download =
+                crate::download::fetch(client, file, |error| transfer::Error::Scratch(error).into());
+            Ok(runtime.block_on(download)?.0)
+        },
     };
-    let floor = replace::revision_floor(&mut engine, replaced, bump);
-    let data = FirstSnapshot::prepare(scratch, bump, floor).map_err(|failure| {
-        failure.wrapped(&format!("cannot import {}: ", file.unwrap_or("the snapshot")), "")
-    })?;
-    let check_source = || match &source {
-        Some(source) => runtime.block_on(source.check_unchanged(context, &data)),
-        None => Ok(()),
+    let options = transfer::Options {
+        from: file.map_or(Origin::Cluster(cluster), |file| Origin::File(file.into())),
+        bump_revision: bump,
+        replace: parsed.is("replace").then(|| transfer::Replace {
+            may_discard: parsed.is("discard-writes"),
+            save_to: Some(parsed.text("save-old"))
+                .filter(|path| !path.is_empty())
+                .map(Into::into),
+        }),
     };
-    let mut old_data = None;
-    let mut last_check = |engine: &mut dyn Engine| {
-        let Some(old) = replaced else {
-            return check_source();
-        };
-        let replacement = replace::Replacement {
-            data: &data,
-            may_discard: context.parsed.is("discard-writes"),
-            save_to: std::path::absolute(match context.parsed.text("save-old") {
-                "" => format!(
-                    "journal-{:x}-{}.db",
-                    old.cluster_id,
-                    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()
-                ),
-                path => path.to_owned(),
-            })?,
-        };
-        let mut confirm = || {
-            if old.halt.is_none() && stdin().is_terminal() {
-                confirm_replacement(old, &place(&settings))?;
-            }
-            check_source()
-        };
-        if replacement.secure(engine, &mut confirm)? {
-            let path = old_data.insert(replacement.save_to.display().to_string());
-            note!("Saved the old journal's data to {path}.");
-        }
-        Ok(())
-    };
-    let Outcome { cluster_id, is_new } = import::import(&mut engine, &data, replaced, &mut last_check)?;
-    let (cluster_id, place, revision) = (format!("{cluster_id:x}"), place(&settings), data.revision);
+    let plan = Import::plan(&mut engine, options, &Operator)?;
+    let (Outcome { cluster_id, is_new }, old_data) =
+        plan.run(&mut engine, &|old| Ok(confirm_replacement(old, &place)?))?;
+    let old_data = old_data.map(|path| path.display().to_string());
+    let (cluster_id, revision) = (format!("{cluster_id:x}"), plan.revision());
     let text = match is_new {
         true => format!("Imported revision {revision} as cluster {cluster_id} into {place}."),
         false => format!(
@@ -283,7 +251,7 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
     let result =
         json!({"cluster_id": cluster_id, "created": is_new, "revision": revision, "old_data": old_data});
     print(context, &result, &text);
-    if is_new && replaced.is_some() {
+    if is_new && plan.replaced().is_some() {
         note!(
             "The members of the old journal will exit. When you start them again, they load the imported data."
         );
@@ -293,6 +261,9 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
 
 /// A journal that isn't halted may be in use, so a person has to show that they mean this one.
 fn confirm_replacement(old: &Description, place: &str) -> Result<(), Failure> {
+    if old.halt.is_some() || !stdin().is_terminal() {
+        return Ok(());
+    }
     note!(
         "This replaces all data of cluster {:x} in {place}. Members that use it: {}.\nTo confirm, type the cluster ID:",
         old.cluster_id,
@@ -310,7 +281,7 @@ fn export(context: &Context, file: &str) -> Result<(), Failure> {
     let seals = context.parsed.is("seal");
     let mut engine = Postgres::new(&settings(context)?)?;
     // Open the file first, so that a wrong path is noticed before the journal is sealed.
-    let mut output = match export::lost_writes(&engine.describe()?).filter(|_| !seals) {
+    let mut output = match transfer::lost_writes(&engine.describe()?).filter(|_| !seals) {
         // An earlier export or a member's snapshot may have the writes that this one will lack.
         Some(text) => {
             note!("Warning: the export will be incomplete, because {text}.");
@@ -319,14 +290,12 @@ fn export(context: &Context, file: &str) -> Result<(), Failure> {
         None => Output::open(Path::new(file))?,
     };
     let is_stream = output.is_stream();
-    let exported = export::export(&mut engine, seals)?;
-    let saved = exported
-        .scratch
-        .save(&mut output)
-        .and_then(|size| output.finish().map(|()| size));
-    let size = saved.map_err(|failure| match seals {
-        true => failure.with_tip(export::STILL_SEALED),
-        false => failure,
+    let exported = transfer::export(&mut engine, seals, &Operator)?;
+    let saved = exported.scratch.save(&mut output);
+    let saved = saved.and_then(|size| Ok(output.finish().map(|()| size).map_err(HostError::from)?));
+    let size = saved.map_err(|error| match seals {
+        true => transfer::Error::MaybeSealed(error.into()),
+        false => error,
     })?;
     let (cluster_id, revision) = (format!("{:x}", exported.cluster_id), exported.revision);
     let mut text = format!(
@@ -343,6 +312,60 @@ fn export(context: &Context, file: &str) -> Result<(), Failure> {
         false => print(context, &result, &text),
     }
     Ok(())
+}
+
+/// Connects an import or an export with the terminal.
+pub(crate) struct Operator;
+
+impl transfer::Host for Operator {
+    fn note(&self, text: &str) {
+        note!("{text}");
+    }
+
+    fn progress(&self, task: &'static str) -> Box<dyn FnMut(u64, u64)> {
+        let mut progress = Progress::of_bytes(task, 0);
+        Box::new(move |done, total| progress.set(done, total))
+    }
+
+    fn create_file(&self, path: &Path) -> Result<Box<dyn transfer::Output>, HostError> {
+        Ok(Box::new(Output::open_new(path)?))
+    }
+}
+
+impl transfer::Output for Output {
+    fn file(&mut self) -> (&mut File, &Path) {
+        (&mut self.file, &self.path)
+    }
+
+    fn finish(self: Box<Self>) -> Result<(), HostError> {
+        Ok(Output::finish(*self)?)
+    }
+}
+
+impl From<transfer::Error> for Failure {
+    fn from(error: transfer::Error) -> Failure {
+        use transfer::Error;
+        let (text, advice) = (error.to_string(), error.advice());
+        let cause = match error {
+            Error::Status(status) => return status.into(),
+            Error::TimedOut { authority, timeout } => {
+                return crate::context::no_response(&authority, timeout);
+            }
+            Error::Engine(cause) => cause.into(),
+            Error::File(cause) => cause.into(),
+            Error::Host(cause) => cause.into(),
+            Error::Unusable(name, cause) => {
+                return Failure::from(*cause).wrapped(&format!("cannot import {name}: "), "");
+            }
+            Error::OldDataNotSaved(cause) | Error::MaybeSealed(cause) => Failure::from(*cause),
+            _ => failed(""),
+        };
+        Failure {
+            text,
+            tip: advice.map_or(cause.tip, str::to_owned),
+            ..cause
+        }
+    }
 }
 
 impl From<Error> for Failure {

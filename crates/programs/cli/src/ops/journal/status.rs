@@ -2,9 +2,9 @@
 
 use journal::{Postgres, ServerStatus};
 use journal_protocol::{Description, Engine, Halt, MemberRow};
+use journal_transfer::lost_writes;
 use serde_json::{Value, json};
 
-use super::export::lost_writes;
 use crate::context::Context;
 use crate::context::print::Format;
 use crate::ops::backup::print;
@@ -50,7 +50,7 @@ fn halt(journal: &Description) -> Option<(&'static str, String)> {
     })
 }
 
-pub(super) fn to_json(journal: &Description, server: &ServerStatus) -> Value {
+fn to_json(journal: &Description, server: &ServerStatus) -> Value {
     let members = journal.members.iter().map(|member| {
         json!({
             "id": format!("{:x}", member.id),
@@ -82,7 +82,7 @@ pub(super) fn to_json(journal: &Description, server: &ServerStatus) -> Value {
     })
 }
 
-pub(super) fn to_text(
+fn to_text(
     journal: &Description,
     server: &ServerStatus,
     draw: fn(&[&str], Vec<Vec<String>>) -> String,
@@ -161,4 +161,54 @@ pub(super) fn to_text(
         text += &format!("\n\nHalted: {explanation}.");
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_protocol::{Caller, Position, Profile, Resume, Tables};
+
+    use super::*;
+
+    #[test]
+    fn a_member_with_lost_writes_shows_even_in_a_sealed_journal() {
+        for is_sealed in [false, true] {
+            let mut tables = Tables::default();
+            let cluster_id = journal_transfer::create(&mut tables, &crate::ops::journal::Operator)
+                .unwrap()
+                .cluster_id;
+            if is_sealed {
+                tables.seal().unwrap();
+            }
+            let last = tables.describe().unwrap().last;
+            let position = Position {
+                row: last.row + 1,
+                index: types::LogIndex(last.index.0 + 1),
+                ..last
+            };
+            let resume = Resume {
+                caller: Caller {
+                    cluster_id,
+                    member: types::MemberId(2),
+                    epoch: 1,
+                    position,
+                },
+                profile: Profile {
+                    name: "m2".to_owned(),
+                    client_urls: Vec::new(),
+                    version: api::version::ReleaseLine::V3_7.version(),
+                },
+                is_new: true,
+                replaces: None,
+                opens_gate: true,
+            };
+            tables.resume(&resume).unwrap();
+            let (journal, server) = (tables.describe().unwrap(), ServerStatus::default());
+            assert_eq!(to_json(&journal, &server)["halt"]["reason"], "lost_rows");
+            let text = to_text(&journal, &server, table::aligned);
+            assert!(
+                text.contains("HALTED") && text.contains("ahead of the journal"),
+                "{text}"
+            );
+        }
+    }
 }

@@ -2,18 +2,19 @@
 //! is founded that no write would be left behind.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use api::mvccpb::{Event, event::EventType};
 use client::Client;
+use prost::Message;
 use recovery::snapshot::DIGEST_BYTES;
+use tokio::runtime::Runtime;
 
-use super::data::{FirstSnapshot, Scratch, of_scratch};
-use crate::Failure;
-use crate::context::{Context, decode, within};
-use crate::download;
-use crate::ops::backup::failed;
+use crate::data::{FirstSnapshot, Scratch};
+use crate::error::{Error, HostError};
+use crate::host::Host;
 
 /// How long we watch for lease renewals. Clients are stopped meanwhile, so we can't wait for long leases.
 const WATCH_SECONDS: u8 = 4;
@@ -21,52 +22,89 @@ const WATCH_SECONDS: u8 = 4;
 const WATCHED_TTL_MAX: i64 = 60;
 const WATCHED_LEASES_MAX: usize = 100;
 
-pub(super) struct Source {
-    endpoints: Vec<String>,
+type Download<'a> = &'a dyn Fn(&Client, &mut File) -> Result<u64, HostError>;
+
+/// The way to a running cluster.
+#[derive(Clone, Copy)]
+pub struct Cluster<'a> {
+    /// The runtime of the clients.
+    pub runtime: &'a Runtime,
+    /// How long one request may take.
+    pub timeout: Duration,
+    /// Connects to one of the members, and logs in.
+    pub connect: &'a dyn Fn() -> Result<Client, HostError>,
+    /// Writes that member's snapshot to a file, checks its hash, and returns its size.
+    pub download: Download<'a>,
+}
+
+/// A connection with blocking calls.
+struct Member<'a> {
+    cluster: Cluster<'a>,
+    client: Client,
+}
+
+impl<'a> Member<'a> {
+    fn connect(cluster: Cluster<'a>) -> Result<Member<'a>, Error> {
+        let client = (cluster.connect)()?;
+        Ok(Member { cluster, client })
+    }
+
+    fn wait<T>(&self, request: impl Future<Output = Result<T, api::error::Status>>) -> Result<T, Error> {
+        let timeout = self.cluster.timeout;
+        let response = self
+            .cluster
+            .runtime
+            .block_on(async { tokio::time::timeout(timeout, request).await });
+        let authority = self.client.authority().to_owned();
+        Ok(response.map_err(|_| Error::TimedOut { authority, timeout })??)
+    }
+
+    fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
+        let method = format!("/etcdserverpb.{method}");
+        Ok(R::decode(
+            self.wait(async { self.client.unary(&method, request).await })?,
+        )?)
+    }
+}
+
+pub(crate) struct Source<'a> {
+    cluster: Cluster<'a>,
     /// The state of authentication just before the snapshot.
     auth: (bool, u64),
 }
 
-impl Source {
-    pub(super) async fn fetch(
-        context: &Context,
-        endpoints: Vec<String>,
-    ) -> Result<(Scratch, Source), Failure> {
-        let client = context.connect_to(endpoints.clone()).await?;
+impl<'a> Source<'a> {
+    pub(crate) fn fetch(cluster: Cluster<'a>) -> Result<(Scratch, Source<'a>), Error> {
+        let member = Member::connect(cluster)?;
         // This read is linearizable, so the member has caught up before it takes the snapshot.
-        if header(context, &client).await?.cluster_id == 0 {
-            return Err(failed("the source looks like kine, which has no snapshots of its own").with_tip(
-                "save its data with 'mainstay snapshot save --from-kine --endpoints=URL kine.db', and import that file",
-            ));
+        if header(&member)?.cluster_id == 0 {
+            return Err(Error::SourceIsKine);
         }
-        let auth = auth(context, &client).await?;
+        let auth = auth(&member)?;
         let mut scratch = Scratch::new()?;
-        let (size, _) = download::fetch(&client, &mut scratch.file, of_scratch).await?;
-        scratch.file.set_len(size - DIGEST_BYTES).map_err(of_scratch)?;
-        Ok((scratch, Source { endpoints, auth }))
+        let size = (cluster.download)(&member.client, &mut scratch.file)?;
+        scratch
+            .file
+            .set_len(size - DIGEST_BYTES)
+            .map_err(Error::Scratch)?;
+        Ok((scratch, Source { cluster, auth }))
     }
 
     /// Fails if the source has changed since `data` was taken from it.
     ///
     /// Leases that have ended don't count, since they keep expiring when all clients are stopped, and a large import
     /// could then never succeed. They are in the snapshot, and will expire again.
-    pub(super) async fn check_unchanged(
-        &self,
-        context: &Context,
-        data: &FirstSnapshot,
-    ) -> Result<(), Failure> {
-        let client = context.connect_to(self.endpoints.clone()).await?;
-        check_renewals(context, &client, data).await?;
-        let revision = header(context, &client).await?.revision;
-        let listed = context
-            .call(&client, "Lease/LeaseLeases", &pb::LeaseLeasesRequest {})
-            .await?;
-        let listed: pb::LeaseLeasesResponse = decode(&listed)?;
+    pub(crate) fn check_unchanged(&self, data: &FirstSnapshot, host: &dyn Host) -> Result<(), Error> {
+        let member = Member::connect(self.cluster)?;
+        check_renewals(&member, data)?;
+        let revision = header(&member)?.revision;
+        let listed: pb::LeaseLeasesResponse = member.call("Lease/LeaseLeases", &pb::LeaseLeasesRequest {})?;
         let leases: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
         let imported: BTreeSet<i64> = data.leases.iter().map(|(id, _)| id.0).collect();
         let mut next = data.source_revision.0 + 1;
         if next <= revision {
-            let mut stream = client.stream("/etcdserverpb.Watch/Watch", &[]).await?;
+            let mut stream =
+                member.wait(async { member.client.stream("/etcdserverpb.Watch/Watch", &[]).await })?;
             let create = pb::WatchCreateRequest {
                 key: vec![0].into(),
                 range_end: vec![0].into(),
@@ -78,8 +116,10 @@ impl Source {
                 request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
             })?;
             while next <= revision {
-                let answer = within(context.timeout(), async { Ok(stream.next().await?) }).await?;
-                let answer: Option<pb::WatchResponse> = answer.map(|answer| decode(&answer)).transpose()?;
+                let answer = member
+                    .wait(stream.next())?
+                    .map(pb::WatchResponse::decode)
+                    .transpose()?;
                 let answer = answer
                     .filter(|answer| !answer.canceled)
                     .ok_or_else(|| changed("its keys have changed"))?;
@@ -88,7 +128,7 @@ impl Source {
                     if !is_expiry(event, &leases) {
                         return Err(changed(&format!(
                             "the key {} has changed",
-                            crate::text::quote(&pair.key)
+                            gocompat::quote(&pair.key)
                         )));
                     }
                     next = pair.mod_revision.saturating_add(1);
@@ -98,22 +138,20 @@ impl Source {
         if !leases.is_subset(&imported) {
             return Err(changed("it has granted a lease"));
         }
-        if auth(context, &client).await? != self.auth {
+        if auth(&member)? != self.auth {
             return Err(changed("its users or roles have changed"));
         }
         if !leases.is_empty() {
-            note!(
-                "Warning: the source still has live leases ({}). Stop it before clients use the journal, because a \
+            host.note(&format!("Warning: the source still has live leases ({}). Stop it before clients use the journal, because a \
                  client that goes on renewing a lease there would keep a lock that the journal gives to somebody else.",
-                leases.len()
-            );
+                leases.len()));
         }
         Ok(())
     }
 }
 
 /// Fails if a client renews one of the shortest leases. The holder of a lock may do nothing else that we could notice.
-async fn check_renewals(context: &Context, client: &Client, data: &FirstSnapshot) -> Result<(), Failure> {
+fn check_renewals(member: &Member<'_>, data: &FirstSnapshot) -> Result<(), Error> {
     let mut short: Vec<_> = data
         .leases
         .iter()
@@ -122,14 +160,16 @@ async fn check_renewals(context: &Context, client: &Client, data: &FirstSnapshot
     short.sort_by_key(|(_, ttl)| *ttl);
     let mut watched = Vec::new();
     for (id, _) in short.into_iter().take(WATCHED_LEASES_MAX) {
-        watched.push((id.0, seconds_left(context, client, id.0).await?));
+        watched.push((id.0, seconds_left(member, id.0)?));
     }
     watched.retain(|(_, left)| *left >= 0);
     if !watched.is_empty() {
-        tokio::time::sleep(Duration::from_secs(WATCH_SECONDS.into())).await;
+        // The connection stays alive only while the runtime runs.
+        let wait = async { tokio::time::sleep(Duration::from_secs(WATCH_SECONDS.into())).await };
+        member.cluster.runtime.block_on(wait);
     }
     for (id, before) in watched {
-        if was_renewed(before, seconds_left(context, client, id).await?) {
+        if was_renewed(before, seconds_left(member, id)?) {
             return Err(changed(&format!("the lease {id:x} has been renewed")));
         }
     }
@@ -137,15 +177,14 @@ async fn check_renewals(context: &Context, client: &Client, data: &FirstSnapshot
 }
 
 /// Judges a lease by its remaining seconds before and after the wait. We allow one second for rounding and clock drift.
-pub(super) fn was_renewed(before: i64, after: i64) -> bool {
+pub(crate) fn was_renewed(before: i64, after: i64) -> bool {
     after > 0 && after - 1 > before - i64::from(WATCH_SECONDS)
 }
 
 /// Returns -1 for a lease that has ended.
-async fn seconds_left(context: &Context, client: &Client, id: i64) -> Result<i64, Failure> {
+fn seconds_left(member: &Member<'_>, id: i64) -> Result<i64, Error> {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-    let response: pb::LeaseTimeToLiveResponse =
-        decode(&context.call(client, "Lease/LeaseTimeToLive", &request).await?)?;
+    let response: pb::LeaseTimeToLiveResponse = member.call("Lease/LeaseTimeToLive", &request)?;
     Ok(response.ttl)
 }
 
@@ -155,27 +194,21 @@ fn is_expiry(event: &Event, leases: &BTreeSet<i64>) -> bool {
     event.r#type == EventType::Delete as i32 && lease != 0 && !leases.contains(&lease)
 }
 
-fn changed(what: &str) -> Failure {
-    failed(format!(
-        "the source is still in use: {what} since the snapshot. Nothing was imported"
-    ))
-    .with_tip("stop all of its clients, and run the command again")
+fn changed(what: &str) -> Error {
+    Error::SourceInUse(what.to_owned())
 }
 
-async fn header(context: &Context, client: &Client) -> Result<pb::ResponseHeader, Failure> {
+fn header(member: &Member<'_>) -> Result<pb::ResponseHeader, Error> {
     let request = pb::RangeRequest {
         key: "/".into(),
         count_only: true,
         ..Default::default()
     };
-    let response: pb::RangeResponse = decode(&context.call(client, "KV/Range", &request).await?)?;
+    let response: pb::RangeResponse = member.call("KV/Range", &request)?;
     Ok(response.header.unwrap_or_default())
 }
 
-async fn auth(context: &Context, client: &Client) -> Result<(bool, u64), Failure> {
-    let response = context
-        .call(client, "Auth/AuthStatus", &pb::AuthStatusRequest {})
-        .await?;
-    let response: pb::AuthStatusResponse = decode(&response)?;
+fn auth(member: &Member<'_>) -> Result<(bool, u64), Error> {
+    let response: pb::AuthStatusResponse = member.call("Auth/AuthStatus", &pb::AuthStatusRequest {})?;
     Ok((response.enabled, response.auth_revision))
 }

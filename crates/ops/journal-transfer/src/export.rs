@@ -7,38 +7,39 @@ use journal_protocol::{Description, Download, Engine, ErrorKind, Halt, Position}
 use recovery::new_cluster;
 use types::Revision;
 
-use super::data::{Scratch, of_scratch};
-use crate::Failure;
-use crate::ops::backup::failed;
-use crate::progress::Progress;
+use crate::data::Scratch;
+use crate::error::Error;
+use crate::host::{Host, Progress};
 
 /// How often we start over because the members have trimmed the snapshot or the rows that we were reading.
 const ATTEMPTS: usize = 3;
 
-pub(super) const STILL_SEALED: &str = "the journal may be sealed already, but it keeps all its data. Run the same command again to finish the export";
-
-const FROM_A_MEMBER: &str =
-    "a running member has its own copy of the data, which 'mainstay snapshot save' can save";
-
 /// A data file with all writes that were acknowledged before the export began, or before the journal was sealed.
-pub(super) struct Exported {
-    pub(super) scratch: Scratch,
-    pub(super) cluster_id: u64,
-    pub(super) revision: Revision,
+pub struct Exported {
+    /// The data.
+    pub scratch: Scratch,
+    /// The journal's cluster ID.
+    pub cluster_id: u64,
+    /// The revision of the data.
+    pub revision: Revision,
 }
 
-pub(super) fn export(engine: &mut dyn Engine, seals: bool) -> Result<Exported, Failure> {
+/// Rebuilds the journal's data. If `seals` is set, it also halts the journal, so that no later write can be missing.
+///
+/// # Errors
+/// If the journal can't be read, or if it is to be sealed but has lost writes.
+pub fn export(engine: &mut dyn Engine, seals: bool, host: &dyn Host) -> Result<Exported, Error> {
     let mut journal = engine.describe()?;
     let cluster_id = journal.cluster_id;
     for _ in 0..ATTEMPTS {
         if let Some(text) = lost_writes(&journal).filter(|_| seals) {
-            return Err(failed(text));
+            return Err(Error::LostWrites(text));
         }
         // Seal as late as possible. Clients are then stopped only briefly, and not at all if the export can't succeed.
-        if let Some(mut replay) = Replay::load(engine, &journal)?
-            && replay.catch_up(engine)?
+        if let Some(mut replay) = Replay::load(engine, &journal, host)?
+            && replay.catch_up(engine, host)?
         {
-            let is_complete = !seals || seal(engine, &mut replay).map_err(still_sealed)?;
+            let is_complete = !seals || seal(engine, &mut replay, host).map_err(still_sealed)?;
             if is_complete {
                 return replay
                     .finish()
@@ -47,15 +48,15 @@ pub(super) fn export(engine: &mut dyn Engine, seals: bool) -> Result<Exported, F
         }
         journal = describe(engine, cluster_id)?;
     }
-    Err(failed("the members trimmed the journal faster than it could be read").with_tip(FROM_A_MEMBER))
+    Err(Error::Trimmed)
 }
 
 /// The journal's revision. If the log can't be replayed, each of its entries counts as one more write.
-pub(super) fn revision_bound(engine: &mut dyn Engine) -> Result<Revision, Failure> {
+pub(crate) fn revision_bound(engine: &mut dyn Engine, host: &dyn Host) -> Result<Revision, Error> {
     let journal = engine.describe()?;
-    let mut replay = Replay::load(engine, &journal)?.ok_or_else(|| failed("its snapshots have changed"))?;
+    let mut replay = Replay::load(engine, &journal, host)?.ok_or(Error::Trimmed)?;
     let start = replay.position.index;
-    let unread = match replay.catch_up(engine) {
+    let unread = match replay.catch_up(engine, host) {
         Ok(true) => 0,
         Ok(false) | Err(_) => journal.last.index.0.saturating_sub(start.0),
     };
@@ -64,32 +65,32 @@ pub(super) fn revision_bound(engine: &mut dyn Engine) -> Result<Revision, Failur
     ))
 }
 
-fn still_sealed(failure: Failure) -> Failure {
-    failure.with_tip(STILL_SEALED)
+fn still_sealed(failure: Error) -> Error {
+    Error::MaybeSealed(failure.into())
 }
 
 /// Seals the journal and replays its last rows. Returns false if the export has to start over.
-fn seal(engine: &mut dyn Engine, replay: &mut Replay) -> Result<bool, Failure> {
+fn seal(engine: &mut dyn Engine, replay: &mut Replay, host: &dyn Host) -> Result<bool, Error> {
     describe(engine, replay.cluster_id)?;
     engine.seal()?;
-    let has_caught_up = replay.catch_up(engine)?;
+    let has_caught_up = replay.catch_up(engine, host)?;
     let journal = describe(engine, replay.cluster_id)?;
     if let Some(text) = lost_writes(&journal) {
-        return Err(failed(text));
+        return Err(Error::LostWrites(text));
     }
     Ok(has_caught_up && journal.halt.is_some() && journal.last == replay.position)
 }
 
-fn describe(engine: &mut dyn Engine, cluster_id: u64) -> Result<Description, Failure> {
+fn describe(engine: &mut dyn Engine, cluster_id: u64) -> Result<Description, Error> {
     let journal = engine.describe()?;
     match journal.cluster_id == cluster_id {
         true => Ok(journal),
-        false => Err(failed("the journal was replaced during the export")),
+        false => Err(Error::Replaced),
     }
 }
 
 /// Explains that a member has writes which the journal lacks, if that is so.
-pub(super) fn lost_writes(journal: &Description) -> Option<String> {
+pub fn lost_writes(journal: &Description) -> Option<String> {
     if let Some(halt @ Halt::LostRows { .. }) = journal.halt {
         return Some(halt.explain(&journal.members));
     }
@@ -112,10 +113,14 @@ struct Replay {
 
 impl Replay {
     /// Loads the newest snapshot that is intact. Returns `None` if the snapshots have changed in the meantime.
-    fn load(engine: &mut dyn Engine, journal: &Description) -> Result<Option<Replay>, Failure> {
+    fn load(
+        engine: &mut dyn Engine,
+        journal: &Description,
+        host: &dyn Host,
+    ) -> Result<Option<Replay>, Error> {
         'snapshots: for snapshot in &journal.snapshots {
             let mut scratch = Scratch::new()?;
-            let mut progress = Progress::of_bytes("downloading", snapshot.size);
+            let mut progress = Progress::new(host, "downloading", snapshot.size);
             let mut download = Download::new(*snapshot);
             loop {
                 let chunk = match download.next_chunk(engine) {
@@ -124,11 +129,11 @@ impl Replay {
                     Err(error) if error.kind != ErrorKind::Damaged => return Err(error.into()),
                     Err(_) if !engine.describe()?.snapshots.contains(snapshot) => return Ok(None),
                     Err(error) => {
-                        note!("Warning: {error}.");
+                        host.note(&format!("Warning: {error}."));
                         continue 'snapshots;
                     }
                 };
-                scratch.file.write_all(&chunk).map_err(of_scratch)?;
+                scratch.file.write_all(&chunk).map_err(Error::Scratch)?;
                 progress.add(chunk.len() as u64);
             }
             let rules = Rules {
@@ -142,23 +147,23 @@ impl Replay {
                 position: snapshot.position,
             }));
         }
-        Err(failed("the journal has no intact snapshot").with_tip(FROM_A_MEMBER))
+        Err(Error::NoIntactSnapshot)
     }
 
     /// Applies at least the rows that are in the journal now. Returns false if our position is no longer in the log.
-    fn catch_up(&mut self, engine: &mut dyn Engine) -> Result<bool, Failure> {
-        let (mut progress, mut end) = (Progress::of_bytes("replaying", 0), None);
+    fn catch_up(&mut self, engine: &mut dyn Engine, host: &dyn Host) -> Result<bool, Error> {
+        let (mut progress, mut end) = (Progress::new(host, "replaying", 0), None);
         let start = self.position.bytes;
         loop {
             let Some(read) = engine.rows(&self.position)? else {
                 return Ok(false);
             };
             let end = *end.get_or_insert(read.last);
-            progress.set_total(end.bytes.saturating_sub(start));
+            progress.total = end.bytes.saturating_sub(start);
             let (before, mut entries) = (self.position.bytes, Vec::new());
             for row in &read.rows {
                 let batch = self.position.advance(row);
-                let batch = batch.map_err(|damage| failed(damage).with_tip(FROM_A_MEMBER))?;
+                let batch = batch.map_err(|damage| Error::DamagedRow(damage.to_string()))?;
                 entries.extend(batch.entries_at(&self.position));
             }
             self.replayer
@@ -171,7 +176,7 @@ impl Replay {
         }
     }
 
-    fn finish(self) -> Result<Exported, Failure> {
+    fn finish(self) -> Result<Exported, Error> {
         let Replay {
             cluster_id,
             scratch,

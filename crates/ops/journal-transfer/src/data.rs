@@ -1,7 +1,7 @@
 //! Temporary data files, and the changes that turn a snapshot of any cluster into the first snapshot of a journal.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
@@ -13,31 +13,28 @@ use recovery::new_cluster;
 use recovery::snapshot::{self, SnapshotFile};
 use types::{LeaseId, LogIndex, Revision, Term};
 
-use crate::Failure;
-use crate::ops::backup::failed;
-use crate::output::Output;
-use crate::progress::Progress;
-use crate::text::of_system;
+use crate::error::Error;
+use crate::host::{Host, Output, Progress};
 
 /// Enough of a data file to include both meta pages, whatever its page size.
 const META_PAGES_BYTES: u64 = 128 << 10;
 
 /// A data file in the temporary directory. It has no name, so a killed process leaves no data behind.
-pub(super) struct Scratch {
-    pub(super) file: File,
+pub struct Scratch {
+    pub(crate) file: File,
 }
 
 impl Scratch {
     /// A file without any content.
-    pub(super) fn new() -> Result<Scratch, Failure> {
-        let file = tempfile::tempfile().map_err(of_scratch)?;
+    pub(crate) fn new() -> Result<Scratch, Error> {
+        let file = tempfile::tempfile().map_err(Error::Scratch)?;
         Ok(Scratch { file })
     }
 
     /// A data file with nothing but an empty `key` bucket.
-    pub(super) fn initialized() -> Result<Scratch, Failure> {
+    pub(crate) fn initialized() -> Result<Scratch, Error> {
         // Until a data file has had its first commit, opening it syncs its directory, so it needs a name that long.
-        let named = tempfile::NamedTempFile::new().map_err(of_scratch)?;
+        let named = tempfile::NamedTempFile::new().map_err(Error::Scratch)?;
         let options = Options {
             sync: false,
             ..Options::default()
@@ -45,13 +42,13 @@ impl Scratch {
         let mut batch = Batch::new();
         batch.create_bucket(schema::KEY.as_bytes());
         let db = Db::open(&RealDisk::shared(), named.path(), options);
-        db.and_then(|db| db.commit(&batch)).map_err(failed)?;
+        db.and_then(|db| db.commit(&batch)).map_err(Error::data)?;
         let file = named.into_file();
         Ok(Scratch { file })
     }
 
     /// The data file of a cluster that has never had a member or a key.
-    pub(super) fn empty_cluster() -> Result<Scratch, Failure> {
+    pub(crate) fn empty_cluster() -> Result<Scratch, Error> {
         let scratch = Scratch::initialized()?;
         let mut batch = Batch::new();
         for bucket in schema::BUCKETS {
@@ -66,8 +63,10 @@ impl Scratch {
     }
 
     /// Copies a snapshot and verifies its checksum. A member's data file has no checksum, and is accepted too.
-    pub(super) fn copy_of(source: &Path) -> Result<Scratch, Failure> {
-        let (name, of_source) = (source.display(), |error| Failure::of_file(source, &error));
+    pub(crate) fn copy_of(source: &Path, host: &dyn Host) -> Result<Scratch, Error> {
+        let (name, of_source) = (source.display(), |error| {
+            recovery::Error::Io(source.to_owned(), error)
+        });
         let unpacked = SnapshotFile::open(source, &std::env::temp_dir())?;
         let meta_pages = || {
             let mut start = Vec::new();
@@ -78,51 +77,39 @@ impl Scratch {
         };
         let before = meta_pages().map_err(of_source)?;
         if !bbolt::is_meta_page(&before) {
-            return Err(failed(format!("{name} is not a snapshot")).with_tip(
-                "'mainstay snapshot save' takes one from etcd or Mainstay, or from kine if you add --from-kine",
-            ));
+            return Err(Error::NotASnapshot(source.to_owned()));
         }
         let mut from = File::open(&unpacked.path).map_err(of_source)?;
         let size = from.metadata().map_err(of_source)?.len();
-        let damaged = |what: &str| {
-            failed(format!("{name} {what}")).with_tip("copy the file again, or take a new snapshot")
-        };
         if !snapshot::has_digest(size) && size % snapshot::SECTOR_BYTES != 0 {
-            return Err(damaged("is incomplete, or other output follows the snapshot"));
+            return Err(Error::Incomplete(source.to_owned()));
         }
         let mut scratch = Scratch::new()?;
-        let mut bar = crate::progress::Progress::of_bytes("reading", 0);
-        let mut progress = |done, total| bar.set(done, total);
+        let mut progress = host.progress("reading");
         let copied = snapshot::copy_content(source, &mut from, false, &mut progress, |bytes| {
-            scratch.file.write_all(bytes).map_err(of_scratch)
+            scratch.file.write_all(bytes).map_err(Error::Scratch)
         });
-        copied.map_err(|failure| match failure.cause {
-            crate::Cause::DamagedFile => damaged("is damaged: it doesn't match its checksum"),
-            _ => failure,
+        copied.map_err(|error| match error {
+            Error::File(recovery::Error::WrongHash { .. }) => Error::WrongChecksum(source.to_owned()),
+            error => error,
         })?;
         // A halted member keeps its data file open, so we can't take the lock. But a commit never overwrites the pages
         // of the previous one, so the copy is consistent as long as the meta pages have stayed the same.
         if meta_pages().map_err(of_source)? != before {
-            return Err(
-                failed(format!("{name} changed while it was being read")).with_tip(
-                    "a member is writing to it. Take a snapshot with 'mainstay snapshot save' instead",
-                ),
-            );
+            return Err(Error::BeingWritten(source.to_owned()));
         }
         if !snapshot::has_digest(size) {
-            note!(
-                "{name} is a data file without a checksum. Unless its member has halted or stopped in an orderly way, \
-                 it may lack the newest writes."
-            );
+            host.note(&format!("{name} is a data file without a checksum. Unless its member has halted or stopped in an orderly way, \
+                 it may lack the newest writes."));
         }
         Ok(scratch)
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
 
-    pub(super) fn open(&self) -> Result<Db, Failure> {
+    pub(crate) fn open(&self) -> Result<Db, Error> {
         let options = Options {
             sync: false,
             ..Options::default()
@@ -130,33 +117,26 @@ impl Scratch {
         Db::open(&RealDisk::shared(), &self.path(), options).map_err(|error| self.failed(error))
     }
 
-    /// Writes the file in the format of `snapshot save`, and returns the number of bytes.
-    pub(super) fn save(&self, output: &mut Output) -> Result<u64, Failure> {
-        let stream = self.open()?.snapshot().stream();
+    /// Writes the file in the format of `snapshot save`, and returns the number of bytes. The caller finishes `output`.
+    ///
+    /// # Errors
+    /// If reading or writing fails.
+    pub fn save(&self, output: &mut dyn Output) -> Result<u64, Error> {
+        let (stream, (file, path)) = (self.open()?.snapshot().stream(), output.file());
         let size = stream.size() + snapshot::DIGEST_BYTES;
-        backup::write_snapshot(stream, &mut output.file)
-            .map_err(|error| Failure::of_file(&output.path, &error))?;
+        backup::write_snapshot(stream, file).map_err(recovery::Error::at(path))?;
         Ok(size)
     }
 
     /// Reports an error that concerns this file, without the path that means nothing to the user.
-    pub(super) fn failed(&self, error: impl ToString) -> Failure {
+    pub(crate) fn failed(&self, error: impl ToString) -> Error {
         let name = format!("the temporary copy in {}", std::env::temp_dir().display());
-        failed(
+        Error::Data(
             error
                 .to_string()
                 .replace(&self.path().display().to_string(), &name),
         )
     }
-}
-
-pub(super) fn of_scratch(error: io::Error) -> Failure {
-    let (dir, error) = (std::env::temp_dir(), of_system(&error));
-    failed(format!(
-        "cannot write a temporary file in {}: {error}",
-        dir.display()
-    ))
-    .with_tip("set TMPDIR to a directory with room for twice the data")
 }
 
 /// Records that a file without members stands at `index` and `term`. etcd takes a file that lacks the term or the
@@ -168,26 +148,31 @@ fn put_beginning(batch: &mut Batch, index: LogIndex, term: Term) {
 }
 
 /// A data file that a journal can begin with. The same input always gives the same bytes.
-pub(super) struct FirstSnapshot {
-    pub(super) db: Db,
-    pub(super) index: LogIndex,
-    pub(super) term: Term,
-    pub(super) revision: Revision,
+pub(crate) struct FirstSnapshot {
+    pub(crate) db: Db,
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) revision: Revision,
     /// The revision before `--bump-revision`.
-    pub(super) source_revision: Revision,
+    pub(crate) source_revision: Revision,
     /// The compacted revision before `--bump-revision`.
-    pub(super) source_compacted: Revision,
+    pub(crate) source_compacted: Revision,
     /// Each lease with its TTL in seconds.
-    pub(super) leases: Vec<(LeaseId, i64)>,
+    pub(crate) leases: Vec<(LeaseId, i64)>,
 }
 
 impl FirstSnapshot {
     /// Removes the old cluster's members and their alarms, leaves out the free pages, and checks that a member can
     /// start from the result. A `bump` is added to the file's revision or to `floor`, whichever is higher.
-    pub(super) fn prepare(source: Scratch, bump: i64, floor: Revision) -> Result<FirstSnapshot, Failure> {
+    pub(crate) fn prepare(
+        source: Scratch,
+        bump: i64,
+        floor: Revision,
+        host: &dyn Host,
+    ) -> Result<FirstSnapshot, Error> {
         let db = source.open()?;
         if let Some(violation) = db.check().first() {
-            return Err(failed(format!("it has an invalid page: {violation}")));
+            return Err(Error::Data(format!("it has an invalid page: {violation}")));
         }
         let rows = db.snapshot();
         let (index, term) = schema::consistent_index(&rows).map_err(|error| source.failed(error))?;
@@ -199,10 +184,10 @@ impl FirstSnapshot {
         for alarm in schema::alarms(&rows).map_err(|error| source.failed(error))? {
             let kind = api::etcdserverpb::AlarmType::try_from(alarm.kind)
                 .map_or("unknown", |kind| kind.as_str_name());
-            note!(
+            host.note(&format!(
                 "Warning: the old cluster had a {kind} alarm on member {:x}, which is not imported.",
                 alarm.member_id
-            );
+            ));
         }
         drop(rows);
         let cleared = new_cluster::clear(&db, &[schema::MEMBERS, schema::MEMBERS_REMOVED, schema::ALARM]);
@@ -217,7 +202,7 @@ impl FirstSnapshot {
         db.commit(&batch).map_err(|error| source.failed(error))?;
 
         let target = Scratch::initialized()?;
-        let mut progress = Progress::of_bytes("defragmenting", db.size_in_use());
+        let mut progress = Progress::new(host, "defragmenting", db.size_in_use());
         let copied = bbolt::compact(&db.snapshot(), &target.open()?, &mut |bytes| progress.add(bytes));
         copied.map_err(|error| target.failed(error))?;
         drop((db, source, progress));

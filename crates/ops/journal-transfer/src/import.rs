@@ -4,16 +4,13 @@
 use std::time::Duration;
 
 use backup::Rules;
-use journal_protocol::{
-    Description, Download, Engine, Error, ErrorKind, Founding, Position, Snapshot, Upload,
-};
+use journal_protocol::{Description, Download, Engine, ErrorKind, Founding, Position, Snapshot, Upload};
 use sha2::{Digest, Sha256};
 use types::Revision;
 
-use super::data::{FirstSnapshot, Scratch};
-use crate::ops::backup::failed;
-use crate::progress::Progress;
-use crate::{Cause, Failure};
+use crate::data::{FirstSnapshot, Scratch};
+use crate::error::Error;
+use crate::host::{Host, Progress};
 
 /// How often `create` tries. Commands that run at the same time, as in the init containers of several pods, cancel each
 /// other's uploads until one of them gets through.
@@ -21,15 +18,19 @@ const CREATE_ATTEMPTS: u64 = 10;
 
 /// The journal that is in place after a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Outcome {
-    pub(super) cluster_id: u64,
+pub struct Outcome {
+    /// Its cluster ID.
+    pub cluster_id: u64,
     /// False if it was there before.
-    pub(super) is_new: bool,
+    pub is_new: bool,
 }
 
 /// The journal, or `None` if the engine can't find one. Other misconfigurations look the same, which is safe: the
 /// engine never overwrites a journal that we haven't asked it to replace.
-pub(super) fn existing(engine: &mut dyn Engine) -> Result<Option<Description>, Error> {
+///
+/// # Errors
+/// If the database fails.
+pub fn existing(engine: &mut dyn Engine) -> Result<Option<Description>, journal_protocol::Error> {
     match engine.describe() {
         Err(error) if error.kind == ErrorKind::Misconfigured => Ok(None),
         described => described.map(Some),
@@ -37,21 +38,24 @@ pub(super) fn existing(engine: &mut dyn Engine) -> Result<Option<Description>, E
 }
 
 /// Creates an empty journal, unless there is a journal already.
-pub(super) fn create(engine: &mut dyn Engine) -> Result<Outcome, Failure> {
+///
+/// # Errors
+/// If the database fails.
+pub fn create(engine: &mut dyn Engine, host: &dyn Host) -> Result<Outcome, Error> {
     let mut attempt = 0;
     loop {
         if let Some(description) = existing(engine)? {
             return keep(engine, &description);
         }
         attempt += 1;
-        let data = FirstSnapshot::prepare(Scratch::empty_cluster()?, 0, Revision::ZERO)?;
+        let data = FirstSnapshot::prepare(Scratch::empty_cluster()?, 0, Revision::ZERO, host)?;
         let (cluster_id, upload) = begin(engine, &data)?;
-        let failure = match stage(engine, &data, cluster_id, upload, None) {
+        let failure = match stage(engine, &data, cluster_id, upload, None, host) {
             Ok(founding) if engine.found(&founding)? => return Ok(founded(engine, &founding)),
-            Ok(_) => overtaken(),
+            Ok(_) => Error::Overtaken,
             Err(failure) => failure,
         };
-        if attempt == CREATE_ATTEMPTS || failure.cause == Cause::TimedOut {
+        if attempt == CREATE_ATTEMPTS || failure.is_engine_timeout() {
             return Err(failure);
         }
         std::thread::sleep(Duration::from_millis(fastrand::u64(..50 * attempt)));
@@ -60,12 +64,13 @@ pub(super) fn create(engine: &mut dyn Engine) -> Result<Outcome, Failure> {
 
 /// Creates a journal from `data`. The only journal that it may discard is `replaced`. `last_check` runs when everything
 /// is stored and verified, and can still call the import off.
-pub(super) fn import(
+pub(crate) fn import(
     engine: &mut dyn Engine,
     data: &FirstSnapshot,
     replaced: Option<&Description>,
-    last_check: &mut dyn FnMut(&mut dyn Engine) -> Result<(), Failure>,
-) -> Result<Outcome, Failure> {
+    last_check: &mut dyn FnMut(&mut dyn Engine) -> Result<(), Error>,
+    host: &dyn Host,
+) -> Result<Outcome, Error> {
     if let Some(current) = existing(engine)? {
         // An earlier run may have been killed after its last step. A replacement is only done if nothing has happened
         // since, because its purpose may be to undo later writes.
@@ -74,11 +79,7 @@ pub(super) fn import(
             return keep(engine, &current);
         }
         if replaced.is_none() {
-            return Err(failed(format!(
-                "this schema already holds the journal of cluster {:x}",
-                current.cluster_id
-            ))
-            .with_tip("choose another schema with --journal-schema, or add --replace to discard that journal's data"));
+            return Err(Error::Occupied(current.cluster_id));
         }
     }
     let (cluster_id, upload) = begin(engine, data)?;
@@ -88,18 +89,18 @@ pub(super) fn import(
         cluster_id,
         upload,
         replaced.map(|old| old.cluster_id),
+        host,
     )?;
     last_check(engine)?;
     match engine.found(&founding) {
         Ok(true) => Ok(founded(engine, &founding)),
-        Ok(false) => Err(overtaken()),
-        Err(error) => Err(failed(error)
-            .with_tip("the import may have succeeded nevertheless. Run the same command again to make sure")),
+        Ok(false) => Err(Error::Overtaken),
+        Err(error) => Err(Error::Unconfirmed(error)),
     }
 }
 
 /// Whether the journal was founded on exactly this data.
-fn begins_with(journal: &Description, data: &FirstSnapshot) -> Result<bool, Failure> {
+fn begins_with(journal: &Description, data: &FirstSnapshot) -> Result<bool, Error> {
     let Some(first) = journal.snapshots.iter().find(|first| first.position.row == 0) else {
         return Ok(false);
     };
@@ -112,9 +113,9 @@ fn begins_with(journal: &Description, data: &FirstSnapshot) -> Result<bool, Fail
 
 /// Accepts a journal that is already there. If no member has written to it, its creator may have been killed while it
 /// waited for a standby, so we make a synchronous commit of our own before we report success.
-fn keep(engine: &mut dyn Engine, journal: &Description) -> Result<Outcome, Failure> {
+fn keep(engine: &mut dyn Engine, journal: &Description) -> Result<Outcome, Error> {
     if journal.last.row == 0 && engine.rows(&journal.last)?.is_none() {
-        return Err(overtaken());
+        return Err(Error::Overtaken);
     }
     Ok(Outcome {
         cluster_id: journal.cluster_id,
@@ -123,7 +124,7 @@ fn keep(engine: &mut dyn Engine, journal: &Description) -> Result<Outcome, Failu
 }
 
 /// Chooses the new cluster ID, and cancels any other upload in favour of ours.
-fn begin(engine: &mut dyn Engine, data: &FirstSnapshot) -> Result<(u64, Upload), Error> {
+fn begin(engine: &mut dyn Engine, data: &FirstSnapshot) -> Result<(u64, Upload), journal_protocol::Error> {
     let cluster_id = fastrand::u64(1..);
     let position = Position::first(cluster_id, data.index, data.term);
     Ok((cluster_id, Upload::begin(engine, fastrand::u64(1..), position)?))
@@ -136,13 +137,14 @@ fn stage(
     cluster_id: u64,
     mut upload: Upload,
     expected: Option<u64>,
-) -> Result<Founding, Failure> {
+    host: &dyn Host,
+) -> Result<Founding, Error> {
     // Anyone who founds a journal after this check has cancelled our upload, so we can't replace theirs by accident.
     if existing(engine)?.map(|journal| journal.cluster_id) != expected {
-        return Err(overtaken());
+        return Err(Error::Overtaken);
     }
     let stream = data.db.snapshot().stream();
-    let mut progress = Progress::of_bytes("uploading", stream.size());
+    let mut progress = Progress::new(host, "uploading", stream.size());
     let mut buffer = Vec::new();
     for chunk in stream.into_chunks() {
         buffer.extend_from_slice(&chunk?);
@@ -153,7 +155,7 @@ fn stage(
     upload.put(engine, &buffer)?;
     drop(progress);
     let snapshot = upload.snapshot();
-    verify(engine, snapshot)?;
+    verify(engine, snapshot, host)?;
     Ok(Founding {
         cluster_id,
         min_ttl: Rules::default().min_ttl,
@@ -162,8 +164,12 @@ fn stage(
     })
 }
 
-fn verify(engine: &mut dyn Engine, snapshot: Snapshot) -> Result<(), Error> {
-    let mut progress = Progress::of_bytes("verifying", snapshot.size);
+fn verify(
+    engine: &mut dyn Engine,
+    snapshot: Snapshot,
+    host: &dyn Host,
+) -> Result<(), journal_protocol::Error> {
+    let mut progress = Progress::new(host, "verifying", snapshot.size);
     let mut download = Download::new(snapshot);
     while let Some(chunk) = download.next_chunk(engine)? {
         progress.add(chunk.len() as u64);
@@ -178,9 +184,4 @@ fn founded(engine: &mut dyn Engine, founding: &Founding) -> Outcome {
         cluster_id: founding.cluster_id,
         is_new: true,
     }
-}
-
-fn overtaken() -> Failure {
-    failed("another command or member has stored a snapshot in this schema in the meantime, so nothing was changed")
-        .with_tip("look at 'mainstay journal status', and then try again")
 }

@@ -1,6 +1,8 @@
-//! The commands against an engine in memory. The black-box tests in `journal_commands.rs` use PostgreSQL and kine.
+//! Imports and exports with an engine in memory. The black-box tests in `journal_commands.rs` use PostgreSQL and kine.
 
+use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use api::etcdserverpb as pb;
 use api::mvccpb::KeyValue;
@@ -13,12 +15,36 @@ use mvcc::schema::{self, Rows as _};
 use prost::Message;
 use types::{LogIndex, Lookup, MemberId, Revision};
 
-use super::data::{FirstSnapshot, Scratch};
-use super::export::{self, Exported};
-use super::replace::{Replacement, revision_floor};
-use super::{import, kine, source, status};
-use crate::Failure;
-use crate::output::Output;
+use crate::data::{FirstSnapshot, Scratch};
+use crate::error::{Error as Failure, HostError};
+use crate::export::{self, Exported};
+use crate::host::{Host, Output};
+use crate::replace::{Replacement, revision_floor};
+use crate::{import, kine, source};
+
+struct Quiet;
+
+impl Host for Quiet {
+    fn note(&self, _: &str) {}
+
+    fn progress(&self, _: &'static str) -> Box<dyn FnMut(u64, u64)> {
+        Box::new(|_, _| {})
+    }
+
+    fn create_file(&self, path: &Path) -> Result<Box<dyn Output>, HostError> {
+        Ok(Box::new(File::create_new(path)?))
+    }
+}
+
+impl Output for File {
+    fn file(&mut self) -> (&mut File, &Path) {
+        (self, Path::new("file"))
+    }
+
+    fn finish(self: Box<Self>) -> Result<(), HostError> {
+        Ok(())
+    }
+}
 
 /// Calls `hook` before each request with the method's name, and again afterwards with the name `"reply"`. An error
 /// from the hook takes the place of the response.
@@ -131,7 +157,7 @@ fn put(tables: &mut Tables, key: &'static str) {
 
 fn journal_with(keys: &[&'static str]) -> Tables {
     let mut tables = Tables::default();
-    assert!(import::create(&mut tables).unwrap().is_new);
+    assert!(import::create(&mut tables, &Quiet).unwrap().is_new);
     keys.iter().for_each(|key| put(&mut tables, key));
     tables
 }
@@ -139,7 +165,7 @@ fn journal_with(keys: &[&'static str]) -> Tables {
 /// Stores a snapshot of the whole log, and trims, as a leader does.
 fn store_snapshot(tables: &mut Tables) {
     let (exported, last) = (
-        export::export(tables, false).unwrap(),
+        export::export(tables, false, &Quiet).unwrap(),
         tables.describe().unwrap().last,
     );
     let mut upload = Upload::begin(tables, last.row, last).unwrap();
@@ -168,9 +194,10 @@ fn keys(exported: Result<Exported, Failure>) -> String {
 
 fn data_of(tables: &mut Tables, bump: i64) -> FirstSnapshot {
     FirstSnapshot::prepare(
-        export::export(tables, false).unwrap().scratch,
+        export::export(tables, false, &Quiet).unwrap().scratch,
         bump,
         Revision::ZERO,
+        &Quiet,
     )
     .unwrap()
 }
@@ -180,17 +207,17 @@ fn creating_twice_or_at_the_same_time_gives_one_journal() {
     for method in ["begin_upload", "put_chunk", "chunk", "found"] {
         let (mut tables, mut winner) = (Tables::default(), None);
         let rival = |tables: &mut Tables| {
-            winner = import::create(tables).ok();
+            winner = import::create(tables, &Quiet).ok();
             put(tables, "a");
         };
-        let loser = import::create(&mut interrupted(&mut tables, method, rival)).unwrap();
+        let loser = import::create(&mut interrupted(&mut tables, method, rival), &Quiet).unwrap();
         assert_eq!(
             (loser.cluster_id, loser.is_new),
             (winner.unwrap().cluster_id, false),
             "{method}"
         );
-        assert_eq!(import::create(&mut tables).unwrap(), loser);
-        assert_eq!(keys(export::export(&mut tables, false)), "a");
+        assert_eq!(import::create(&mut tables, &Quiet).unwrap(), loser);
+        assert_eq!(keys(export::export(&mut tables, false, &Quiet)), "a");
     }
 }
 
@@ -213,14 +240,21 @@ fn an_import_that_dies_at_any_step_can_be_repeated() {
                 &first,
                 old.as_ref(),
                 &mut |_: &mut dyn Engine| Ok(()),
+                &Quiet,
             );
             let found = import::existing(&mut tables).unwrap();
             let is_done = found != old;
             let replaced = found.as_ref().filter(|_| old.is_some());
-            let outcome =
-                import::import(&mut tables, &second, replaced, &mut |_: &mut dyn Engine| Ok(())).unwrap();
+            let outcome = import::import(
+                &mut tables,
+                &second,
+                replaced,
+                &mut |_: &mut dyn Engine| Ok(()),
+                &Quiet,
+            )
+            .unwrap();
             assert_eq!(outcome.is_new, !is_done, "after {steps} steps");
-            assert_eq!(keys(export::export(&mut tables, false)), "n");
+            assert_eq!(keys(export::export(&mut tables, false, &Quiet)), "n");
             if result.is_ok() {
                 break;
             }
@@ -232,16 +266,18 @@ fn an_import_that_dies_at_any_step_can_be_repeated() {
 fn an_import_only_discards_the_journal_that_it_was_told_to() {
     let (data, mut tables) = (data_of(&mut journal_with(&["n"]), 0), journal_with(&["o"]));
     let (old, go_on) = (tables.describe().unwrap(), &mut |_: &mut dyn Engine| Ok(()));
+    assert!(matches!(
+        import::import(&mut tables, &data, None, go_on, &Quiet),
+        Err(Failure::Occupied(_))
+    ));
     assert!(
-        import::import(&mut tables, &data, None, go_on)
-            .unwrap_err()
-            .tip
-            .contains("--replace")
-    );
-    assert!(
-        import::import(&mut tables, &data, Some(&old), &mut |_: &mut dyn Engine| Err(
-            Failure::bad_args("in use")
-        ))
+        import::import(
+            &mut tables,
+            &data,
+            Some(&old),
+            &mut |_: &mut dyn Engine| Err(Failure::SourceInUse(String::new())),
+            &Quiet
+        )
         .is_err()
     );
     assert_eq!(tables.describe().unwrap(), old);
@@ -249,28 +285,36 @@ fn an_import_only_discards_the_journal_that_it_was_told_to() {
         let mut tables = tables.clone();
         let rival = |tables: &mut Tables| {
             let data = data_of(&mut journal_with(&["r"]), 0);
-            import::import(tables, &data, Some(&old), &mut |_: &mut dyn Engine| Ok(())).unwrap();
+            import::import(
+                tables,
+                &data,
+                Some(&old),
+                &mut |_: &mut dyn Engine| Ok(()),
+                &Quiet,
+            )
+            .unwrap();
         };
         assert!(
             import::import(
                 &mut interrupted(&mut tables, method, rival),
                 &data,
                 Some(&old),
-                go_on
+                go_on,
+                &Quiet
             )
             .is_err()
         );
-        assert_eq!(keys(export::export(&mut tables, false)), "r", "{method}");
+        assert_eq!(keys(export::export(&mut tables, false, &Quiet)), "r", "{method}");
     }
     // Replacing a journal with the file that it began with undoes the writes since then.
     for _ in 0..2 {
         let old = tables.describe().unwrap();
         assert!(
-            import::import(&mut tables, &data, Some(&old), go_on)
+            import::import(&mut tables, &data, Some(&old), go_on, &Quiet)
                 .unwrap()
                 .is_new
         );
-        assert_eq!(keys(export::export(&mut tables, false)), "n");
+        assert_eq!(keys(export::export(&mut tables, false, &Quiet)), "n");
         put(&mut tables, "x");
     }
 }
@@ -290,7 +334,7 @@ fn a_first_snapshot_has_no_members_or_alarms_and_can_have_a_higher_revision() {
             ..Default::default()
         },
     );
-    let scratch = export::export(&mut tables, false).unwrap().scratch;
+    let scratch = export::export(&mut tables, false, &Quiet).unwrap().scratch;
     let mut batch = bbolt::Batch::new();
     let member = state_machine::Member {
         id: MemberId(7),
@@ -303,7 +347,7 @@ fn a_first_snapshot_has_no_members_or_alarms_and_can_have_a_higher_revision() {
         1
     );
 
-    let data = FirstSnapshot::prepare(scratch, 100, Revision::ZERO).unwrap();
+    let data = FirstSnapshot::prepare(scratch, 100, Revision::ZERO, &Quiet).unwrap();
     assert_eq!(
         (data.index, data.source_revision, data.revision),
         (LogIndex(4), Revision(3), Revision(103))
@@ -317,13 +361,13 @@ fn a_first_snapshot_has_no_members_or_alarms_and_can_have_a_higher_revision() {
 fn only_intact_files_are_imported() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("snapshot");
-    let mut output = Output::open(&path).unwrap();
-    export::export(&mut journal_with(&["a"]), false)
+    let mut output = File::create(&path).unwrap();
+    export::export(&mut journal_with(&["a"]), false, &Quiet)
         .unwrap()
         .scratch
         .save(&mut output)
         .unwrap();
-    let whole = std::fs::read(&output.path).unwrap();
+    let whole = std::fs::read(&path).unwrap();
     let (pages, mut flipped) = (&whole[..whole.len() - 32], whole.clone());
     flipped[9000] ^= 1;
     for (content, expected) in [
@@ -340,11 +384,12 @@ fn only_intact_files_are_imported() {
         let member = std::fs::File::open(&path).unwrap();
         member.lock().unwrap();
         match (
-            Scratch::copy_of(&path).and_then(|copy| FirstSnapshot::prepare(copy, 0, Revision::ZERO)),
+            Scratch::copy_of(&path, &Quiet)
+                .and_then(|copy| FirstSnapshot::prepare(copy, 0, Revision::ZERO, &Quiet)),
             expected,
         ) {
             (Ok(data), Ok(revision)) => assert_eq!(data.revision, revision),
-            (Err(failure), Err(text)) => assert!(failure.text.contains(text), "{text}: {failure:?}"),
+            (Err(failure), Err(text)) => assert!(failure.to_string().contains(text), "{text}: {failure:?}"),
             (result, _) => panic!("expected {expected:?}, got {:?}", result.err()),
         }
     }
@@ -358,7 +403,7 @@ fn only_intact_files_are_imported() {
         "junk".into(),
     );
     scratch.open().unwrap().commit(&batch).unwrap();
-    assert!(FirstSnapshot::prepare(scratch, 0, Revision::ZERO).is_err());
+    assert!(FirstSnapshot::prepare(scratch, 0, Revision::ZERO, &Quiet).is_err());
 }
 
 #[test]
@@ -376,13 +421,14 @@ fn an_export_survives_a_damaged_snapshot_and_trimming() {
         assert_eq!(
             keys(export::export(
                 &mut interrupted(&mut tables.clone(), method, leader),
-                false
+                false,
+                &Quiet
             )),
             "abcd"
         );
     }
     tables.damage(1, true);
-    assert_eq!(keys(export::export(&mut tables, false)), "ab");
+    assert_eq!(keys(export::export(&mut tables, false, &Quiet)), "ab");
     assert_eq!(tables.describe().unwrap().halt, None);
 }
 
@@ -392,10 +438,11 @@ fn a_sealed_export_has_the_very_last_write() {
     let exported = export::export(
         &mut interrupted(&mut tables, "seal", |tables| put(tables, "b")),
         true,
+        &Quiet,
     );
     assert_eq!(keys(exported), "ab");
     assert_eq!(tables.describe().unwrap().halt, Some(Halt::Sealed));
-    assert_eq!(keys(export::export(&mut tables, true)), "ab");
+    assert_eq!(keys(export::export(&mut tables, true, &Quiet)), "ab");
 }
 
 #[test]
@@ -406,14 +453,14 @@ fn an_export_that_cannot_succeed_does_not_seal_the_journal() {
     ] {
         let mut tables = journal_with(&["a", "b"]);
         tables.damage(row, in_snapshot);
-        let failure = export::export(&mut tables, true).err().unwrap();
-        assert!(failure.text.contains(expected), "{failure:?}");
+        let failure = export::export(&mut tables, true, &Quiet).err().unwrap();
+        assert!(failure.to_string().contains(expected), "{failure:?}");
         assert_eq!(tables.describe().unwrap().halt, None);
     }
 }
 
 #[test]
-fn lost_writes_fail_a_sealed_export_and_show_in_the_status() {
+fn lost_writes_fail_a_sealed_export() {
     for was_sealed in [false, true] {
         let mut tables = journal_with(&["a"]);
         let mut old_primary = tables.clone();
@@ -423,23 +470,14 @@ fn lost_writes_fail_a_sealed_export_and_show_in_the_status() {
         }
         join(&mut tables, 2, old_primary.describe().unwrap().last);
         assert!(
-            export::export(&mut tables, true)
+            export::export(&mut tables, true, &Quiet)
                 .err()
                 .unwrap()
-                .text
+                .to_string()
                 .contains("The lost writes are on m2")
         );
-        assert_eq!(keys(export::export(&mut tables, false)), "a");
-
-        let (journal, server) = (tables.describe().unwrap(), journal::ServerStatus::default());
-        let json = status::to_json(&journal, &server);
-        assert_eq!(json["halt"]["reason"], "lost_rows");
-        assert_eq!(json["members"][0]["lag"], 1);
-        let text = status::to_text(&journal, &server, crate::table::aligned);
-        assert!(
-            text.contains("HALTED") && text.contains("ahead of the journal"),
-            "{text}"
-        );
+        assert_eq!(keys(export::export(&mut tables, false, &Quiet)), "a");
+        assert!(export::lost_writes(&tables.describe().unwrap()).is_some());
     }
 }
 
@@ -452,10 +490,10 @@ fn secure(engine: &mut dyn Engine, source: &Tables, may_discard: bool) -> Result
         save_to: dir.path().join("old.db"),
     };
     let is_saved = replacement
-        .secure(engine, &mut || Ok(()))
-        .map_err(|failure| failure.text)?;
+        .secure(engine, &mut || Ok(()), &Quiet)
+        .map_err(|failure| failure.to_string())?;
     Ok(is_saved.then(|| {
-        let pairs = pairs(&Scratch::copy_of(&replacement.save_to).unwrap());
+        let pairs = pairs(&Scratch::copy_of(&replacement.save_to, &Quiet).unwrap());
         pairs
             .iter()
             .map(|pair| String::from_utf8_lossy(&pair.key))
@@ -518,7 +556,7 @@ fn a_rescue_goes_ahead_but_names_what_it_cannot_rule_out() {
             may_discard: false,
             save_to: "unused".into(),
         };
-        let old = export::export(&mut tables, false).unwrap();
+        let old = export::export(&mut tables, false, &Quiet).unwrap();
         let losses = replacement
             .losses(&tables.describe().unwrap(), Some(&old))
             .unwrap();
@@ -532,10 +570,16 @@ fn a_second_restore_of_a_backup_continues_above_the_journal() {
     let (mut backup, mut tables) = (journal_with(&["a"]), journal_with(&["a", "b"]));
     let mut restore = |tables: &mut Tables| {
         let old = tables.describe().unwrap();
-        let floor = revision_floor(tables, Some(&old), 100);
-        let file = export::export(&mut backup, false).unwrap().scratch;
-        let data = FirstSnapshot::prepare(file, 100, floor).unwrap();
-        let outcome = import::import(tables, &data, Some(&old), &mut |_: &mut dyn Engine| Ok(()));
+        let floor = revision_floor(tables, Some(&old), 100, &Quiet);
+        let file = export::export(&mut backup, false, &Quiet).unwrap().scratch;
+        let data = FirstSnapshot::prepare(file, 100, floor, &Quiet).unwrap();
+        let outcome = import::import(
+            tables,
+            &data,
+            Some(&old),
+            &mut |_: &mut dyn Engine| Ok(()),
+            &Quiet,
+        );
         (data.revision.0, outcome.unwrap().is_new)
     };
     assert_eq!(restore(&mut tables), (103, true));
@@ -639,8 +683,10 @@ fn a_copy_of_kine_has_every_key_with_its_revisions() {
             Scratch::empty_cluster().unwrap(),
             tokio::runtime::Builder::new_current_thread().build(),
         );
-        let copied = runtime.unwrap().block_on(kine::copy(&mut fake.clone(), &scratch));
-        copied.map(|_| scratch).map_err(|failure| failure.text)
+        let copied = runtime
+            .unwrap()
+            .block_on(kine::copy(&mut fake.clone(), &scratch, &Quiet));
+        copied.map(|_| scratch).map_err(|failure| failure.to_string())
     };
     // If kine's last change was no put, it may have been a deletion, which no watch may skip.
     for (revision, compacted) in [(1299, 1299), (1300, 1301)] {
@@ -655,7 +701,7 @@ fn a_copy_of_kine_has_every_key_with_its_revisions() {
             pair("/registry/0100", 100, 100, 1, 0),
         ];
         assert_eq!(pairs[..4], expected);
-        let data = FirstSnapshot::prepare(scratch, 0, Revision::ZERO).unwrap();
+        let data = FirstSnapshot::prepare(scratch, 0, Revision::ZERO, &Quiet).unwrap();
         let leases = schema::leases(&data.db.snapshot()).unwrap();
         assert_eq!(
             leases

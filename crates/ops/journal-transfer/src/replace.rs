@@ -6,37 +6,40 @@ use std::cmp::Ordering;
 use std::path::PathBuf;
 
 use aside::{Comparison, History};
+use gocompat::quote;
 use journal_protocol::{Description, Engine, Halt};
 use mvcc::schema;
 use types::Revision;
 
-use super::data::FirstSnapshot;
-use super::export::{self, Exported};
-use crate::Failure;
-use crate::ops::backup::failed;
-use crate::output::Output;
-use crate::text::quote;
+use crate::data::FirstSnapshot;
+use crate::error::Error;
+use crate::export::{self, Exported};
+use crate::host::Host;
 
 /// The value of `--save-old` with which the operator gives up the journal's data.
 const NOWHERE: &str = "/dev/null";
 
 /// The lowest revision to which `bump` may be added. After an earlier bump, the journal is far ahead of its old backups,
 /// and its revisions may have been handed out as fencing tokens.
-pub(super) fn revision_floor(engine: &mut dyn Engine, replaced: Option<&Description>, bump: i64) -> Revision {
+pub(crate) fn revision_floor(
+    engine: &mut dyn Engine,
+    replaced: Option<&Description>,
+    bump: i64,
+    host: &dyn Host,
+) -> Revision {
     let Some(journal) = replaced.filter(|_| bump > 0) else {
         return Revision::ZERO;
     };
-    match export::revision_bound(engine) {
+    match export::revision_bound(engine, host) {
         // No member has used this journal, so it is enough to reach its revision. A repeated import then changes nothing.
         Ok(revision) if journal.last.row == 0 && journal.halt.is_none() => {
             Revision(revision.0.saturating_sub(bump))
         }
         Ok(revision) => revision,
         Err(failure) => {
-            note!(
-                "Warning: the journal's revision is unknown, so the bump is added to the file's: {}.",
-                failure.text
-            );
+            host.note(&format!(
+                "Warning: the journal's revision is unknown, so the bump is added to the file's: {failure}."
+            ));
             Revision::ZERO
         }
     }
@@ -44,51 +47,50 @@ pub(super) fn revision_floor(engine: &mut dyn Engine, replaced: Option<&Descript
 
 /// What an import would cost.
 #[derive(Debug, Default)]
-pub(super) struct Losses {
+pub(crate) struct Losses {
     /// The journal's writes that the import lacks.
     in_journal: Option<String>,
     /// The writes that the journal has lost, and the import doesn't bring back.
     on_member: Option<String>,
     /// Losses that we can neither show nor rule out, and other surprises. They are no reason to refuse a rescue.
-    pub(super) warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// What the operator has asked for.
-pub(super) struct Replacement<'a> {
-    pub(super) data: &'a FirstSnapshot,
+pub(crate) struct Replacement<'a> {
+    pub(crate) data: &'a FirstSnapshot,
     /// `--discard-writes`.
-    pub(super) may_discard: bool,
+    pub(crate) may_discard: bool,
     /// `--save-old`, or its default.
-    pub(super) save_to: PathBuf,
+    pub(crate) save_to: PathBuf,
 }
 
 impl Replacement<'_> {
     /// Call this just before the journal is replaced. `confirm` runs once the losses have been named, and is the last
     /// chance to leave the journal as it is. Returns whether the old data was saved.
-    pub(super) fn secure(
+    pub(crate) fn secure(
         &self,
         engine: &mut dyn Engine,
-        confirm: &mut dyn FnMut() -> Result<(), Failure>,
-    ) -> Result<bool, Failure> {
+        confirm: &mut dyn FnMut() -> Result<(), Error>,
+        host: &dyn Host,
+    ) -> Result<bool, Error> {
         let journal = engine.describe()?;
         let saves = self.save_to.as_os_str() != NOWHERE;
-        let old = match export::export(engine, false) {
+        let old = match export::export(engine, false, host) {
             Ok(old) => Some(old),
             // A damaged journal is repaired from a member that has reached its end.
             Err(failure) if !saves || self.ends_like(&journal) => {
-                note!(
-                    "Warning: the journal's data can't be compared or saved: {}.",
-                    failure.text
-                );
+                host.note(&format!(
+                    "Warning: the journal's data can't be compared or saved: {failure}."
+                ));
                 None
             }
             Err(failure) => {
-                return Err(failed(format!(
-                    "the journal's data can't be saved, so nothing was changed: {}. The journal ends at entry {}, and \
-                     the import at entry {}",
-                    failure.text, journal.last.index, self.data.index
-                ))
-                .with_tip("if the journal is damaged, keep a pg_dump of its schema, and add --save-old=/dev/null"));
+                return Err(Error::OldDataUnreadable {
+                    why: failure.into(),
+                    journal: journal.last.index,
+                    import: self.data.index,
+                });
             }
         };
         let now = engine.describe()?;
@@ -100,22 +102,18 @@ impl Replacement<'_> {
             .map(String::as_str)
             .collect();
         if !certain.is_empty() {
-            let text = format!("this import would discard {}", certain.join(", and "));
+            let writes = certain.join(", and ");
             // Going back to a backup is meant to discard writes, but a rescue is meant to keep them.
             if export::lost_writes(&now).is_some() && !self.may_discard {
-                return Err(failed(format!("{text}. Nothing was changed")).with_tip(match losses.on_member {
-                    Some(_) => "start that member if it has stopped, and import its data as 'mainstay journal status' explains. \
-                                To go on without those writes, or if this file does come from that member, \
-                                add --discard-writes",
-                    None => "only one history can go on. To choose this file's, add --discard-writes, which first saves \
-                             the journal's data to a file. To choose the journal's, run 'mainstay journal export \
-                             journal.db', and import that file with --discard-writes. See docs/runbooks/journal.md",
-                }));
+                return Err(Error::WouldDiscard {
+                    writes,
+                    on_member: losses.on_member.is_some(),
+                });
             }
-            note!("Warning: {text}.");
+            host.note(&format!("Warning: this import would discard {writes}."));
         }
         for warning in &losses.warnings {
-            note!("Warning: {warning}.");
+            host.note(&format!("Warning: {warning}."));
         }
         confirm()?;
         let now = engine.describe()?;
@@ -123,24 +121,26 @@ impl Replacement<'_> {
         let Some(mut old) = old.filter(|_| saves) else {
             return Ok(false);
         };
-        let elsewhere = "choose another place for the journal's old data with --save-old=FILE";
-        let mut output = match Output::open_new(&self.save_to) {
+        let not_saved = |error: Error| Error::OldDataNotSaved(error.into());
+        let mut output = match host.create_file(&self.save_to) {
             Ok(output) => output,
             // A read-only working directory shouldn't hold up an import that has everything.
             Err(failure) if !is_in_use && certain.is_empty() && losses.warnings.is_empty() => {
-                note!("Warning: the journal's old data is not saved: {}.", failure.text);
+                host.note(&format!(
+                    "Warning: the journal's old data is not saved: {failure}."
+                ));
                 return Ok(false);
             }
-            Err(failure) => return Err(failure.with_tip(elsewhere)),
+            Err(failure) => return Err(not_saved(failure.into())),
         };
         if is_in_use {
             // Otherwise, a write that is acknowledged from now on would be in no file.
-            note!("Sealing the old journal. If this command fails now, run it again.");
+            host.note("Sealing the old journal. If this command fails now, run it again.");
             drop(old);
-            old = export::export(engine, true)?;
+            old = export::export(engine, true, host)?;
         }
-        let saved = old.scratch.save(&mut output).and_then(|_| output.finish());
-        saved.map_err(|failure| failure.with_tip(elsewhere))?;
+        let saved = old.scratch.save(&mut *output).and_then(|_| Ok(output.finish()?));
+        saved.map_err(not_saved)?;
         Ok(true)
     }
 
@@ -150,7 +150,7 @@ impl Replacement<'_> {
     }
 
     /// Compares the import with `old`, the journal's data, and with what the members have reported.
-    pub(super) fn losses(&self, journal: &Description, old: Option<&Exported>) -> Result<Losses, Failure> {
+    pub(crate) fn losses(&self, journal: &Description, old: Option<&Exported>) -> Result<Losses, Error> {
         let (mut losses, data) = (Losses::default(), self.data);
         let Some(old) = old else {
             self.check_members(journal, None, &mut losses);
@@ -158,7 +158,7 @@ impl Replacement<'_> {
         };
         let db = old.scratch.open()?;
         let (old_rows, rows) = (db.snapshot(), data.db.snapshot());
-        let current = History::of(&old_rows).map_err(failed)?;
+        let current = History::of(&old_rows).map_err(Error::data)?;
         let imported = History {
             rows: &rows,
             revision: data.source_revision,
@@ -168,7 +168,7 @@ impl Replacement<'_> {
             "the journal is at revision {}, and the import at {}",
             old.revision, data.source_revision
         );
-        match aside::compare(current, imported).map_err(failed)? {
+        match aside::compare(current, imported).map_err(Error::data)? {
             Comparison::Included => {}
             Comparison::Lacks { changes, key } => {
                 let key = quote(&key);
@@ -185,7 +185,9 @@ impl Replacement<'_> {
                  changed or deleted it later"
             )),
         }
-        if schema::auth_enabled(&old_rows).map_err(failed)? && !schema::auth_enabled(&rows).map_err(failed)? {
+        if schema::auth_enabled(&old_rows).map_err(Error::data)?
+            && !schema::auth_enabled(&rows).map_err(Error::data)?
+        {
             losses
                 .warnings
                 .push("this import turns authentication off, until you run 'etcdctl auth enable'".to_owned());
@@ -197,7 +199,7 @@ impl Replacement<'_> {
             ));
         }
         if export::lost_writes(journal).is_some() {
-            let found = aside::compare(imported, current).map_err(failed)?;
+            let found = aside::compare(imported, current).map_err(Error::data)?;
             self.check_members(journal, Some(found), &mut losses);
         }
         Ok(losses)

@@ -14,12 +14,9 @@ use mvcc::{Rev, schema};
 use prost::Message;
 use types::Revision;
 
-use super::data::Scratch;
-use crate::Failure;
-use crate::context::decode;
-use crate::ops::backup::failed;
-use crate::output::Output;
-use crate::progress::Progress;
+use crate::data::Scratch;
+use crate::error::Error;
+use crate::host::{Host, Output, Progress};
 
 /// kine can't list all keys at once, because it passes the bounds to SQL as text. Before 0.16 it also derives a prefix
 /// from the end of a range, so the keys that begin with a slash need a range of their own.
@@ -34,9 +31,6 @@ const ALL_KEYS: (&str, &str) = ("\0", "\0");
 /// The key that kine creates whenever it starts.
 const HEALTH_KEY: &str = "/registry/health";
 
-/// How kine refuses a snapshot request. The error has no status code of its own.
-pub(crate) const NO_SNAPSHOTS: &str = "snapshot is not supported";
-
 /// As in the lists of Kubernetes.
 const PAGE_KEYS: i64 = 500;
 
@@ -48,64 +42,61 @@ const BATCH_BYTES: usize = 32 << 20;
 const TTL_MAX: i64 = 9_000_000_000;
 
 /// Sends a range request to kine.
-pub(super) trait Kine {
-    async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Failure>;
+pub(crate) trait Kine {
+    async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Error>;
 }
 
 impl Kine for &Client {
-    async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Failure> {
+    async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Error> {
         let response = self.unary("/etcdserverpb.KV/Range", &request).await;
-        decode(&response.map_err(|status| {
-            let is_compacted = status.message == api::error::COMPACTED.message;
-            let failure = Failure::from(status);
-            match is_compacted {
-                true => failure.with_tip(
-                    "kine compacted its history while it was being read. Stop its clients, and try again",
-                ),
-                false => failure,
-            }
-        })?)
+        let response = response.map_err(|status| match api::error::from_message(&status.message) {
+            Some(known) if known == api::error::COMPACTED => Error::KineCompacted,
+            _ => status.into(),
+        });
+        Ok(RangeResponse::decode(response?)?)
     }
 }
 
-pub(crate) async fn save(mut client: &Client, output: &mut Output) -> Result<(), Failure> {
+/// Writes a snapshot with the keys of the kine that `client` is connected to. The caller finishes `output`.
+///
+/// # Errors
+/// If the server isn't kine, or if its lists may be incomplete.
+pub async fn save(mut client: &Client, output: &mut dyn Output, host: &dyn Host) -> Result<(), Error> {
     let scratch = Scratch::empty_cluster()?;
-    let copied = copy(&mut client, &scratch).await?;
+    let copied = copy(&mut client, &scratch, host).await?;
     scratch.save(output)?;
-    note!(
+    host.note(&format!(
         "Read {} key{} from kine at revision {}.",
         copied.keys,
         if copied.keys == 1 { "" } else { "s" },
         copied.revision
-    );
+    ));
     if copied.latest != copied.revision {
-        note!(
-            "Warning: kine has moved on to revision {}, and the snapshot lacks those changes. Before you migrate, stop \
+        host.note(&format!("Warning: kine has moved on to revision {}, and the snapshot lacks those changes. Before you migrate, stop \
              kine's clients and save it again.",
-            copied.latest
-        );
+            copied.latest));
     }
     Ok(())
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Copied {
-    pub(super) keys: usize,
+pub(crate) struct Copied {
+    pub(crate) keys: usize,
     /// The revision at which the keys were listed.
-    pub(super) revision: i64,
+    pub(crate) revision: i64,
     /// kine's revision after that.
-    pub(super) latest: i64,
+    pub(crate) latest: i64,
 }
 
 /// Copies all keys into `scratch`, which holds an empty cluster.
-pub(super) async fn copy(kine: &mut impl Kine, scratch: &Scratch) -> Result<Copied, Failure> {
+pub(crate) async fn copy(kine: &mut impl Kine, scratch: &Scratch, host: &dyn Host) -> Result<Copied, Error> {
     let header = kine.range(count(RANGES[0], 0)).await?.header.unwrap_or_default();
     // We take lease IDs for TTLs below, which would be badly wrong for any other server.
     if header.cluster_id != 0 {
-        return Err(failed("the server is etcd or Mainstay, not kine").with_tip("leave out --from-kine"));
+        return Err(Error::NotKine);
     }
     if !(1..mvcc::REVISION_MAX.0).contains(&header.revision) {
-        return Err(failed(format!(
+        return Err(Error::KineMisbehaved(format!(
             "kine reports the invalid revision {}",
             header.revision
         )));
@@ -120,7 +111,7 @@ pub(super) async fn copy(kine: &mut impl Kine, scratch: &Scratch) -> Result<Copi
         has_client_keys: false,
         written: HashSet::new(),
         ttls: BTreeSet::new(),
-        progress: Progress::of_keys("saving"),
+        progress: Progress::new(host, "saving", 0),
     };
     for range in RANGES {
         let expected = kine.range(count(range, header.revision)).await?.count;
@@ -128,13 +119,10 @@ pub(super) async fn copy(kine: &mut impl Kine, scratch: &Scratch) -> Result<Copi
     }
     match kine.range(count(OTHER_KEYS, header.revision)).await {
         Ok(counted) => list(kine, OTHER_KEYS, counted.count, &mut writer).await?,
-        Err(failure) => note!(
-            "Warning: kine can't list keys that begin with a non-ASCII character, so any such keys are left out. \
-             Kubernetes has none. ({})",
-            failure.text
-        ),
+        Err(failure) => host.note(&format!("Warning: kine can't list keys that begin with a non-ASCII character, so any such keys are left out. \
+             Kubernetes has none. ({failure})")),
     }
-    check_complete(kine, &writer).await?;
+    check_complete(kine, &writer, host).await?;
     let latest = kine.range(count(RANGES[0], 0)).await?.header.unwrap_or_default();
     Ok(Copied {
         keys: writer.finish()?,
@@ -145,26 +133,18 @@ pub(super) async fn copy(kine: &mut impl Kine, scratch: &Scratch) -> Result<Copi
 
 /// Looks for keys that the lists have missed. If the database doesn't sort keys by their bytes, a range can skip keys,
 /// and its count then agrees with it. So we also ask in ways that don't depend on any order.
-async fn check_complete(kine: &mut impl Kine, writer: &Writer<'_>) -> Result<(), Failure> {
-    let incomplete = |text: String| {
-        failed(format!("{text}, so no snapshot was saved")).with_tip(
-            "its database probably doesn't sort keys by their bytes. On PostgreSQL, stop kine, run 'ALTER TABLE kine ALTER \
-             COLUMN name TYPE text COLLATE \"C\"' in its database, and try again",
-        )
-    };
+async fn check_complete(kine: &mut impl Kine, writer: &Writer<'_>, host: &dyn Host) -> Result<(), Error> {
     let listed = writer.listed.len() as i64;
     match kine.range(count(ALL_KEYS, writer.revision)).await {
         Ok(all) if all.count > listed => {
-            return Err(incomplete(format!(
+            return Err(Error::KineHidesKeys(format!(
                 "kine has {} keys, but lists only {listed}",
                 all.count
             )));
         }
         Ok(all) if all.count == listed => {}
-        _ => note!(
-            "Warning: this kine can't count all of its keys, so compare the number below with its database, or use kine \
-             0.17 or newer."
-        ),
+        _ => host.note("Warning: this kine can't count all of its keys, so compare the number below with its database, or use kine \
+             0.17 or newer."),
     }
     let get = RangeRequest {
         key: HEALTH_KEY.into(),
@@ -173,15 +153,13 @@ async fn check_complete(kine: &mut impl Kine, writer: &Writer<'_>) -> Result<(),
     let is_missed =
         |pair: &KeyValue| pair.mod_revision <= writer.revision && !writer.listed.contains(&pair.mod_revision);
     if kine.range(get).await?.kvs.iter().any(is_missed) {
-        return Err(incomplete(format!(
+        return Err(Error::KineHidesKeys(format!(
             "kine has the key {HEALTH_KEY}, but doesn't list it"
         )));
     }
     match writer.has_client_keys {
         true => Ok(()),
-        false => Err(failed("kine has no keys except its own, so no snapshot was saved").with_tip(
-            "kine creates an empty database if it finds none, so check its --endpoint and its working directory",
-        )),
+        false => Err(Error::KineEmpty),
     }
 }
 
@@ -202,7 +180,7 @@ async fn list(
     range: (&'static str, &'static str),
     expected: i64,
     writer: &mut Writer<'_>,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let mut request = RangeRequest {
         limit: PAGE_KEYS,
         count_only: false,
@@ -226,10 +204,10 @@ async fn list(
     }
     match seen.len() as i64 == expected {
         true => Ok(()),
-        false => Err(
-            failed(format!("kine counted {expected} keys, but listed {}", seen.len()))
-                .with_tip("look for database errors in kine's log, and try again"),
-        ),
+        false => Err(Error::KineListCutOff {
+            counted: expected,
+            listed: seen.len(),
+        }),
     }
 }
 
@@ -249,7 +227,7 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn put(&mut self, mut pair: KeyValue) -> Result<(), Failure> {
+    fn put(&mut self, mut pair: KeyValue) -> Result<(), Error> {
         self.listed.insert(pair.mod_revision);
         self.has_client_keys |= pair.key != HEALTH_KEY && !pair.key.starts_with(b"compact_rev_key");
         // kine's own note of its last compaction. The API server's key of the same name has a version.
@@ -257,8 +235,8 @@ impl Writer<'_> {
             return Ok(());
         }
         if pair.key.is_empty() || !(1..=self.revision).contains(&pair.mod_revision) {
-            let key = crate::text::quote(&pair.key);
-            return Err(failed(format!(
+            let key = gocompat::quote(&pair.key);
+            return Err(Error::KineMisbehaved(format!(
                 "kine listed the key {key} with revision {} in a list at revision {}",
                 pair.mod_revision, self.revision
             )));
@@ -284,21 +262,21 @@ impl Writer<'_> {
             row(pair.mod_revision),
             pair.encode_to_vec().into(),
         );
-        self.progress.add(1);
+        self.progress.add(pair.encoded_len() as u64);
         if self.batch_bytes >= BATCH_BYTES {
             self.commit()?;
         }
         Ok(())
     }
 
-    fn commit(&mut self) -> Result<(), Failure> {
+    fn commit(&mut self) -> Result<(), Error> {
         self.batch_bytes = 0;
         let committed = self.db.commit(&std::mem::take(&mut self.batch));
         committed.map(drop).map_err(|error| self.scratch.failed(error))
     }
 
     /// Adds the leases, and marks the history as compacted. Returns the number of keys.
-    fn finish(mut self) -> Result<usize, Failure> {
+    fn finish(mut self) -> Result<usize, Error> {
         for id in &self.ttls {
             let lease = api::leasepb::Lease {
                 id: *id,

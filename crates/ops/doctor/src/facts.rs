@@ -141,6 +141,8 @@ pub enum Found {
     },
     /// A server with the cluster's ID that isn't in the member list, probably because it was removed.
     Unlisted(MemberId),
+    /// The member on this machine, which has this name. It doesn't respond, and isn't in the member list.
+    LeftOut(String),
     /// No member. The text is the error, or the reason that a waiting server gives.
     Silent(Silence, String),
 }

@@ -38,8 +38,8 @@ pub(super) const SPLIT: Check = Check {
 
 pub(super) const ENDPOINTS: Check = Check {
     name: "endpoints",
-    about: "Reports an error if the endpoints belong to separate clusters, and a warning if one of them leads to a \
-            server that is no longer a member. A client's answers then depend on which endpoint it uses.",
+    about: "Reports an error if the endpoints belong to separate clusters, or if one of them leads to a server that \
+            is no longer a member. A client's answers then depend on which endpoint it uses.",
     run: |cluster| {
         Some(
             cluster
@@ -58,11 +58,22 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
             revision,
             accepts_writes,
         } => (revision, *accepts_writes),
+        Found::LeftOut(name) => {
+            let text = format!(
+                "{name}, the member on this machine, does not respond, and the cluster does not list it."
+            );
+            let finding = Finding::new(Severity::Error, name, text)
+                .causes(Impact::Reduced, format!("{name} is not a member."));
+            return Some(finding.run(
+                "mainstay recover --join",
+                "here, to bring it back, unless it is joining right now",
+            ));
+        }
         Found::Unlisted(id) => {
             let text =
                 format!("{url} leads to {id:x}, which is not a member of this cluster and was not checked.");
             let summary = format!("{url} is not a member.");
-            let finding = Finding::new(Severity::Warning, "", text).causes(Impact::Reduced, summary);
+            let finding = Finding::new(Severity::Error, "", text).causes(Impact::Reduced, summary);
             return Some(
                 finding.advise(
                     "Take it out of your clients' endpoints, or run 'mainstay recover --plan' there.",

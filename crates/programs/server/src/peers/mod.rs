@@ -224,7 +224,8 @@ impl RaftHandler for Peers {
         if self.is_leaving.swap(true, Ordering::SeqCst) {
             return;
         }
-        // These two lines match etcd's (etcdserver/server.go run, and rafthttp's errMemberRemoved).
+        // These two lines match etcd's (etcdserver/server.go run, and rafthttp's errMemberRemoved). We add the advice because
+        // the removal may be the work of `--force-new-cluster`, and then this member may have the only copy of some writes.
         self.options
             .log
             .warn("server error")
@@ -233,6 +234,10 @@ impl RaftHandler for Peers {
         self.options
             .log
             .warn("data-dir used by this member must be removed")
+            .text(
+                "advice",
+                "unless you removed it on purpose, keep its files and run 'mainstay recover --plan' here",
+            )
             .emit();
         if let Some(driver) = self.driver.upgrade() {
             driver.leave();

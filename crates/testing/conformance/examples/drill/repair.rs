@@ -17,6 +17,9 @@ const PATIENCE: usize = 6;
 /// How often in a row the operator waits although there is no advice left to take.
 const IDLE_MAX: usize = 4;
 
+/// The one piece of advice that is a setting instead of a command.
+const AUTO_RESTORE: &str = "set --auto-restore";
+
 /// A command, and the machine on which to run it.
 type Advice = (usize, String);
 
@@ -120,10 +123,6 @@ impl Operator<'_> {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut advice = Vec::new();
         for finding in list(&report["findings"]) {
-            // This is how doctor reports that the member on this machine is no longer listed.
-            if finding["check"] == "unchecked" {
-                advice.extend(here(at, &text(&finding["text"])));
-            }
             for step in list(&finding["steps"])
                 .iter()
                 .filter(|_| finding["impact"] != "none")
@@ -132,7 +131,7 @@ impl Operator<'_> {
                 let named = words
                     .split([' ', ',', '.'])
                     .find_map(|word| self.world.named(word));
-                let is_local = words.contains("machine") || command.is_empty();
+                let is_local = words.contains("machine") || words.starts_with("here") || command.is_empty();
                 let place = named.or(self.world.named(&text(&finding["member"])).filter(|_| is_local));
                 let place = place.unwrap_or(at);
                 let is_lost = || {
@@ -166,6 +165,10 @@ impl Operator<'_> {
     /// Runs a command, and then the first new one that its output suggests. `depth` counts those.
     fn take(&mut self, (at, line): Advice, depth: usize) {
         *self.taken.entry((at, line.clone())).or_default() += 1;
+        if line == AUTO_RESTORE {
+            self.world.story.setup.push("auto-restore");
+            return self.restart_all();
+        }
         let output = match line.starts_with("mainstay recover") && !line.contains("--keep") {
             true => self.recover(at, &line),
             false if line.contains("member replace") => self.replace(at, &line),
@@ -173,12 +176,24 @@ impl Operator<'_> {
                 .filter(|(is_done, _)| !is_done)
                 .map(|(_, output)| output),
         };
-        let next = here(at, &output.unwrap_or_default())
+        let output = output.unwrap_or_default();
+        let tip = output.split_once("tip: ").map_or(&output[..], |(_, tip)| tip);
+        let with_flag = tip
+            .split_once("add --")
+            .and_then(|(_, rest)| rest.split([' ', '.', ',', '\n']).next());
+        let with_flag = with_flag.map(|flag| (at, format!("{line} --{flag}")));
+        let next = here(at, tip)
             .into_iter()
+            .chain(with_flag)
             .find(|next| next.1 != line);
         if let Some(next) = next.filter(|_| depth < 3) {
             self.take(next, depth + 1);
         }
+    }
+
+    fn restart_all(&mut self) {
+        self.members.iter().for_each(|at| self.world.machines[*at].kill());
+        self.members.iter().for_each(|at| self.world.start(*at));
     }
 
     /// Returns the output if `recover` refuses.
@@ -228,9 +243,11 @@ fn here(at: usize, text: &str) -> Vec<Advice> {
     let is_step = |command: &String| {
         !command.starts_with("systemctl") && !command.contains(" doctor") && !command.contains(" status")
     };
+    let setting = text.contains(AUTO_RESTORE).then(|| AUTO_RESTORE.to_owned());
     commands_in(text)
         .into_iter()
         .filter(is_step)
+        .chain(setting)
         .map(|command| (at, command))
         .collect()
 }

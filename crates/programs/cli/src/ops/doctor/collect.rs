@@ -57,8 +57,9 @@ pub(super) async fn cluster(
             (context, sweep, member.as_ref())
         }
         Some((_, sweep)) => {
+            let is_stopped = matches!(own.no_member(), Error::NoMember(urls) if urls.iter().all(|url| url.silence == Silence::Closed));
             own.add_failures(sweep);
-            return Err(failure(own.no_member(), member.as_ref()));
+            return Err(failure(own.no_member(), member.as_ref().filter(|_| is_stopped)));
         }
         None => (context.clone(), own, None),
     };
@@ -71,7 +72,7 @@ pub(super) async fn cluster(
     Ok((context, cluster))
 }
 
-/// Adds advice to the error of a survey. `member` is the member on this machine, if we have tried it.
+/// Adds advice to the error of a survey. `member` is the member on this machine, if it has stopped.
 fn failure(error: Error, member: Option<&Installation>) -> Failure {
     let failure = Failure::new(EXIT_ERROR, error.to_string());
     let urls = match error {
@@ -93,7 +94,7 @@ fn failure(error: Error, member: Option<&Installation>) -> Failure {
         _ if !has(Silence::Closed) => {
             "the members may hang, be out of reach or need other certificates. Their logs should say more".to_owned()
         }
-        Some(member) if !has(Silence::Waiting) => {
+        Some(member) => {
             format!("first start the stopped members. On this machine: {}", member.start())
         }
         _ => "first start the stopped members, or give the client URLs of all members in --endpoints".to_owned(),

@@ -1,7 +1,7 @@
 //! Supplies the connection settings that the operator left out, using the member installed on this machine.
 
 use config::Config;
-use doctor::Cluster;
+use doctor::{Cluster, Found, Stranger};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use installation::{Error, Installation, Search};
@@ -145,18 +145,21 @@ pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<S
     urls
 }
 
-/// Adds a note to the report if the member installed on this machine is down and no longer in the cluster's member
+/// Records it if the member installed on this machine is down and no longer in the cluster's member
 /// list, as happens after a recovery or a removal. The regular checks would miss this, because they only look at listed
 /// members.
 pub(super) fn note_if_unlisted(cluster: &mut Cluster, installed: &Installation) {
     let config = &installed.config;
     let has_list = cluster.members.iter().any(|member| !member.peer_urls.is_empty());
     if has_list && !cluster.members.iter().any(|member| is_installed(member, config)) {
-        cluster.obstacles.push(format!(
-            "{}, the member on this machine, was not checked: it does not respond, and the cluster does not list it. \
-             Unless it is joining right now, run 'mainstay recover --join' here to bring it back.",
-            config.name
-        ));
+        cluster.strangers.push(Stranger {
+            url: config
+                .advertise_client_urls
+                .first()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            found: Found::LeftOut(config.name.clone()),
+        });
     }
 }
 

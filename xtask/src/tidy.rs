@@ -82,7 +82,16 @@ const ABSENCES: &[Absence] = &[
             "crates/programs/cli/src/screen.rs",
             "crates/programs/cli/src/output.rs",
         ],
-        words: &["stdout()", "stderr()", "print!(", "println!("],
+        words: &[
+            "::stdout",
+            "::stderr",
+            " stdout()",
+            " stderr()",
+            "(stdout()",
+            "(stderr()",
+            "print!(",
+            "println!(",
+        ],
         reason: "commands print only through `screen`, which escapes what could control a terminal",
     },
     Absence {

@@ -99,8 +99,10 @@ impl Scratch {
             return Err(Error::BeingWritten(source.to_owned()));
         }
         if !snapshot::has_digest(size) {
-            host.note(&format!("{name} is a data file without a checksum. Unless its member has halted or stopped in an orderly way, \
-                 it may lack the newest writes."));
+            host.note(&format!(
+                "{name} is a data file without a checksum. Unless its member has halted or stopped in an orderly \
+                 way, it may lack the newest writes."
+            ));
         }
         Ok(scratch)
     }

@@ -72,9 +72,11 @@ pub async fn save(mut client: &Client, output: &mut dyn Output, host: &dyn Host)
         copied.revision
     ));
     if copied.latest != copied.revision {
-        host.note(&format!("Warning: kine has moved on to revision {}, and the snapshot lacks those changes. Before you migrate, stop \
-             kine's clients and save it again.",
-            copied.latest));
+        host.note(&format!(
+            "Warning: kine has moved on to revision {}, and the snapshot lacks those changes. Before you \
+             migrate, stop kine's clients and save it again.",
+            copied.latest
+        ));
     }
     Ok(())
 }
@@ -119,7 +121,8 @@ pub(crate) async fn copy(kine: &mut impl Kine, scratch: &Scratch, host: &dyn Hos
     }
     match kine.range(count(OTHER_KEYS, header.revision)).await {
         Ok(counted) => list(kine, OTHER_KEYS, counted.count, &mut writer).await?,
-        Err(failure) => host.note(&format!("Warning: kine can't list keys that begin with a non-ASCII character, so any such keys are left out. \
+        Err(failure) => host.note(&format!(
+            "Warning: kine can't list keys that begin with a non-ASCII character, so any such keys are left out. \
              Kubernetes has none. ({failure})")),
     }
     check_complete(kine, &writer, host).await?;
@@ -143,8 +146,9 @@ async fn check_complete(kine: &mut impl Kine, writer: &Writer<'_>, host: &dyn Ho
             )));
         }
         Ok(all) if all.count == listed => {}
-        _ => host.note("Warning: this kine can't count all of its keys, so compare the number below with its database, or use kine \
-             0.17 or newer."),
+        _ => host.note(
+            "Warning: this kine can't count all of its keys, so compare the number below with its database, or \
+             use kine 0.17 or newer."),
     }
     let get = RangeRequest {
         key: HEALTH_KEY.into(),

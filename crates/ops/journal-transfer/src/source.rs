@@ -142,8 +142,10 @@ impl<'a> Source<'a> {
             return Err(changed("its users or roles have changed"));
         }
         if !leases.is_empty() {
-            host.note(&format!("Warning: the source still has live leases ({}). Stop it before clients use the journal, because a \
-                 client that goes on renewing a lease there would keep a lock that the journal gives to somebody else.",
+            host.note(&format!(
+                "Warning: the source still has live leases ({}). Stop it before clients use the journal, because \
+                 a client that goes on renewing a lease there would keep a lock that the journal gives to \
+                 somebody else.",
                 leases.len()));
         }
         Ok(())

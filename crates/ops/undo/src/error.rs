@@ -123,7 +123,9 @@ impl Error {
                 knows none. List all members in --endpoints, and give a whole minute if the time is hours ago. Or give \
                 --revision, or leave out --at to undo the last deletion".into(),
             Error::MayBeStale(revision) => format!("to use that state anyway, give --revision={revision} in place of --at"),
-            Error::OtherHistory(id) => format!("to use them anyway, add --cluster-id={id:016x}, and check the values in the preview"),
+            Error::OtherHistory(id) => format!(
+                "to use them anyway, add --cluster-id={id:016x}, and check the values in the preview"
+            ),
             Error::Damaged(_) => "give --at or --revision. 'mainstay backup find --help' shows how to list the deletions \
                 that are readable".into(),
             Error::NoDeletionUnder { searched: Searched::SinceCompaction { .. }, .. } => "if you have a backup from before \

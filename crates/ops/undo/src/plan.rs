@@ -15,7 +15,6 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::host::Connection;
-use crate::keys;
 use crate::rules::{Skip, is_same};
 
 /// The size of a transaction. Both limits are below those of a member with default settings.
@@ -164,14 +163,6 @@ fn refusal(status: &Status) -> Option<Skip> {
     }
 }
 
-/// Turns a [`refusal`] into an outcome.
-fn or_skipped(result: Result<Outcome, Error>) -> Result<Outcome, Error> {
-    match result {
-        Err(Error::Status(status)) => refusal(&status).map(Outcome::Skipped).ok_or(status.into()),
-        result => result,
-    }
-}
-
 fn outcome(was_unchanged: bool) -> Outcome {
     match was_unchanged {
         true => Outcome::Done,
@@ -195,49 +186,12 @@ impl Step {
         }
     }
 
+    /// A value that only just fits into a plain put leaves no room for the condition. It is skipped all the same, because
+    /// without the condition we could overwrite another client's write.
     fn write_alone(&self, member: &Connection<'_>) -> Result<Outcome, Error> {
-        let response = member.call::<pb::TxnResponse>("KV/Txn", &self.transaction());
-        match or_skipped(response.map(|response| outcome(response.succeeded)))? {
-            Outcome::Skipped(Skip::TooLarge) if self.action != Action::Delete => {
-                or_skipped(self.put_plainly(member))
-            }
-            outcome => Ok(outcome),
-        }
-    }
-
-    /// Writes a value that is so close to the member's size limit that there is no room for a condition. We check the
-    /// key just before the write and again afterwards. If another client got in between, its change is put back.
-    fn put_plainly(&self, member: &Connection<'_>) -> Result<Outcome, Error> {
-        let key = &self.wanted.key;
-        let read = |revision| Ok::<_, Error>(member.range(&keys::only(key, revision))?.kvs.pop());
-        let is_as_seen =
-            |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.mod_revision) == self.seen.mod_revision;
-        if !is_as_seen(&read(0)?) {
-            return Ok(outcome(false));
-        }
-        let response: pb::PutResponse = member.call("KV/Put", &self.put())?;
-        let ours = KeyValue {
-            mod_revision: response.header.unwrap_or_default().revision,
-            ..self.wanted.clone()
-        };
-        let repair = match read(ours.mod_revision - 1)? {
-            replaced if is_as_seen(&replaced) => return Ok(Outcome::Done),
-            Some(theirs) => Step::new(Action::Overwrite, theirs, ours),
-            None => Step::new(Action::Delete, ours.clone(), ours),
-        };
-        // If the repair is refused too, then our value stays, and the outcome has to say so.
-        Ok(match repair.write_alone(member)? {
-            Outcome::Done | Outcome::Skipped(Skip::Changed) => outcome(false),
-            _ => Outcome::Done,
-        })
-    }
-
-    fn put(&self) -> pb::PutRequest {
-        pb::PutRequest {
-            key: self.wanted.key.clone(),
-            value: self.wanted.value.clone(),
-            lease: self.wanted.lease,
-            ..Default::default()
+        match member.call::<pb::TxnResponse>("KV/Txn", &self.transaction()) {
+            Err(Error::Status(status)) => refusal(&status).map(Outcome::Skipped).ok_or(status.into()),
+            response => Ok(outcome(response?.succeeded)),
         }
     }
 
@@ -254,7 +208,12 @@ impl Step {
                 key: self.wanted.key.clone(),
                 ..Default::default()
             }),
-            Action::Create | Action::Overwrite => Request::RequestPut(self.put()),
+            Action::Create | Action::Overwrite => Request::RequestPut(pb::PutRequest {
+                key: self.wanted.key.clone(),
+                value: self.wanted.value.clone(),
+                lease: self.wanted.lease,
+                ..Default::default()
+            }),
         };
         pb::TxnRequest {
             compare: vec![is_unchanged],

@@ -42,7 +42,7 @@ impl fmt::Display for Skip {
             Skip::Terminating => "it was already being deleted",
             Skip::Neighbour => "its name only begins like the prefix",
             Skip::Changed => "it changed after the preview",
-            Skip::TooLarge => "it is larger than the member's --max-request-bytes",
+            Skip::TooLarge => "it is too large for the member's --max-request-bytes",
             Skip::Denied => "you may not write it",
         })
     }

@@ -194,10 +194,13 @@ fn the_limits_of_a_member_hold_up_no_other_key() {
     // The size of a request ID varies a little, so stay a few bytes below the largest value.
     let size = (0..LIMIT - 20).rev().find(fits).expect("a size") - 4;
     shell.put(&format!("app/a=1 app/big={} app/z=1", "x".repeat(size)));
-    let before = shell.pairs("app/");
     shell.ok("del app/ --prefix");
-    shell.expect("undo app/ --yes", 0, &["3 created"]);
-    assert_eq!(shell.pairs("app/"), before);
+    shell.expect(
+        "undo app/ --yes",
+        1,
+        &["app/big  skipped: it is too large", "2 created"],
+    );
+    assert_eq!(shell.pairs("app/"), "app/a=1 app/z=1");
 
     // The member refuses the first of the large values, and gRPC refuses the second.
     let keys = [("new/a", 1), ("new/b", LIMIT), ("new/c", 900_000), ("new/d", 1)];
@@ -207,7 +210,7 @@ fn the_limits_of_a_member_hold_up_no_other_key() {
         "import large.json --yes",
         1,
         &[
-            "new/c  skipped: it is larger",
+            "new/c  skipped: it is too large",
             "2 created, 2 skipped",
             "refused 2 keys",
         ],

@@ -27,6 +27,7 @@ const DETERMINISTIC: &[&str] = &[
     "crates/net/tls/",
     "crates/ops/auto-cluster/",
     "crates/ops/fence/",
+    "crates/ops/quorum/",
     "crates/ops/console-values/",
     "crates/ops/usage-stats/",
 ];

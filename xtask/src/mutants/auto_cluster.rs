@@ -55,8 +55,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "let a minority of the list accept writes in a split",
         "crates/ops/auto-cluster/src/sides.rs",
-        "> urls.len()",
-        "> urls.len().min(0)",
+        "count(), urls.len())",
+        "count(), urls.len().min(0))",
         "sim/lib auto_cluster::",
     ),
     mutant(

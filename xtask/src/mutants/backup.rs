@@ -70,8 +70,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "a minority verifies a backup",
         "crates/ops/backup/src/draft.rs",
-        "comparison.same.len() > voters.len() / 2",
-        "comparison.same.len() >= voters.len() / 2",
+        "is_majority(comparison.same.len(),",
+        "is_majority(comparison.same.len() + 1,",
         "backup/lib --skip=restore::",
     ),
     mutant(

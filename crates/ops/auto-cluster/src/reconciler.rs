@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fence::{Difference, Fence};
-use types::MemberId;
+use quorum::{Pace, Promotion, Streaks};
+use types::{LogIndex, MemberId};
 
 use crate::report::{Answer, List, Member, Report, Running, Survey};
 use crate::sides::Sides;
@@ -22,15 +23,14 @@ const CALLERS_MAX: usize = 32;
 /// A cluster admits one learner at a time, so a learner that stays silent for this long has to make way for the next.
 const LEARNER_PATIENCE: Duration = Duration::from_secs(30);
 
-/// A member that is at most this many entries behind has caught up.
-const BEHIND_ENTRIES_MAX: u64 = 1000;
-
 /// What a member remembers between rounds. Times are measured from an arbitrary fixed moment.
 #[derive(Default)]
 pub struct Reconciler {
     /// The URLs of the processes that have asked us, with the time of their last question.
     callers: BTreeMap<String, Duration>,
-    silent_since: BTreeMap<MemberId, Duration>,
+    pace: Pace,
+    silence: Streaks<bool>,
+    health: Streaks<bool>,
     moved: BTreeMap<MemberId, String>,
     sides: Sides,
 }
@@ -101,7 +101,7 @@ impl Reconciler {
             return Step::Fail(error);
         }
         let strangers = self.sides.sort(survey, own, fence, now);
-        let cluster = Cluster::new(survey, own, strangers);
+        let cluster = Cluster::new(survey, own, strangers, self.pace.observe(own.applied, now));
         if !fence.standing.is_replaced() && cluster.has_removed_us() {
             return Step::Leave;
         }
@@ -117,15 +117,16 @@ impl Reconciler {
     }
 
     fn remember(&mut self, cluster: &Cluster<'_>, now: Duration) {
-        let (silent_since, moved) = (
-            std::mem::take(&mut self.silent_since),
-            std::mem::take(&mut self.moved),
-        );
+        let silence = cluster
+            .managed()
+            .map(|member| (member.id, cluster.is_silent(member)));
+        self.silence.observe(silence, now);
+        let health = cluster
+            .managed()
+            .map(|member| (member.id, cluster.is_healthy(member)));
+        self.health.observe(health, now);
+        let moved = std::mem::take(&mut self.moved);
         for member in &cluster.own.members {
-            if cluster.is_silent(member) {
-                let since = silent_since.get(&member.id).copied().unwrap_or(now);
-                self.silent_since.insert(member.id, since);
-            }
             let found = cluster.reports.get(&member.id).map(|report| &report.url);
             if let Some(url) = found
                 .or(moved.get(&member.id))
@@ -149,7 +150,9 @@ impl Reconciler {
                     .filter(|member| cluster.is_silent(member))
                     .filter_map(|member| cluster.shrink(member)),
             )
-            .chain(members().filter_map(|member| cluster.promote(member)))
+            .chain(
+                members().filter_map(|member| cluster.promote(member, self.health.is_steady(member.id, now))),
+            )
             .chain(newcomers().filter_map(|newcomer| self.admit(cluster, newcomer, now)))
             .chain(
                 members()
@@ -191,15 +194,16 @@ impl Reconciler {
                 format!("added {name} as a learner"),
             ));
         };
-        Some(match self.silent_since.get(&learner.id) {
-            Some(since) if now >= *since + LEARNER_PATIENCE => Step::Change(
+        let is_lost = cluster.is_silent(learner) && self.silence.length(learner.id, now) >= LEARNER_PATIENCE;
+        Some(match is_lost {
+            true => Step::Change(
                 Change::Remove(learner.id),
                 format!(
                     "removed the learner {}, which doesn't respond, to make way for {name}",
                     label(learner)
                 ),
             ),
-            _ => Step::Wait(format!("{name} is next, after the learner {}", label(learner))),
+            false => Step::Wait(format!("{name} is next, after the learner {}", label(learner))),
         })
     }
 }
@@ -233,10 +237,17 @@ struct Cluster<'a> {
     reports: BTreeMap<MemberId, &'a Report>,
     /// The processes without data that are not members yet.
     newcomers: Vec<&'a Report>,
+    /// The index at which a member has caught up with us.
+    needed: LogIndex,
 }
 
 impl<'a> Cluster<'a> {
-    fn new(survey: &'a Survey, own: &'a Running, strangers: BTreeSet<String>) -> Cluster<'a> {
+    fn new(
+        survey: &'a Survey,
+        own: &'a Running,
+        strangers: BTreeSet<String>,
+        needed: LogIndex,
+    ) -> Cluster<'a> {
         let (mut reports, mut newcomers) = (BTreeMap::new(), Vec::new());
         for (url, answer) in &survey.answers {
             // Trust a process's URL only if asking that URL has led us to it.
@@ -259,6 +270,7 @@ impl<'a> Cluster<'a> {
             strangers,
             reports,
             newcomers,
+            needed,
         }
     }
 
@@ -272,7 +284,7 @@ impl<'a> Cluster<'a> {
     }
 
     fn is_majority(&self, voters: usize) -> bool {
-        2 * voters > self.voters().count()
+        quorum::is_majority(voters, self.voters().count())
     }
 
     /// Whether a later state of our own history has removed us. Nobody's word counts while we have a quorum, or while
@@ -309,9 +321,7 @@ impl<'a> Cluster<'a> {
     fn is_healthy(&self, member: &Member) -> bool {
         let state = self.reports.get(&member.id).and_then(|report| report.running());
         state.is_some_and(|state| {
-            state.is_ready
-                && state.leader == self.own.id
-                && state.applied >= self.own.applied.saturating_sub(BEHIND_ENTRIES_MAX)
+            state.is_ready && state.leader == self.own.id && state.applied >= self.needed
         })
     }
 
@@ -422,9 +432,21 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    fn promote(&self, member: &Member) -> Option<Step> {
+    fn promote(&self, member: &Member, is_steady: bool) -> Option<Step> {
         let report = self.reports.get(&member.id).filter(|_| member.is_learner)?;
         let name = label(member);
+        // A voter without `--auto-cluster` sends no report, so its raft connection is all that we can go by.
+        let is_present =
+            |voter: &Member| self.survey.is_unmanaged(voter) && self.survey.connected.contains(&voter.id);
+        let healthy_voters = self
+            .voters()
+            .filter(|voter| self.is_healthy(voter) || is_present(voter));
+        let promotion = Promotion {
+            is_healthy: self.is_healthy(member),
+            is_steady,
+            healthy_voters: healthy_voters.count(),
+            voters: self.voters().count(),
+        };
         Some(match self.refusal(report) {
             // It was dropped while it was joining, and it would keep all other newcomers waiting.
             Some(_) if !report.list.contains_key(&report.name) => Step::Change(
@@ -432,10 +454,10 @@ impl<'a> Cluster<'a> {
                 format!("removed the learner {name}, because it is not in its own list"),
             ),
             Some(reason) => Step::Wait(reason),
-            None if self.is_healthy(member) => {
-                Step::Change(Change::Promote(member.id), format!("promoted {name} to a voter"))
-            }
-            None => Step::Wait(format!("the learner {name} is catching up")),
+            None => match promotion.obstacle() {
+                None => Step::Change(Change::Promote(member.id), format!("promoted {name} to a voter")),
+                Some(obstacle) => Step::Wait(format!("the learner {name} {obstacle}")),
+            },
         })
     }
 
@@ -473,7 +495,7 @@ impl<'a> Cluster<'a> {
         let others = self
             .voters()
             .filter(|voter| voter.id != member.id && self.is_healthy(voter));
-        let keeps_quorum = 2 * others.count() > self.voters().count() - 1;
+        let keeps_quorum = quorum::is_majority(others.count(), self.voters().count() - 1);
         Some(match staying.as_deref() {
             Some([heir, ..]) if keeps_quorum && member.id == self.own.id => Step::Change(
                 Change::TransferLeadership(heir.id),

@@ -223,5 +223,5 @@ fn has_majority(survey: &Survey, own: &Running, fence: &Fence) -> bool {
         });
         (is_present || **name == survey.own.name) && !fence.rivals.contains_key(*url)
     };
-    2 * survey.own.list.iter().filter(is_ours).count() > urls.len()
+    quorum::is_majority(survey.own.list.iter().filter(is_ours).count(), urls.len())
 }

@@ -172,7 +172,7 @@ fn compare(cluster: &dyn Cluster, content: &Content) -> (Comparison, bool) {
                     .push(format!("{}: {reason:.REASON_CHARS_MAX$}", voter.name));
             }
         }
-        if comparison.same.len() > voters.len() / 2 {
+        if quorum::is_majority(comparison.same.len(), voters.len()) {
             comparison.verified = true;
             break;
         }

@@ -37,17 +37,8 @@ impl Evidence {
 /// Reads from the leader's metrics page which members the leader is connected to. Returns `None` if `metrics` came from
 /// a member other than `leader`.
 pub(crate) fn active_peers(metrics: &str, leader: MemberId) -> Option<BTreeSet<MemberId>> {
-    let ids = |family: &'static str, label: &'static str| {
-        metrics.lines().filter_map(move |line| {
-            let (labels, value) = line.strip_prefix(family)?.strip_prefix('{')?.split_once('}')?;
-            let id = labels.split(',').find_map(|pair| pair.strip_prefix(label))?;
-            let id = u64::from_str_radix(id.trim_matches(['=', '"']), 16).ok()?;
-            (value.trim().parse::<f64>().ok()? > 0.0).then_some(MemberId(id))
-        })
-    };
-    ids("etcd_server_id", "server_id")
-        .any(|id| id == leader)
-        .then(|| ids("etcd_network_active_peers", "Remote").collect())
+    let metrics = doctor::Metrics::parse(metrics);
+    (metrics.member_id() == Some(leader)).then(|| metrics.active_peers().collect())
 }
 
 #[cfg(test)]

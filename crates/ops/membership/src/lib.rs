@@ -11,7 +11,7 @@
 //! continues when it is started again. All requests are part of etcd 3.5's API, so the other members may run etcd.
 //!
 //! `admin` does all the I/O. `observation` rates each member's health, `evidence` decides whether a silent member is
-//! lost, and `plan` holds the safety rules.
+//! lost, and `plan` orders the steps. The rules for catching up and promotion come from the `quorum` crate.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod admin;

@@ -1,23 +1,12 @@
 //! The members of a cluster and their health at one moment. Does no I/O: responses and the time are arguments.
 
-use std::collections::BTreeMap;
 use std::fmt;
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use api::etcdserverpb as pb;
+use quorum::{Pace, Streaks};
 use types::{LogIndex, MemberId};
-
-/// How long a member's health must stay the same before a step relies on it. etcd requires connections to be this old
-/// before a membership change (server.go, `HealthInterval`).
-const STEADY_AFTER: Duration = Duration::from_secs(5);
-
-/// A member that is at most this many entries behind has caught up. etcd settles for 90 % of the leader's index, which
-/// can be millions of entries behind.
-const BEHIND_ENTRIES_MAX: u64 = 1000;
-
-/// A member also counts as caught up if it has all entries that the leader had this long ago. This matters under heavy
-/// load, when even a healthy member is many entries behind.
-const BEHIND_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A cluster that has a leader and a quorum.
 #[derive(Clone, Debug)]
@@ -146,10 +135,8 @@ pub enum Health {
 /// What the next observation needs to remember from earlier ones. Times are measured from an arbitrary fixed moment.
 #[derive(Default)]
 pub(crate) struct History {
-    /// The health of each member, and the time since which it has had the same `Health` variant.
-    since: BTreeMap<MemberId, (Health, Duration)>,
-    /// The leader's commit index in the previous observation, and the time of that observation.
-    committed: Option<(LogIndex, Duration)>,
+    pace: Pace,
+    health: Streaks<Discriminant<Health>>,
 }
 
 impl History {
@@ -162,14 +149,9 @@ impl History {
         now: Duration,
     ) -> Vec<Member> {
         let committed = LogIndex(leader.raft_index);
-        let last = self.committed.replace((committed, now));
-        let recent = last.filter(|(_, at)| now <= *at + BEHIND_TIME_MAX);
-        let needed = committed.saturating_sub(BEHIND_ENTRIES_MAX);
-        let needed = recent.map_or(needed, |(index, _)| needed.min(index));
-        let before = std::mem::take(&mut self.since);
+        let needed = self.pace.observe(committed, now);
         let mut rated = Vec::new();
         for (member, status) in members {
-            let id = MemberId(member.id);
             let health = match status {
                 Err(health) => health,
                 Ok(status) if status.leader != leader.leader => {
@@ -180,22 +162,22 @@ impl History {
                 }
                 Ok(_) => Health::Healthy,
             };
-            let since = match before.get(&id) {
-                Some((was, since)) if std::mem::discriminant(was) == std::mem::discriminant(&health) => {
-                    *since
-                }
-                _ => now,
-            };
-            self.since.insert(id, (health.clone(), since));
             rated.push(Member {
-                id,
+                id: MemberId(member.id),
                 name: member.name,
                 peer_urls: member.peer_ur_ls,
                 client_urls: member.client_ur_ls,
                 is_learner: member.is_learner,
                 health,
-                is_steady: now >= since + STEADY_AFTER,
+                is_steady: false,
             });
+        }
+        let states = rated
+            .iter()
+            .map(|member| (member.id, discriminant(&member.health)));
+        self.health.observe(states, now);
+        for member in &mut rated {
+            member.is_steady = self.health.is_steady(member.id, now);
         }
         rated
     }

@@ -325,7 +325,7 @@ impl Cluster {
         if self.journal.is_some() && running == 0 {
             return "No member is running, but the journal has all the data.".to_owned();
         }
-        if self.journal.is_none() && running <= members / 2 {
+        if self.journal.is_none() && !quorum::is_majority(running, members) {
             return format!("{running} of {members} members: without a majority, reads and writes fail.");
         }
         let endpoints = clients(self.running.keys().copied());

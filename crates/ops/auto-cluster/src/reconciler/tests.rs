@@ -3,12 +3,12 @@
 use super::*;
 use crate::report::{Empty, Reply, State};
 
-/// Decides the next step of the leader `a`, twice and a minute apart, and returns the second result as text.
+/// Decides the next step of the leader `a`, twice and `seconds` apart, and returns the second result as text.
 ///
 /// `members` has a letter for each voter, or a capital letter for a learner (`R` is a read replica). Each word of
 /// `processes` is a process that responds, written as `name:list`, followed by `-names` for the names that it has
-/// dropped, or by `!` if it is empty.
-fn next(members: &str, processes: &str) -> String {
+/// dropped, or by `!` if it is empty. `name:?` is a connected member without `--auto-cluster`.
+fn next(members: &str, processes: &str, seconds: u64) -> String {
     let url = |name: char| format!("http://{name}:1");
     let members = members.chars().map(|letter| Member {
         id: match letter {
@@ -45,7 +45,16 @@ fn next(members: &str, processes: &str) -> String {
             },
         }
     });
+    let is_unmanaged = |report: &Report| report.list.contains_key("?");
+    let connected = reports
+        .clone()
+        .filter(is_unmanaged)
+        .map(|report| report.id())
+        .collect();
     let answer = |report: Report| {
+        if is_unmanaged(&report) {
+            return (report.url, Answer::Unmanaged);
+        }
         let reply = Reply {
             report,
             asker_was_removed: false,
@@ -55,14 +64,14 @@ fn next(members: &str, processes: &str) -> String {
     let survey = Survey {
         own: reports.next().unwrap(),
         answers: reports.map(answer).collect(),
-        connected: BTreeSet::new(),
+        connected,
         is_refused: false,
     };
     let mut reconciler = Reconciler::default();
     reconciler.next(&survey, &mut Fence::default(), Duration::ZERO);
     format!(
         "{:?}",
-        reconciler.next(&survey, &mut Fence::default(), Duration::from_secs(60))
+        reconciler.next(&survey, &mut Fence::default(), Duration::from_secs(seconds))
     )
 }
 
@@ -162,7 +171,26 @@ fn the_leader_changes_only_what_the_operator_has_asked_for() {
         ("abc", "a:abd-c b:abd c:abd", "once all members that stay are healthy voters"),
     ];
     for (members, processes, wanted) in table {
-        let found = next(members, processes);
+        let found = next(members, processes, 60);
+        assert!(found.contains(wanted), "{members} {processes}: {found}");
+    }
+}
+
+#[test]
+fn only_a_promotion_waits_five_seconds_and_needs_healthy_voters() {
+    #[rustfmt::skip]
+    let table = [
+        ("abC", "a:abc b:abc c:abc", 4, "must keep up for 5 s"),
+        ("abC", "a:abc b:abc c:abc", 5, "promoted c"),
+        ("abC", "a:abc c:abc", 5, "a majority of the voters are healthy"),
+        ("abC", "a:abc b:? c:abc", 5, "promoted c"),
+        ("abC", "a:abcd b:abcd d:abcd!", 29, "d is next"),
+        ("abc", "a:abc b:abc c:abc!", 0, "removed c"),
+        ("ab", "a:abc b:abc c:abc!", 0, "added c"),
+        ("abc", "a:ab-c b:ab c:ab", 0, "removed c"),
+    ];
+    for (members, processes, seconds, wanted) in table {
+        let found = next(members, processes, seconds);
         assert!(found.contains(wanted), "{members} {processes}: {found}");
     }
 }

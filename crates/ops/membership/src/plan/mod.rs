@@ -6,6 +6,7 @@
 //! - The healthy voters are a quorum before and after each change.
 //! - A member that may be running is removed only after its successor has become a voter.
 
+use quorum::{Obstacle, Promotion};
 use types::MemberId;
 
 use crate::observation::{Health, Member, Observation};
@@ -67,9 +68,7 @@ pub fn promote(cluster: &Observation, id: MemberId) -> Step {
     if id.is_replica() {
         return Step::Refuse(format!("{member} is a read replica, and is never promoted"));
     }
-    wait_until_caught_up(member)
-        .or_else(|| wait_for_quorum(cluster))
-        .unwrap_or(Step::Change(Change::Promote(id)))
+    wait_until_fit(cluster, member).unwrap_or(Step::Change(Change::Promote(id)))
 }
 
 /// A server with an empty data directory that needs an entry in the member list.
@@ -312,17 +311,17 @@ impl Replacement {
                 .wait_for_others(cluster)
                 .unwrap_or_else(|| add(cluster, urls)),
             (Some(old), Some(new)) => {
-                wait_until_caught_up(new).unwrap_or_else(|| self.switch(cluster, old, new))
+                wait_until_fit(cluster, new).unwrap_or_else(|| self.switch(cluster, old, new))
             }
         }
     }
 
-    /// The next step when both members are listed, and the new one has caught up.
+    /// The next step when both members are listed, and the new one is fit to vote.
     fn switch(&self, cluster: &Observation, old: &Member, new: &Member) -> Step {
         if old.is_down() {
             return remove_lost(cluster, old);
         }
-        if let Some(wait) = self.wait_for_others(cluster).or_else(|| wait_for_quorum(cluster)) {
+        if let Some(wait) = self.wait_for_others(cluster) {
             return wait;
         }
         if new.is_learner {
@@ -370,29 +369,30 @@ fn remove_lost(cluster: &Observation, lost: &Member) -> Step {
     })
 }
 
-fn wait_until_caught_up(member: &Member) -> Option<Step> {
-    match (member.is_healthy(), member.is_steady) {
-        (true, true) => None,
-        (true, false) => Some(Step::Wait(format!(
-            "{member} has caught up, and must keep up for 5 s"
-        ))),
-        (false, _)
-            if member.is_learner && member.has_started() && (member.is_down() || member.is_in_doubt()) =>
-        {
-            Some(Step::Wait(format!(
-                "{}; it may still be receiving the data",
-                member.condition()
-            )))
+/// Returns a step that waits, unless the cluster can rely on the vote of a new member.
+fn wait_until_fit(cluster: &Observation, member: &Member) -> Option<Step> {
+    let promotion = Promotion {
+        is_healthy: member.is_healthy(),
+        is_steady: member.is_steady,
+        healthy_voters: cluster.voters().filter(|voter| voter.is_healthy()).count(),
+        voters: cluster.voters().count(),
+    };
+    let is_silent = member.is_down() || member.is_in_doubt();
+    Some(Step::Wait(match promotion.obstacle()? {
+        Obstacle::Behind if member.is_learner && member.has_started() && is_silent => {
+            format!("{}; it may still be receiving the data", member.condition())
         }
-        (false, _) => Some(Step::Wait(member.condition())),
-    }
+        Obstacle::Behind => member.condition(),
+        Obstacle::NoQuorum => return wait_for_quorum(cluster),
+        obstacle @ Obstacle::Unproven => format!("{member} {obstacle}"),
+    }))
 }
 
 /// Returns a step that waits, unless the healthy voters form a quorum. That one check is enough, because they still
 /// form a quorum after we remove a voter that is down or add a healthy voter.
 fn wait_for_quorum(cluster: &Observation) -> Option<Step> {
     let (healthy, others): (Vec<_>, Vec<_>) = cluster.voters().partition(|voter| voter.is_healthy());
-    (healthy.len() <= others.len()).then(|| {
+    (!quorum::is_majority(healthy.len(), cluster.voters().count())).then(|| {
         let reasons: Vec<String> = others.into_iter().map(Member::condition).collect();
         Step::Wait(format!(
             "a membership change could cost the quorum: {}",
@@ -410,7 +410,8 @@ fn only_one<'a>(members: impl Iterator<Item = &'a Member>, text: &str) -> Result
     }
 }
 
-fn is_loopback(urls: &[String]) -> bool {
+/// Whether only processes on the same machine can connect to these URLs.
+pub fn is_loopback(urls: &[String]) -> bool {
     let urls = api::url::parse_all(urls.iter().map(String::as_str)).unwrap_or_default();
     let is_local =
         |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());

@@ -198,7 +198,7 @@ impl Situation {
         if any_leader {
             self.check_leader()?;
             Err(Refusal::HasLeader)
-        } else if running_voters.count() > voters().count() / 2 {
+        } else if quorum::is_majority(running_voters.count(), voters().count()) {
             Err(Refusal::HasQuorum)
         } else if let Some(url) = unclear {
             Err(Refusal::Unclear(url))

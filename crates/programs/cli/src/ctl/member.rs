@@ -86,7 +86,7 @@ pub(crate) async fn add(context: &Context) -> Result<(), Failure> {
     say!("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
     let voters = || added.members.iter().filter(|member| !member.is_learner);
     let started = voters().filter(|member| !member.name.is_empty()).count();
-    let quorum = voters().count() / 2 + 1;
+    let quorum = quorum::majority(voters().count());
     if started < quorum {
         note!(
             "\nWarning: writes now need {quorum} members, and {started} have started. They wait until the new member runs at {}.",

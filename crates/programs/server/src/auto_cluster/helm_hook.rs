@@ -248,7 +248,7 @@ fn split(pods: &[Pod]) -> Option<String> {
 /// Why restarting `pods` one by one might stop `cluster`.
 fn risk_to_quorum(cluster: &Running, pods: &[Pod]) -> Option<String> {
     let is_healthy = |pod: &Pod| pod.is_healthy_voter_of(cluster);
-    let quorum = cluster.members.iter().filter(|member| !member.is_learner).count() / 2 + 1;
+    let quorum = quorum::majority(cluster.members.iter().filter(|member| !member.is_learner).count());
     let may_vote = |pod: &&Pod| pod.running().is_some() || pod.is_unmanaged() || pod.doubt().is_some();
     let has_leader = (pods.iter().filter_map(Pod::running)).any(|own| own.leader != MemberId::NONE);
     match pods.iter().filter(|pod| is_healthy(pod)).count().cmp(&quorum) {

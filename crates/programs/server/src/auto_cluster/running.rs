@@ -268,7 +268,8 @@ impl Running {
         let voters = || info.members.iter().filter(|member| !member.is_learner);
         let has_quorum = match raft.leader() {
             leader if leader == shared.member_id => {
-                2 * voters().filter(|voter| is_present(voter.id)).count() > voters().count()
+                let present = voters().filter(|voter| is_present(voter.id));
+                quorum::is_majority(present.count(), voters().count())
             }
             leader => is_present(leader),
         };

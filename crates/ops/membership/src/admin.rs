@@ -11,14 +11,18 @@ use api::etcdserverpb as pb;
 use client::{Client, Config, Identity};
 use futures_util::future::join_all;
 use prost::Message;
+use survey::pages::knock;
 use types::MemberId;
 
 use crate::evidence::{self, Evidence};
-use crate::observation::{Health, History, Observation};
-use crate::plan::Change;
+use crate::observation::{Health, History, Member, Observation};
+use crate::plan::{Change, is_loopback};
 
 /// The time between two observations.
 pub const PAUSE: Duration = Duration::from_millis(250);
+
+/// The minimum time between two checks of the peer URLs, each of which may leave a line in the voters' logs.
+const URL_CHECK_PAUSE: Duration = Duration::from_secs(2);
 
 /// At most this many client URLs are taken from a member list.
 const URLS_MAX: usize = 256;
@@ -51,6 +55,11 @@ pub struct Admin {
     cluster_id: Option<u64>,
     /// The client URLs in the last member list.
     listed_urls: BTreeSet<String>,
+    /// A client URL at which each member has responded in the last observation.
+    answered_at: BTreeMap<MemberId, String>,
+    /// What [`Admin::check_peer_urls`] has last found, and when.
+    stale_urls: Option<String>,
+    urls_checked_at: Option<Instant>,
     leader_url: String,
     /// The leader's name and ID, for messages.
     leader_label: String,
@@ -71,6 +80,9 @@ impl Admin {
             must_log_in: true,
             cluster_id: None,
             listed_urls: BTreeSet::new(),
+            answered_at: BTreeMap::new(),
+            stale_urls: None,
+            urls_checked_at: None,
             leader_url: String::new(),
             leader_label: String::new(),
             history: History::default(),
@@ -119,6 +131,9 @@ impl Admin {
         });
         let members = history.rate(&leader, join_all(members).await, now);
         self.history = history;
+        let answers =
+            (probes.iter()).filter_map(|(url, probe)| Some((ids(probe.as_ref().ok()?).1, url.clone())));
+        self.answered_at = answers.collect();
         let listed = members.iter().find(|member| member.id.0 == leader.leader);
         self.leader_label = listed.map(ToString::to_string).unwrap_or_default();
         Ok(Observation {
@@ -164,32 +179,79 @@ impl Admin {
             .iter()
             .filter(is_unexplained)
             .chain(&member.peer_ur_ls);
-        let found = join_all(
-            urls.take(URLS_MAX)
-                .map(async |url| self.is_open(url).await.then(|| url.clone())),
-        );
-        let open = found.await.into_iter().flatten().next();
+        let open = self.open_url(urls).await;
         Evidence::OfPorts { open }.health(reason)
     }
 
-    /// Whether any process accepts connections at a URL, even if it then doesn't respond.
-    async fn is_open(&self, url: &str) -> bool {
-        let connect = async {
-            match url.split_once("://").unwrap_or(("", url)) {
-                ("unix" | "unixs", path) => tokio::net::UnixStream::connect(path).await.is_ok(),
-                (_, address) => client::connect_tcp(address.trim_end_matches('/')).await.is_ok(),
-            }
-        };
+    /// The first of `urls` at which any process accepts connections, even if it then doesn't respond.
+    async fn open_url(&self, urls: impl Iterator<Item = &String>) -> Option<String> {
         let limit = self.config.dial_timeout.max(Duration::from_secs(1));
-        tokio::time::timeout(limit, connect).await.unwrap_or(false)
+        let knocks =
+            (urls.take(URLS_MAX)).map(async |url| knock(url, limit).await.ok().map(|()| url.clone()));
+        join_all(knocks).await.into_iter().flatten().next()
+    }
+
+    /// Checks that a new member at `new_urls` would find the voters at the peer URLs in the member list. The list keeps
+    /// the URLs of a member's first start, and a lone member never notices that they are out of date.
+    ///
+    /// # Errors
+    /// If a voter has certainly moved. The text ends with the command that corrects the list. We don't send that request
+    /// ourselves, because the mistake may just as well be in the voter's settings.
+    pub async fn check_peer_urls(&mut self, cluster: &Observation, new_urls: &[String]) -> Result<(), Error> {
+        if (self.urls_checked_at).is_none_or(|at| at.elapsed() >= URL_CHECK_PAUSE) {
+            let found = join_all(
+                cluster
+                    .voters()
+                    .map(|voter| self.stale_peer_urls(voter, new_urls)),
+            )
+            .await;
+            self.stale_urls = found.into_iter().flatten().next();
+            self.urls_checked_at = Some(Instant::now());
+        }
+        self.stale_urls.clone().map(Error::Temporary).map_or(Ok(()), Err)
+    }
+
+    /// Explains what to do if a voter's listed peer URLs don't work while those in its settings do. A closed port alone
+    /// proves nothing, because a firewall may keep this machine away from all peer ports.
+    async fn stale_peer_urls(&self, voter: &Member, new_urls: &[String]) -> Option<String> {
+        let config = Config {
+            endpoints: vec![self.answered_at.get(&voter.id)?.clone()],
+            ..self.config.clone()
+        };
+        let works = async |urls: &[String]| {
+            (!is_loopback(urls) || is_loopback(new_urls)) && self.open_url(urls.iter()).await.is_some()
+        };
+        if works(&voter.peer_urls).await {
+            return None;
+        }
+        let host = tokio::time::timeout(self.request_timeout, survey::host(&config, voter.id))
+            .await
+            .ok()??;
+        let own = &host.advertised_peer_urls;
+        // The flag is ignored after the first start, so it may have been left at a default that leads to another server.
+        let is_unset = own == &["http://localhost:2380"] && *own != host.listen_peer_urls;
+        (!is_unset && !voter.has_any_of(own) && works(own).await).then(|| {
+            format!(
+                "{voter} now has the peer URL {}, but a new member would look for it at {}; to correct the member list, \
+                 run: {} member update {:x} --peer-urls={}",
+                own.join(","),
+                voter.peer_urls.join(","),
+                self.program(),
+                voter.id,
+                installation::quote(&own.join(","))
+            )
+        })
     }
 
     /// Sends a change to the leader from the last observation. We can't go through a follower, because some etcd
     /// releases forward a promotion without the user's identity (etcd issue 20757).
     ///
     /// # Errors
-    /// If the leader has not confirmed the change.
-    pub async fn apply(&mut self, change: &Change) -> Result<(), Error> {
+    /// If the leader has not confirmed the change, or a new member would fail [`Admin::check_peer_urls`].
+    pub async fn apply(&mut self, change: &Change, cluster: &Observation) -> Result<(), Error> {
+        if let Change::Add(urls) | Change::AddReplica(urls) = change {
+            self.check_peer_urls(cluster, urls).await?;
+        }
         let url = self.leader_url.clone();
         let result: Result<(), CallError> = match *change {
             Change::Add(ref urls) => {
@@ -212,9 +274,10 @@ impl Admin {
                             self.leader_label
                         )));
                     }
+                    // Mainstay's own refusals say what to do.
                     Err(CallError::Request(status))
                         if status.code == Code::FailedPrecondition
-                            && status.message.starts_with("mainstay: ") =>
+                            && error::from_message(&status.message).is_none() =>
                     {
                         return Err(Error::Settings(status.message.replacen("mainstay: ", "", 1)));
                     }

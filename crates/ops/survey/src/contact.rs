@@ -48,6 +48,22 @@ pub(crate) struct Contact {
     has_call: bool,
 }
 
+/// Asks one member about its machine and its settings. Returns `None` if it runs etcd, if our user isn't root, or if
+/// another member responds at the endpoint of `config`.
+pub async fn host(config: &client::Config, id: MemberId) -> Option<doctor::Host> {
+    let anonymous = client::Config {
+        identity: None,
+        ..config.clone()
+    };
+    let contact = Contact {
+        client: Some(Client::connect(&anonymous, None).await.ok()?),
+        ..Contact::default()
+    };
+    let page = contact.examine(config.identity.as_ref()).await.ok()?;
+    let host = Some(&page["facts"]["host"]).filter(|_| page["member_id"] == id.0)?;
+    serde_json::from_value(host.clone()).ok()
+}
+
 /// Gathers facts from whichever member answers at `url`. If `is_known` returns true for it, stops after
 /// identifying it.
 pub(crate) async fn contact(

@@ -16,7 +16,7 @@ mod sweep;
 
 use std::time::Duration;
 
-pub use contact::authorization;
+pub use contact::{authorization, host};
 pub use doctor::Silence;
 pub use error::{Error, Silent};
 pub use examine::{Depth, SHORT_WINDOW};

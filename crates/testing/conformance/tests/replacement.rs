@@ -302,3 +302,61 @@ fn the_leader_is_moved_with_tls_and_authentication() {
         cluster.end();
     }
 }
+
+/// Restarts a member at another peer URL, which the member list knows nothing of.
+fn move_peer_port(cluster: &mut Cluster<'_>, at: usize) {
+    cluster.stop(at, Stop::Term);
+    cluster.members[at] = cluster.members[at].with_other_ports();
+    cluster.spawn(at, &[]);
+    cluster.wait(at);
+}
+
+/// Runs the command at the end of a message about a stale peer URL, after checking that nothing has been added yet.
+fn paste_update(cluster: &Cluster<'_>, message: &str, members: usize) {
+    assert_eq!(cluster.ctl(0, &["member", "list"]).lines().count(), members);
+    let (_, rest) = message.split_once("member list, run: ").expect("a command");
+    let command = rest.split(['"', '\n']).next().expect("a command");
+    let command = command.replace("mainstay ctl", r#""$0" ctl"#);
+    let mut shell = Command::new("sh");
+    expect_exit(
+        shell.args(["-c", &command]).arg(&cluster.harness.mainstay),
+        0,
+        "updated",
+    );
+}
+
+#[test]
+fn a_stale_peer_url_is_named_with_the_command_that_corrects_it() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "join-stale", 1);
+    cluster.start_all();
+    for (name, flag) in [
+        ("join-stale-voter", "--auto-promote"),
+        ("join-stale-replica", "--replica"),
+    ] {
+        // The voter joins a lone member that has moved, and the replica finds that this voter has moved in turn.
+        let last = cluster.members.len() - 1;
+        move_peer_port(&mut cluster, last);
+        let new = add_machine(&mut cluster, name, JOINER);
+        cluster.spawn(new, &[&format!("--join={}", cluster.endpoint(0)), flag]);
+        wait_for_log(&mut cluster, new, "to correct the member list");
+        let log = cluster.server(new).log();
+        paste_update(&cluster, &log, new);
+        cluster.wait(new);
+        if new == 1 {
+            expect_voters(&cluster, &[0, 1]);
+        }
+    }
+
+    move_peer_port(&mut cluster, 0);
+    let new = add_machine(&mut cluster, "join-stale-successor", JOINER);
+    let mut command = replace(&cluster, 0, "m1", new);
+    let mut child = command.stderr(Stdio::piped()).spawn().expect("it runs");
+    let mut lines = BufReader::new(child.stderr.take().expect("a pipe"))
+        .lines()
+        .map_while(Result::ok);
+    let advice = lines.find(|line| line.contains("member update"));
+    paste_update(&cluster, &advice.expect("the command names the repair"), 3);
+    cluster.spawn(new, &[&format!("--join={}", cluster.endpoint(0))]);
+    assert!(child.wait().expect("it ends").success());
+}

@@ -109,7 +109,7 @@ impl Run<'_> {
                 }
                 Step::Refuse(text) => return Err(Failure::new(EXIT_ERROR, text)),
                 Step::Wait(reason) => Err(Error::Temporary(reason)),
-                Step::Change(change) => self.admin.apply(&change).await.map(|()| change),
+                Step::Change(change) => self.admin.apply(&change, &cluster).await.map(|()| change),
             };
             match result {
                 Ok(change) => {
@@ -121,7 +121,7 @@ impl Run<'_> {
                 }
                 Err(Error::Temporary(reason)) => {
                     if let Some(change) = plan.undo(&cluster) {
-                        self.admin.apply(&change).await?;
+                        self.admin.apply(&change, &cluster).await?;
                         self.print(&change.describe(&cluster));
                     }
                     return Err(Error::Temporary(format!("after {}: {reason}", duration(limit))).into());

@@ -39,7 +39,7 @@ fn already_bootstrapped(id: MemberId) -> String {
 pub type SendRequest<'a> = &'a dyn Fn(&str, Call) -> Result<HttpResponse, String>;
 
 /// The settings that a member without a WAL needs for its first start.
-pub struct Bootstrap<'a> {
+pub struct FirstStart<'a> {
     /// `--name`.
     pub name: &'a str,
     /// `--initial-cluster`.
@@ -52,10 +52,10 @@ pub struct Bootstrap<'a> {
     pub request_timeout: Duration,
 }
 
-impl Bootstrap<'_> {
+impl FirstStart<'_> {
     /// Takes the settings from `config`.
-    pub fn of(config: &member::Config) -> Bootstrap<'_> {
-        Bootstrap {
+    pub fn of(config: &member::Config) -> FirstStart<'_> {
+        FirstStart {
             name: &config.name,
             cluster: &config.initial_cluster,
             token: &config.initial_cluster_token,
@@ -378,8 +378,8 @@ mod tests {
     }
 
     /// The bootstrap settings of member `b`.
-    fn bootstrap(cluster: &[InitialMember]) -> Bootstrap<'_> {
-        Bootstrap {
+    fn bootstrap(cluster: &[InitialMember]) -> FirstStart<'_> {
+        FirstStart {
             name: "b",
             cluster,
             token: "t",

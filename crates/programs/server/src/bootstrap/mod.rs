@@ -30,7 +30,7 @@ use types::Revision;
 use crate::accept::listen::ListenError;
 pub use bump::bump_revision;
 use initial_check::InitialCheck;
-use join::Bootstrap;
+use join::FirstStart;
 pub use once::Once;
 use same_urls::{Resolver, System, same_urls};
 pub use self_join::{SelfJoin, start_auto_promotion};
@@ -99,7 +99,7 @@ pub fn before_opening(
             .map_err(StartError::Settings)?;
         config.advertised_urls_match = true;
     }
-    let bootstrap = Bootstrap::of(config);
+    let bootstrap = FirstStart::of(config);
     let send = |url: &str, call: Call| send(dialer, url, call);
     if config.new_cluster {
         bootstrap.check_new(&send).map_err(StartError::Settings)?;
@@ -126,7 +126,7 @@ pub fn resume_join(config: &mut Config, given: &config::Config, dialer: &Dialer)
     if config.new_cluster || config.join.is_some() {
         return;
     }
-    if let Some(version) = Bootstrap::of(config).cluster_version(&|url, call| send(dialer, url, call)) {
+    if let Some(version) = FirstStart::of(config).cluster_version(&|url, call| send(dialer, url, call)) {
         adopt_release_line(config, given, version);
     }
 }
@@ -140,7 +140,7 @@ pub fn adopt_release_line(config: &mut Config, given: &config::Config, version: 
 
 /// Returns all members of the new cluster from the discovery service.
 fn discover(
-    bootstrap: &Bootstrap<'_>,
+    bootstrap: &FirstStart<'_>,
     discovery: &Discovery,
     log: &Log,
 ) -> Result<Vec<InitialMember>, StartError> {

@@ -18,11 +18,11 @@ use disk::Disk;
 use listener::Listener;
 use logging::Log;
 use member::{Config, InitialMember, Join};
-use membership::plan::{Joiner, Step};
+use membership::plan::{Joiner, Step, is_loopback};
 use membership::{Error, Observation, PAUSE};
 use rafthttp::{Call, Dialer};
 
-use super::join::Bootstrap;
+use super::join::FirstStart;
 use super::{Once, StartError, adopt_release_line, send};
 pub use promotion::start_auto_promotion;
 use session::Session;
@@ -119,7 +119,7 @@ impl SelfJoin<'_> {
         while start.elapsed() < VERSION_PATIENCE {
             match session
                 .observe(None)
-                .and_then(|cluster| self.version(&cluster, config, &once))
+                .and_then(|cluster| self.version(&mut session, &cluster, config, &once))
             {
                 Ok(version) => {
                     adopt_release_line(config, self.given, version);
@@ -153,7 +153,7 @@ impl SelfJoin<'_> {
             Step::Wait(reason) => Err(Error::Temporary(reason)),
             Step::Refuse(reason) => Err(Error::Settings(reason)),
             Step::Change(change) => {
-                self.version(&cluster, config, once)?;
+                self.version(session, &cluster, config, once)?;
                 session.apply(&change, &cluster)?;
                 // Ignore `--join-replaces` after the first membership change, so that a join removes at most one
                 // member. For example, we may just have removed the old member with our own peer URL, while the flag is
@@ -162,7 +162,7 @@ impl SelfJoin<'_> {
                 Ok(false)
             }
             Step::Done(_) => {
-                let version = self.version(&cluster, config, once)?;
+                let version = self.version(session, &cluster, config, once)?;
                 adopt_release_line(config, self.given, version);
                 if verified_urls.is_empty() {
                     self.log
@@ -185,8 +185,14 @@ impl SelfJoin<'_> {
     }
 
     /// Fetches the cluster version from the leader's peer URL. A response also proves that the peer certificates work.
-    fn version(&self, cluster: &Observation, config: &Config, once: &Once<'_>) -> Result<Version, Error> {
-        let bootstrap = Bootstrap::of(config);
+    fn version(
+        &self,
+        session: &mut Session,
+        cluster: &Observation,
+        config: &Config,
+        once: &Once<'_>,
+    ) -> Result<Version, Error> {
+        let bootstrap = FirstStart::of(config);
         let leader = cluster.member(cluster.leader).map(stored);
         let send = |url: &str, call: Call| send(self.dialer, url, call);
         if leader
@@ -199,12 +205,25 @@ impl SelfJoin<'_> {
                 cluster.program
             )));
         }
-        let version = bootstrap.compatible_version(&send, leader.as_slice(), None, once);
-        version.ok_or_else(|| {
-            let text = "the leader reports no usable cluster version at its peer URLs; check the peer certificates, \
-                        the firewall and --emulated-version";
-            Error::Temporary(text.to_owned())
-        })
+        if let Some(version) = bootstrap.compatible_version(&send, leader.as_slice(), None, once) {
+            return Ok(version);
+        }
+        session.check_peer_urls(cluster, &config.advertise_peer_urls)?;
+        let listed = leader.map(|leader| leader.peer_urls).unwrap_or_default();
+        let advice = match is_loopback(&listed) && !is_loopback(&config.advertise_peer_urls) {
+            true => {
+                "other machines cannot reach that address, so restart the leader with its own address in \
+                 --listen-peer-urls and --initial-advertise-peer-urls"
+            }
+            false => "check the peer certificates, the firewall and --emulated-version",
+        };
+        // We can't ask etcd for its new URL.
+        Err(Error::Temporary(format!(
+            "the leader reports no usable cluster version at {}; {advice}. If its peer URL has changed, pass the new one \
+             to 'member update {:x} --peer-urls'",
+            listed.join(","),
+            cluster.leader
+        )))
     }
 }
 

@@ -64,9 +64,15 @@ impl Session {
         self.runtime.block_on(self.admin.observe(own))
     }
 
+    /// See [`Admin::check_peer_urls`].
+    pub fn check_peer_urls(&mut self, cluster: &Observation, new_urls: &[String]) -> Result<(), Error> {
+        self.runtime
+            .block_on(self.admin.check_peer_urls(cluster, new_urls))
+    }
+
     /// See [`Admin::apply`].
     pub fn apply(&mut self, change: &Change, cluster: &Observation) -> Result<(), Error> {
-        self.runtime.block_on(self.admin.apply(change))?;
+        self.runtime.block_on(self.admin.apply(change, cluster))?;
         self.log
             .warn("changed the membership")
             .text("change", change.describe(cluster))

@@ -1,8 +1,9 @@
 //! Assembles a server from its parts, and shuts it down again.
 //!
-//! [`Server::start`] checks the settings and binds the ports first, so that mistakes are reported early. It then
-//! bootstraps and opens the member, and starts the backups, the driver, the front threads and the peer transport. The
-//! caller (`run` or `embedded`) waits for events, and lets clients in once the member can serve them.
+//! [`Server::start`] goes through four phases. Each needs the result of the one before, because their order protects
+//! data: no cluster hears of the member until its settings and ports are known to be good, the files are opened only when the
+//! member knows its cluster, and it starts to vote and to purge its WAL only once [`Opened`] has made that safe. The
+//! caller (`run` or `embedded`) then waits for events, and lets clients in once the member can serve them.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -19,7 +20,8 @@ use listener::{Listener, ListenerKind};
 use logging::Log;
 use member::{Fatal, Shared};
 use mutex::lock;
-use otlp::Exporter;
+use otlp::{Exporter, Tracer};
+use rafthttp::Dialer;
 use tokio::sync::Semaphore;
 use types::MemberId;
 
@@ -27,13 +29,15 @@ use crate::accept::listen;
 use crate::accept::tls_configs::TlsConfigs;
 use crate::accept::{self, CommandSender, FrontCommand};
 use crate::auto_cluster::{self, Lobby};
-use crate::backups;
+use crate::backups::{self, Source};
+use crate::bootstrap::StartError::Settings;
 use crate::bootstrap::{self, Once, SelfJoin, StartError, discovery, initial_cluster};
 use crate::clock::{Clock, unix_ms};
 use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, READ_THREADS};
 use crate::fencing::{FIRST_LOOK_MAX, Fencing};
 use crate::front_thread::Common;
 use crate::metrics::{MeasuredDisk, Metrics};
+use crate::peer_kinds::PeerKinds;
 use crate::root_user::RootPassword;
 use crate::{journal_start, peers, usage_host};
 
@@ -55,7 +59,7 @@ pub struct Server {
     client_listeners: Mutex<Vec<Listener>>,
     events: Receiver<Event>,
     /// Keeps the channel of `events` open.
-    sender: Sender<Event>,
+    _sender: Sender<Event>,
     log: Log,
     traces: Option<Exporter>,
     backups: Option<backups::Backups>,
@@ -72,330 +76,16 @@ impl Server {
     /// [`accept_clients`](Server::accept_clients), which it should do when [`next_event`](Server::next_event) reports
     /// that the member is ready or readable.
     pub fn start(
-        mut config: Config,
+        config: Config,
         log: Log,
         disk: Arc<dyn Disk>,
         sender: Sender<Event>,
         events: Receiver<Event>,
     ) -> Result<Server, StartError> {
-        let fronts = thread::available_parallelism().map_or(1, usize::from);
-        check_directory(&config, &*disk)?;
-        let root_password = RootPassword::read(&config).map_err(StartError::Settings)?;
-        let backups = backup::Settings::of(&config)?;
-        if config.auto_cluster.is_some() {
-            auto_cluster::prepare(&config, &disk, &log)?;
-        }
-        let is_initialized = announce_directory(&config, &log, &*disk);
-        log.info("configuring peer listeners")
-            .list("listen-peer-urls", texts(&config.listen_peer_urls))
-            .emit();
-        let mut tls_configs = TlsConfigs::default();
-        tls_configs
-            .load_peers(&config, &log)
-            .map_err(StartError::Settings)?;
-        if config.max_learners < 0 {
-            // No cluster can satisfy a negative limit (etcd: membership.ValidateMaxLearnerConfig).
-            let text = "membership: too many learner members in cluster";
-            return Err(StartError::Settings(text.to_string()));
-        }
-        log.info("configuring client listeners")
-            .list("listen-client-urls", texts(&config.listen_client_urls))
-            .emit();
-        tls_configs
-            .load_clients(&config, &log)
-            .map_err(StartError::Settings)?;
-        let limits = ConnectionLimits::within(descriptors::limit(), fronts)?;
-        let listeners = listen::open_all(&config, &tls_configs, &limits)?;
-        let mut lacks_line = false;
-        let has_peers = config.journal.is_none();
-        if has_peers && !config.emulated_is_given && is_initialized {
-            let line = wait_for_directory(&log, || member::release_line(&disk, &config.data_dir))?;
-            let in_wal = || member::release_line_in_wal(&*disk, &wal_dir(&config));
-            let line = line.or_else(in_wal);
-            lacks_line = line.is_none();
-            // A member that has joined a cluster may not have received the cluster version yet. In that case, use the
-            // etcd release line that its peers reported when it joined.
-            let learned =
-                || member::last_release_line(&*disk, &config.data_dir).filter(|_| has_log(&config, &*disk));
-            config.emulated = line.or_else(learned).unwrap_or_default();
-        }
-        let has_data = has_log(&config, &*disk);
-        config
-            .check_leftovers(config.emulated, has_data)
-            .map_err(StartError::Settings)?;
-        #[cfg(test)]
-        let addresses = listeners
-            .iter()
-            .map(|listener| (listener.kind, listener.address.clone()))
-            .collect();
-        if has_peers
-            && (!(has_log(&config, &*disk) || config.join.is_asked_for()) || config.force_new_cluster)
-        {
-            discovery::prepare(&mut config, &log).map_err(StartError::Settings)?;
-        }
-        let metrics = Arc::new(Metrics::new(fronts, config.metrics_extensive));
-        let disk: Arc<dyn Disk> = Arc::new(MeasuredDisk::new(disk, metrics.clone(), log.clone()));
-        let tracing = config.tracing.as_ref();
-        let tracing = tracing.map(|settings| otlp::start(settings, &log)).transpose()?;
-        let (tracer, traces) = tracing.unzip();
-        if tracer.is_some() {
-            log.info("distributed tracing setup enabled").emit();
-        }
-        announce_start(&config, &log, fronts, is_initialized);
-        let clock = Clock::start();
-        let mut member_config = member_config(&config, fronts, &log)?;
-        let server_name = &config.peer_tls.server_name;
-        let dialer = peers::dialer(
-            &config,
-            tls_configs
-                .for_dialing(server_name, &log)
-                .map_err(StartError::Settings)?,
-        );
-        if config.force_new_cluster {
-            auto_cluster::may_force(&config, &*disk, &dialer)?;
-        }
-        if let Some(settings) = &config.auto_cluster {
-            let lobby = Lobby {
-                given: &config,
-                settings,
-                backups: backups.as_ref(),
-                disk: &disk,
-                dialer: &dialer,
-                listeners: &listeners,
-                log: &log,
-            };
-            lobby.before_opening(&mut member_config)?;
-        } else if config.join.is_asked_for() {
-            let join = SelfJoin {
-                given: &config,
-                disk: &disk,
-                dialer: &dialer,
-                listeners: &listeners,
-                log: &log,
-            };
-            join.before_opening(&mut member_config)?;
-        } else if has_peers {
-            bootstrap::before_opening(&mut member_config, &config, &*disk, &dialer, &log)?;
-            if lacks_line {
-                bootstrap::resume_join(&mut member_config, &config, &dialer);
-            }
-        }
-        // Check again, because a new member has only now learned its cluster's release line.
-        config
-            .check_leftovers(member_config.line, has_data)
-            .map_err(StartError::Settings)?;
-        let is_new = has_peers && !has_log(&config, &*disk);
-        let mut opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
-        if config.force_new_cluster && config.force_new_cluster_bump_amount > 0 {
-            drop(opened);
-            bootstrap::bump_revision(&disk, &member_config, config.force_new_cluster_bump_amount, &log)?;
-            opened = open_member(&disk, &mut member_config, &config, clock, &log)?;
-        }
-        config.emulated = member_config.line;
-        if has_peers
-            && is_initialized
-            && member_config.assigned_id.is_none()
-            && config.gates.is_on("InitialCorruptCheck")
-        {
-            bootstrap::before_serving(&opened, &member_config, &dialer, &log)
-                .map_err(StartError::Settings)?;
-        }
-        if let Some(backups) = &backups
-            && let Err(error) = backups
-                .guard
-                .note_start(!has_peers || is_new && !member_config.new_cluster)
-        {
-            log.warn("cannot record that this member makes backups")
-                .error(error)
-                .emit();
-        }
-        note_derived(&config, &*disk, &log);
-        let is_alone = member_config.initial_cluster.len() == 1 && member_config.new_cluster;
-        if !is_initialized && is_alone && !config.join.is_asked_for() {
-            let _ = metrics.findings.has_founded_cluster.set(());
-        }
-        let front_parts = std::mem::take(&mut opened.fronts);
-        let shared = opened.shared.clone();
-        let views = front_parts.first().map(|parts| parts.views.clone());
-        let views = views.expect("the member was opened with at least one front");
-        let fencing = Fencing::open(&config, &disk, &shared, &log).map_err(StartError::Settings)?;
-        let auto_cluster = config.auto_cluster.as_ref().map(|settings| {
-            auto_cluster::Running::open(&config, settings, &disk, &shared, &views, &fencing, &dialer)
-        });
-        let auto_cluster = auto_cluster.transpose()?;
-        let (first_look, first_looks) = mpsc::channel();
-        if let Some((settings, backups)) = config
-            .auto_cluster
-            .as_ref()
-            .filter(|settings| settings.restore)
-            .zip(backups.as_ref())
-        {
-            auto_cluster::warn_of_other_clusters(
-                backups.location.archive(shared.cluster_id),
-                settings,
-                &log,
-            )?;
-        }
-        let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::new(Mailbox::default())).collect();
-        let peer_kinds = crate::peer_kinds::PeerKinds::default();
-        // Start backups before the driver, because the driver purges old WAL segments. The log archive must first have
-        // a chance to protect the segments that it hasn't uploaded yet.
-        let backups = backups.map(|settings| {
-            backups::start(
-                settings,
-                backups::Source::new(
-                    &shared,
-                    &views,
-                    &dialer,
-                    &disk,
-                    &member_config,
-                    &peer_kinds,
-                    config.journal.clone(),
-                ),
-                is_new && member_config.new_cluster,
-                fencing.clone(),
-                first_look.clone(),
-                &log,
-            )
-        });
-        let backups = backups.transpose()?;
-        let driver = Driver::start(
-            opened,
-            mailboxes.clone(),
-            DriverOptions {
-                clock,
-                log: log.clone(),
-                metrics: metrics.clone(),
-                peer_kinds,
-                timeline: (config.console.mode != config::ConsoleMode::Off).then(Arc::default),
-                warning_apply_duration: config.warning_apply_duration,
-                events: sender.clone(),
-                request_timeout: member_config.request_timeout(),
-                tick: match &config.journal {
-                    Some(journal) => JOURNAL_TICK.min(journal.poll_interval),
-                    None => Duration::from_millis(config.heartbeat_ms),
-                },
-                journal: config.journal.clone(),
-                reads: Pool::start("read", READ_THREADS)?,
-                large_reads: Pool::start_in_background("large-read", fronts.div_ceil(2).max(2))?,
-                long: Pool::start("long", LONG_THREADS)?,
-                passwords: Pool::start_in_background("password", fronts.div_ceil(2))?,
-            },
-        )?;
-        announce_serving(&config, &log, &shared);
-        bootstrap::start_auto_promotion(&config, &shared, &log)?;
-        let calls_max = usize::try_from(config.max_concurrent_streams).unwrap_or(usize::MAX);
-        tls_configs.announce_clients(&config, &log);
-        let peer_options = peers::PeerOptions {
-            config: member_config,
-            disk,
-            log: log.clone(),
-            metrics: metrics.clone(),
-            shared: shared.clone(),
-            views: views.clone(),
-            clock,
-            calls_in_flight_max: limits.forwarded,
-            auto_cluster: auto_cluster.clone(),
-            fencing: fencing.clone(),
-        };
-        let usage = driver.timeline().map(|timeline| {
-            usage_host::start(
-                &driver,
-                timeline.clone(),
-                clock,
-                &views,
-                &mailboxes,
-                config.console.metrics,
-            )
-        });
-        let common = Arc::new(Common {
-            usage: usage.transpose()?,
-            gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
-            fencing: fencing.clone(),
-            console: Default::default(),
-            console_pools: Default::default(),
-            dialer: dialer.clone(),
-            auto_cluster: (auto_cluster.clone())
-                .map(|running| Box::new(move |body: &[u8]| running.respond(body)) as _),
-            config,
-            shared,
-            views,
-            driver: driver.clone(),
-            clock,
-            log: log.clone(),
-            metrics,
-            tracer,
-            backups: backups.as_ref().map(|backups| backups.status.clone()),
-        });
-        crate::console::start_observer(&common)?;
-        let mut commands = Vec::new();
-        for (parts, mailbox) in front_parts.into_iter().zip(mailboxes) {
-            commands.push(accept::start(common.clone(), parts, mailbox, sender.clone())?);
-        }
-        let (peer_listeners, others): (Vec<_>, Vec<_>) = listeners
-            .into_iter()
-            .partition(|listener| listener.kind == ListenerKind::Peer);
-        let (metrics_listeners, client_listeners): (Vec<_>, Vec<_>) = others
-            .into_iter()
-            .partition(|listener| listener.kind == ListenerKind::Metrics);
-        let server = Server {
-            driver,
-            fronts: Arc::new(commands),
-            client_listeners: Mutex::new(client_listeners),
-            events,
-            sender,
-            log,
-            traces,
-            backups,
-            auto_cluster,
-            #[cfg(test)]
-            addresses,
-            #[cfg(test)]
-            common,
-        };
-        for listener in &peer_listeners {
-            server
-                .log
-                .info("serving peer traffic")
-                .text("address", &listener.address)
-                .emit();
-        }
-        let front = server.fronts.first().expect("there is at least one front thread");
-        if has_peers {
-            peers::start(
-                &server.driver,
-                peer_options,
-                dialer.clone(),
-                front,
-                peer_listeners,
-            )?;
-        }
-        if let Some(password) = root_password {
-            let _ = front.send(FrontCommand::EnableAuth(password));
-        }
-        if let Some(running) = &server.auto_cluster {
-            let front = front.clone();
-            running.start(
-                auto_cluster::Parts {
-                    driver: server.driver.clone(),
-                    submit: Box::new(move |request, result| {
-                        drop(front.send(FrontCommand::OwnRequest(request, result)))
-                    }),
-                    events: server.sender.clone(),
-                    dialer,
-                    metrics: common.metrics.clone(),
-                    log: server.log.clone(),
-                },
-                first_look.clone(),
-            )?;
-        }
-        // Serve metrics right away, so that monitoring can reach a member that is still waiting for a quorum.
-        server.open(metrics_listeners);
-        // A cluster that has been replaced should find out before it accepts its first write.
-        drop(first_look);
-        let _ = first_looks.recv_timeout(FIRST_LOOK_MAX);
-        fencing.end_first_look();
-        Ok(server)
+        resolve(config, log, disk)?
+            .bootstrap()?
+            .open()?
+            .serve(sender, events)
     }
 
     fn accept(&self, listeners: Vec<Listener>) {
@@ -518,6 +208,383 @@ impl Server {
     }
 }
 
+/// How a member finds its cluster. `config` refuses flags that would select more than one way.
+enum Bootstrap {
+    /// As etcd does, from `--initial-cluster` or by discovery.
+    Static,
+    Join,
+    AutoCluster(config::AutoCluster),
+    /// The journal has the membership, so there are neither peers nor a WAL.
+    Journal(config::Journal),
+}
+
+impl Bootstrap {
+    fn of(config: &Config) -> Bootstrap {
+        match (&config.journal, &config.auto_cluster) {
+            (Some(journal), _) => Bootstrap::Journal(journal.clone()),
+            (None, Some(settings)) => Bootstrap::AutoCluster(settings.clone()),
+            (None, None) if config.join.is_asked_for() => Bootstrap::Join,
+            (None, None) => Bootstrap::Static,
+        }
+    }
+
+    fn has_peers(&self) -> bool {
+        !matches!(self, Bootstrap::Journal(_))
+    }
+}
+
+/// A server whose settings are checked and whose ports are bound.
+struct Resolved {
+    config: Config,
+    member: member::Config,
+    bootstrap: Bootstrap,
+    /// Whether we found a `member` directory, a WAL, and files that don't name their cluster's release line.
+    is_initialized: bool,
+    has_data: bool,
+    lacks_line: bool,
+    root_password: Option<RootPassword>,
+    backups: Option<backup::Settings>,
+    tls_configs: TlsConfigs,
+    limits: ConnectionLimits,
+    listeners: Vec<Listener>,
+    dialer: Dialer,
+    disk: Arc<dyn Disk>,
+    clock: Clock,
+    log: Log,
+    metrics: Arc<Metrics>,
+    tracing: Option<(Arc<Tracer>, Exporter)>,
+}
+
+/// A server that knows its cluster, so that opening its files can't create a wrong one.
+struct Bootstrapped(Resolved);
+
+/// A member that is safe to run. Its fence is in effect, its `--auto-cluster` ticket is deleted, and the log archive
+/// holds the WAL segments that it hasn't uploaded yet, which the driver would otherwise purge.
+struct Opened {
+    setup: Resolved,
+    member: member::Member,
+    fencing: Arc<Fencing>,
+    auto_cluster: Option<Arc<auto_cluster::Running>>,
+    backups: Option<backups::Backups>,
+    peer_kinds: PeerKinds,
+    /// Each thread that looks for a cluster that has replaced ours holds a sender until it has looked once.
+    first_look: (Sender<()>, Receiver<()>),
+}
+
+fn resolve(mut config: Config, log: Log, disk: Arc<dyn Disk>) -> Result<Resolved, StartError> {
+    let bootstrap = Bootstrap::of(&config);
+    let fronts = thread::available_parallelism().map_or(1, usize::from);
+    check_directory(&config, &*disk)?;
+    let root_password = RootPassword::read(&config).map_err(Settings)?;
+    let backups = backup::Settings::of(&config)?;
+    if let Bootstrap::AutoCluster(_) = bootstrap {
+        auto_cluster::prepare(&config, &disk, &log)?;
+    }
+    let is_initialized = announce_directory(&config, &log, &*disk);
+    log.info("configuring peer listeners")
+        .list("listen-peer-urls", texts(&config.listen_peer_urls))
+        .emit();
+    let mut tls_configs = TlsConfigs::default();
+    tls_configs.load_peers(&config, &log).map_err(Settings)?;
+    if config.max_learners < 0 {
+        // No cluster can satisfy a negative limit (etcd: membership.ValidateMaxLearnerConfig).
+        return Err(Settings("membership: too many learner members in cluster".into()));
+    }
+    log.info("configuring client listeners")
+        .list("listen-client-urls", texts(&config.listen_client_urls))
+        .emit();
+    tls_configs.load_clients(&config, &log).map_err(Settings)?;
+    let limits = ConnectionLimits::within(descriptors::limit(), fronts)?;
+    let listeners = listen::open_all(&config, &tls_configs, &limits)?;
+    let mut lacks_line = false;
+    if bootstrap.has_peers() && !config.emulated_is_given && is_initialized {
+        let line = wait_for_directory(&log, || member::release_line(&disk, &config.data_dir))?;
+        let line = line.or_else(|| member::release_line_in_wal(&*disk, &wal_dir(&config)));
+        lacks_line = line.is_none();
+        // A member that has joined a cluster may not have received the cluster version yet. In that case, use the
+        // etcd release line that its peers reported when it joined.
+        let learned =
+            || member::last_release_line(&*disk, &config.data_dir).filter(|_| has_log(&config, &*disk));
+        config.emulated = line.or_else(learned).unwrap_or_default();
+    }
+    let has_data = has_log(&config, &*disk);
+    (config.check_leftovers(config.emulated, has_data)).map_err(Settings)?;
+    let knows_members = has_data || matches!(bootstrap, Bootstrap::Join);
+    if bootstrap.has_peers() && (!knows_members || config.force_new_cluster) {
+        discovery::prepare(&mut config, &log).map_err(Settings)?;
+    }
+    let metrics = Arc::new(Metrics::new(fronts, config.metrics_extensive));
+    let tracing = config.tracing.as_ref();
+    let tracing = tracing.map(|settings| otlp::start(settings, &log)).transpose()?;
+    if tracing.is_some() {
+        log.info("distributed tracing setup enabled").emit();
+    }
+    announce_start(&config, &log, fronts, is_initialized);
+    let clock = Clock::start();
+    let member = member_config(&config, fronts, &log)?;
+    let tls = tls_configs.for_dialing(&config.peer_tls.server_name, &log);
+    Ok(Resolved {
+        dialer: peers::dialer(&config, tls.map_err(Settings)?),
+        disk: Arc::new(MeasuredDisk::new(disk, metrics.clone(), log.clone())),
+        config,
+        member,
+        bootstrap,
+        is_initialized,
+        has_data,
+        lacks_line,
+        root_password,
+        backups,
+        tls_configs,
+        limits,
+        listeners,
+        clock,
+        log,
+        metrics,
+        tracing,
+    })
+}
+
+impl Resolved {
+    /// Finds, joins, forms or restores the member's cluster, which can take any time.
+    fn bootstrap(mut self) -> Result<Bootstrapped, StartError> {
+        let (given, member) = (&self.config, &mut self.member);
+        let (disk, dialer, listeners, log) = (&self.disk, &self.dialer, &self.listeners, &self.log);
+        if given.force_new_cluster {
+            auto_cluster::may_force(given, &**disk, dialer)?;
+        }
+        match &self.bootstrap {
+            Bootstrap::Static => {
+                bootstrap::before_opening(member, given, &**disk, dialer, log)?;
+                if self.lacks_line {
+                    bootstrap::resume_join(member, given, dialer);
+                }
+            }
+            Bootstrap::Join => SelfJoin {
+                given,
+                disk,
+                dialer,
+                listeners,
+                log,
+            }
+            .before_opening(member)?,
+            Bootstrap::AutoCluster(settings) => Lobby {
+                given,
+                settings,
+                backups: self.backups.as_ref(),
+                disk,
+                dialer,
+                listeners,
+                log,
+            }
+            .before_opening(member)?,
+            Bootstrap::Journal(_) => {}
+        }
+        // Check again, because a new member has only now learned its cluster's release line.
+        (given.check_leftovers(member.line, self.has_data)).map_err(Settings)?;
+        Ok(Bootstrapped(self))
+    }
+}
+
+impl Bootstrapped {
+    /// Opens or creates the member's files, and puts everything in place that must precede its first message.
+    fn open(self) -> Result<Opened, StartError> {
+        let Bootstrapped(mut setup) = self;
+        let has_peers = setup.bootstrap.has_peers();
+        let is_new = has_peers && !has_log(&setup.config, &*setup.disk);
+        let mut member = open_member(&mut setup)?;
+        let bump = setup.config.force_new_cluster_bump_amount;
+        if setup.config.force_new_cluster && bump > 0 {
+            drop(member);
+            bootstrap::bump_revision(&setup.disk, &setup.member, bump, &setup.log)?;
+            member = open_member(&mut setup)?;
+        }
+        setup.config.emulated = setup.member.line;
+        let (config, disk, dialer, log) = (&setup.config, &setup.disk, &setup.dialer, &setup.log);
+        let (shared, views, new_cluster) = (&member.shared, &member.views, setup.member.new_cluster);
+        let is_restart = has_peers && setup.is_initialized && setup.member.assigned_id.is_none();
+        if is_restart && config.gates.is_on("InitialCorruptCheck") {
+            bootstrap::before_serving(&member, &setup.member, dialer, log).map_err(Settings)?;
+        }
+        if let Some(backups) = &setup.backups
+            && let Err(error) = backups.guard.note_start(!has_peers || is_new && !new_cluster)
+        {
+            log.warn("cannot record that this member makes backups")
+                .error(error)
+                .emit();
+        }
+        note_derived(config, &**disk, log);
+        let is_alone = setup.member.initial_cluster.len() == 1 && new_cluster;
+        if !setup.is_initialized && is_alone && !matches!(setup.bootstrap, Bootstrap::Join) {
+            let _ = setup.metrics.findings.has_founded_cluster.set(());
+        }
+        let fencing = Fencing::open(config, disk, shared, log).map_err(Settings)?;
+        let mut auto_cluster = None;
+        if let Bootstrap::AutoCluster(settings) = &setup.bootstrap {
+            let running =
+                auto_cluster::Running::open(config, settings, disk, shared, views, &fencing, dialer);
+            auto_cluster = Some(running?);
+            if let Some(backups) = setup.backups.as_ref().filter(|_| settings.restore) {
+                let archive = backups.location.archive(shared.cluster_id);
+                auto_cluster::warn_of_other_clusters(archive, settings, log)?;
+            }
+        }
+        let (peer_kinds, first_look) = (PeerKinds::default(), mpsc::channel());
+        let backups = setup.backups.take().map(|settings| {
+            let (journal, looked) = (config.journal.clone(), first_look.0.clone());
+            let source = Source::new(shared, views, dialer, disk, &setup.member, &peer_kinds, journal);
+            backups::start(
+                settings,
+                source,
+                is_new && new_cluster,
+                fencing.clone(),
+                looked,
+                log,
+            )
+        });
+        Ok(Opened {
+            backups: backups.transpose()?,
+            setup,
+            member,
+            fencing,
+            auto_cluster,
+            peer_kinds,
+            first_look,
+        })
+    }
+}
+
+impl Opened {
+    /// Starts the driver, the front threads and the peer transport.
+    fn serve(mut self, sender: Sender<Event>, events: Receiver<Event>) -> Result<Server, StartError> {
+        let (setup, (first_look, first_looks)) = (self.setup, self.first_look);
+        let (config, log, clock, fronts) = (setup.config, setup.log, setup.clock, setup.member.fronts);
+        let (shared, views) = (self.member.shared.clone(), self.member.views.clone());
+        let front_parts = std::mem::take(&mut self.member.fronts);
+        let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::default()).collect();
+        let options = DriverOptions {
+            clock,
+            log: log.clone(),
+            metrics: setup.metrics.clone(),
+            peer_kinds: self.peer_kinds,
+            timeline: (config.console.mode != config::ConsoleMode::Off).then(Arc::default),
+            warning_apply_duration: config.warning_apply_duration,
+            events: sender.clone(),
+            request_timeout: setup.member.request_timeout(),
+            tick: match &setup.bootstrap {
+                Bootstrap::Journal(journal) => JOURNAL_TICK.min(journal.poll_interval),
+                _ => Duration::from_millis(config.heartbeat_ms),
+            },
+            journal: config.journal.clone(),
+            reads: Pool::start("read", READ_THREADS)?,
+            large_reads: Pool::start_in_background("large-read", fronts.div_ceil(2).max(2))?,
+            long: Pool::start("long", LONG_THREADS)?,
+            passwords: Pool::start_in_background("password", fronts.div_ceil(2))?,
+        };
+        let driver = Driver::start(self.member, mailboxes.clone(), options)?;
+        announce_serving(&config, &log, &shared);
+        bootstrap::start_auto_promotion(&config, &shared, &log)?;
+        setup.tls_configs.announce_clients(&config, &log);
+        let peer_options = peers::PeerOptions {
+            config: setup.member,
+            disk: setup.disk,
+            log: log.clone(),
+            metrics: setup.metrics.clone(),
+            shared: shared.clone(),
+            views: views.clone(),
+            clock,
+            calls_in_flight_max: setup.limits.forwarded,
+            auto_cluster: self.auto_cluster.clone(),
+            fencing: self.fencing.clone(),
+        };
+        let usage = driver.timeline().cloned().map(|timeline| {
+            usage_host::start(
+                &driver,
+                timeline,
+                clock,
+                &views,
+                &mailboxes,
+                config.console.metrics,
+            )
+        });
+        let calls_max = usize::try_from(config.max_concurrent_streams).unwrap_or(usize::MAX);
+        let (tracer, traces) = setup.tracing.unzip();
+        let common = Arc::new(Common {
+            usage: usage.transpose()?,
+            gateway_calls: Semaphore::new(calls_max.min(Semaphore::MAX_PERMITS)),
+            fencing: self.fencing.clone(),
+            console: Default::default(),
+            console_pools: Default::default(),
+            dialer: setup.dialer.clone(),
+            auto_cluster: (self.auto_cluster.clone())
+                .map(|running| Box::new(move |body: &[u8]| running.respond(body)) as _),
+            config,
+            shared,
+            views,
+            driver: driver.clone(),
+            clock,
+            log: log.clone(),
+            metrics: setup.metrics.clone(),
+            tracer,
+            backups: self.backups.as_ref().map(|backups| backups.status.clone()),
+        });
+        crate::console::start_observer(&common)?;
+        let mut commands = Vec::new();
+        for (parts, mailbox) in front_parts.into_iter().zip(mailboxes) {
+            commands.push(accept::start(common.clone(), parts, mailbox, sender.clone())?);
+        }
+        let front = commands.first().expect("there is a front thread").clone();
+        let mut listeners = setup.listeners;
+        #[cfg(test)]
+        let addresses = Vec::from_iter(listeners.iter().map(|bound| (bound.kind, bound.address.clone())));
+        let mut take = |kind| Vec::from_iter(listeners.extract_if(.., |listener| listener.kind == kind));
+        let (peer_listeners, metrics_listeners) = (take(ListenerKind::Peer), take(ListenerKind::Metrics));
+        for Listener { address, .. } in &peer_listeners {
+            log.info("serving peer traffic").text("address", address).emit();
+        }
+        if setup.bootstrap.has_peers() {
+            let dialer = setup.dialer.clone();
+            peers::start(&driver, peer_options, dialer, &front, peer_listeners)?;
+        }
+        if let Some(password) = setup.root_password {
+            let _ = front.send(FrontCommand::EnableAuth(password));
+        }
+        if let Some(running) = &self.auto_cluster {
+            let submit = move |request, result| drop(front.send(FrontCommand::OwnRequest(request, result)));
+            let parts = auto_cluster::Parts {
+                driver: driver.clone(),
+                submit: Box::new(submit),
+                events: sender.clone(),
+                dialer: setup.dialer,
+                metrics: setup.metrics,
+                log: log.clone(),
+            };
+            running.start(parts, first_look.clone())?;
+        }
+        let server = Server {
+            driver,
+            fronts: Arc::new(commands),
+            client_listeners: Mutex::new(listeners),
+            events,
+            _sender: sender,
+            log,
+            traces,
+            backups: self.backups,
+            auto_cluster: self.auto_cluster,
+            #[cfg(test)]
+            addresses,
+            #[cfg(test)]
+            common,
+        };
+        // Serve metrics right away, so that monitoring can reach a member that is still waiting for a quorum.
+        server.open(metrics_listeners);
+        // A cluster that has been replaced should find out before it accepts its first write.
+        drop(first_look);
+        let _ = first_looks.recv_timeout(FIRST_LOOK_MAX);
+        self.fencing.end_first_look();
+        Ok(server)
+    }
+}
+
 /// Why the wait for the front threads ended.
 #[derive(Debug, PartialEq, Eq)]
 enum Drained {
@@ -575,14 +642,10 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
 }
 
 /// Opens the member. Without `--emulated-version`, it emulates the release line that its cluster is on.
-fn open_member(
-    disk: &Arc<dyn Disk>,
-    member: &mut member::Config,
-    config: &Config,
-    clock: Clock,
-    log: &Log,
-) -> Result<member::Member, StartError> {
-    if let Some(settings) = &config.journal {
+fn open_member(setup: &mut Resolved) -> Result<member::Member, StartError> {
+    let (config, disk, clock, log) = (&setup.config, &setup.disk, setup.clock, &setup.log);
+    let member = &mut setup.member;
+    if let Bootstrap::Journal(settings) = &setup.bootstrap {
         let open = || journal_start::open(disk, member, settings, config.emulated_is_given, clock, log);
         return Ok(wait_for_directory(log, open)?);
     }
@@ -654,7 +717,7 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         line: config.emulated,
         initial_cluster: match config.journal {
             Some(_) => Vec::new(),
-            None => initial_cluster(&config.initial_cluster).map_err(StartError::Settings)?,
+            None => initial_cluster(&config.initial_cluster).map_err(Settings)?,
         },
         initial_cluster_token: config.initial_cluster_token.clone(),
         new_cluster: config.initial_cluster_state == "new",
@@ -717,7 +780,7 @@ fn open_secrets(config: &Config, log: &Log) -> Result<Arc<dyn Secrets>, StartErr
     };
     credentials::open(settings, unix_ms, Arc::new(log.clone())).map_err(|error| {
         log.warn("failed to create token provider").error(&error).emit();
-        StartError::Settings(error.to_string())
+        Settings(error.to_string())
     })
 }
 
@@ -738,21 +801,21 @@ fn check_directory(config: &Config, disk: &dyn Disk) -> Result<(), StartError> {
     let has = |name: &str| matches!(disk.metadata(&dir.join(name)), Ok(Some(_)));
     let is_placeholder = matches!(disk.metadata(&dir.join("member")), Ok(Some(found)) if !found.is_dir);
     if has(recovery::RESTORE_STAGING) && !has("member/snap") || is_placeholder {
-        return Err(StartError::Settings(format!(
+        return Err(Settings(format!(
             "{} is not a directory, which means that 'snapshot restore' has not finished; run it again",
             dir.join("member").display()
         )));
     }
     let data_file = dir.join("member/snap/db");
     if matches!(disk.metadata(&data_file), Ok(Some(found)) if found.is_dir) {
-        return Err(StartError::Settings(format!(
+        return Err(Settings(format!(
             "{} is a directory, but it must be the data file; a container runtime creates a directory when it \
              mounts a file that doesn't exist, so mount the whole data directory instead",
             data_file.display()
         )));
     }
     match has("snap/db") && has("wal") && !has("member") {
-        true => Err(StartError::Settings(format!(
+        true => Err(Settings(format!(
             "{} is a part of a data directory; give the folder that contains it as --data-dir",
             dir.display()
         ))),

@@ -404,7 +404,7 @@ fn follow(from: &Path, link: &str) -> Result<PathBuf, &'static str> {
 
 #[test]
 fn links_lead_to_pages_and_headings() {
-    let (site, mut wrong) = (root().join("docs"), Vec::new());
+    let (site, mut count, mut wrong) = (root().join("docs"), 0, Vec::new());
     let others = [
         "ARCHITECTURE.md",
         "CONTRIBUTING.md",
@@ -418,6 +418,7 @@ fn links_lead_to_pages_and_headings() {
         let text = read(&document);
         let links = prose(&text).flat_map(|line| line.split("](").skip(1));
         for link in links.filter_map(|rest| rest.split(')').next()) {
+            count += 1;
             let problem = match follow(&document, link) {
                 _ if link.contains("://") => continue,
                 Ok(target) if document.starts_with(&site) && !target.starts_with(&site) => "leaves the site",
@@ -427,6 +428,7 @@ fn links_lead_to_pages_and_headings() {
             wrong.push(format!("{}: {link} {problem}", document.display()));
         }
     }
+    assert!(count >= 200, "the scan has found only {count} links");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
@@ -440,16 +442,18 @@ fn pages_that_the_sources_name_exist() {
             &[".rs", ".js", ".go", ".py", ".toml", ".yaml"],
         ));
     }
-    let mut wrong = Vec::new();
+    let (mut count, mut wrong) = (0, Vec::new());
     for source in sources {
         let text = read(&source);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_.#".contains(c));
         for link in words.filter(|word| word.starts_with("docs/") && word.contains(".md")) {
+            count += 1;
             if let Err(problem) = follow(&root().join("README.md"), link.trim_end_matches('.')) {
                 wrong.push(format!("{}: {link} {problem}", source.display()));
             }
         }
     }
+    assert!(count >= 20, "the scan has found only {count} links");
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 

@@ -15,6 +15,25 @@ use crate::finding::Finding;
 use crate::host::{Files, Host, Preflight, Roster, Space};
 use crate::metrics::{SOME_LEADER, Window};
 
+/// The server flags that the checks may look up, besides [`SWITCHES`]. A test makes sure that members report them all.
+pub const SETTINGS: &[&str] = &[
+    "auto-compaction-guard",
+    "auto-compaction-retention",
+    "election-timeout",
+    "feature-gates",
+    "heartbeat-interval",
+    "max-request-bytes",
+    "max-txn-ops",
+];
+
+/// The flags in [`Member::switches`].
+pub const SWITCHES: &[&str] = &[
+    "force-new-cluster",
+    "pre-vote",
+    "strict-reconfig-check",
+    "unsafe-no-fsync",
+];
+
 /// A cluster, as its members describe it.
 #[derive(Debug, Clone, Default)]
 pub struct Cluster {
@@ -238,6 +257,10 @@ impl Member {
 
     /// The value of a flag. `None` if the member does not report it.
     pub(crate) fn setting(&self, flag: &str) -> Option<&str> {
+        debug_assert!(
+            SETTINGS.contains(&flag) || SWITCHES.contains(&flag),
+            "--{flag} is not in SETTINGS"
+        );
         let settings = self.host.as_ref().map_or(&self.switches, |host| &host.settings);
         settings.get(flag).map(String::as_str)
     }

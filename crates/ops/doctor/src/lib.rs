@@ -25,11 +25,12 @@ mod migration;
 mod page;
 mod verdict;
 
-pub use checks::{
-    CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNAVAILABLE_NAME, quoted, seconds_until_full, volatile,
-};
+pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNAVAILABLE_NAME, seconds_until_full, volatile};
 pub use clock::ClockOffset;
-pub use facts::{Certificate, Cluster, Found, Hash, LocalSettings, Member, Migration, Silence, Stranger};
+pub use facts::{
+    Certificate, Cluster, Found, Hash, LocalSettings, Member, Migration, SETTINGS, SWITCHES, Silence,
+    Stranger,
+};
 pub use finding::{Finding, Impact, Severity, Step, split_ctl};
 pub use host::{
     CertificateFile, Database, EarlierData, FileSystem, Files, Host, Journal, JournalHalt, JournalMember,

@@ -163,13 +163,7 @@ pub(crate) async fn switches(config: &Config, limit: Duration) -> Option<BTreeMa
         let word = word.trim_start_matches('-');
         let (name, value) = word.split_once('=').unwrap_or((word, "true"));
         let is_on = ["1", "t", "true"].contains(&value.to_lowercase().as_str());
-        let is_wanted = [
-            "unsafe-no-fsync",
-            "force-new-cluster",
-            "strict-reconfig-check",
-            "pre-vote",
-        ]
-        .contains(&name);
+        let is_wanted = doctor::SWITCHES.contains(&name);
         is_wanted.then(|| (name.to_owned(), is_on.to_string()))
     });
     Some(switches.collect())

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::builder::Styles;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::parser::ValueSource;
+use clap::parser::{MatchesError, ValueSource};
 use clap::{Arg, ArgAction, ArgMatches, value_parser};
 use types::MemberId;
 
@@ -222,12 +222,21 @@ pub(crate) struct Parsed {
     flags: ArgMatches,
     /// Values from a named context, which take the place of a flag's variable or default. `None` unsets the flag.
     replaced: BTreeMap<&'static str, Option<String>>,
+    /// Whether any command has a flag of this name. Shared code may look up a flag that the current command lacks, and
+    /// then gets a default. Debug builds use this to tell that from a mistyped name.
+    pub(crate) is_declared: fn(&str) -> bool,
 }
 
 /// clap's ID for the positional arguments.
 const ARGS: &str = "args";
 
 impl Tool {
+    /// The global flags, and those of all commands.
+    pub(crate) fn flags(&self) -> impl Iterator<Item = &'static Flag> {
+        let of_commands = self.commands.iter().flat_map(|command| command.flags);
+        self.globals.iter().chain(of_commands)
+    }
+
     /// Prints the version, which is the etcd release whose commands we implement.
     pub(crate) fn say_version(&self) {
         let release = api::version::ReleaseLine::V3_7.release();
@@ -280,6 +289,7 @@ impl Tool {
             separator,
             flags,
             replaced: BTreeMap::new(),
+            is_declared: |_| true,
         })
     }
 
@@ -316,12 +326,7 @@ impl Tool {
 
     /// A tip that shows a flag with a valid value.
     fn example(&self, name: &str) -> Option<String> {
-        let of_commands = self.commands.iter().flat_map(|command| command.flags);
-        let flag = self
-            .globals
-            .iter()
-            .chain(of_commands)
-            .find(|flag| flag.name == name)?;
+        let flag = self.flags().find(|flag| flag.name == name)?;
         let value = match (self.form(name), flag.kind) {
             (Some(form), _) => form.example,
             _ if self.values.is_empty() => return None,
@@ -352,13 +357,10 @@ impl Tool {
     /// Splits a command line into the words that name the command (such as `lease grant`) and all other arguments.
     /// etcd's tools accept flags anywhere on the line, but clap expects them after the command's name.
     fn split<'a>(&self, line: &'a [String]) -> (Vec<&'a str>, Vec<&'a str>) {
-        let flags = || {
-            let of_commands = self.commands.iter().flat_map(|command| command.flags);
-            self.globals.iter().chain(of_commands)
+        let is_known = |name: &str| name == "help" || self.flags().any(|flag| flag.name == name);
+        let takes_value = |is_meant: &dyn Fn(&Flag) -> bool| {
+            self.flags().any(|flag| flag.kind != Kind::Bool && is_meant(flag))
         };
-        let is_known = |name: &str| name == "help" || flags().any(|flag| flag.name == name);
-        let takes_value =
-            |is_meant: &dyn Fn(&Flag) -> bool| flags().any(|flag| flag.kind != Kind::Bool && is_meant(flag));
         let is_open = |words: &[&str]| {
             self.commands.iter().any(|command| {
                 let mut pairs = command.path.iter().zip(words);
@@ -633,13 +635,25 @@ pub(crate) fn parse_unsigned(value: &str, radix: u32) -> Result<u64, String> {
 
 impl Parsed {
     fn value<T: Clone + Send + Sync + 'static>(&self, name: &str) -> Option<&T> {
-        self.flags.try_get_one(name).ok().flatten()
+        self.found(name, self.flags.try_get_one(name))
+    }
+
+    /// Unwraps the result of a lookup. In debug builds, a wrong name or kind is a panic.
+    fn found<T>(&self, name: &str, result: Result<Option<T>, MatchesError>) -> Option<T> {
+        debug_assert!((self.is_declared)(name), "no command has --{name}");
+        debug_assert!(
+            !matches!(result, Err(MatchesError::Downcast { .. })),
+            "--{name} has another kind"
+        );
+        result.ok().flatten()
     }
 
     /// The value of a flag, or its default.
     pub(crate) fn text(&self, name: &str) -> &str {
         let replaced = self.replaced.get(name).map(Option::as_ref);
-        replaced.unwrap_or(self.value(name)).map_or("", String::as_str)
+        replaced
+            .unwrap_or_else(|| self.value(name))
+            .map_or("", String::as_str)
     }
 
     /// The value of a flag that names a file or a directory, unless it is empty.
@@ -662,7 +676,7 @@ impl Parsed {
 
     /// Where a flag's value comes from. `None` if the command doesn't have the flag.
     fn source(&self, name: &str) -> Option<ValueSource> {
-        let is_known = self.flags.try_contains_id(name).unwrap_or(false);
+        let is_known = self.found(name, self.flags.try_contains_id(name).map(Some))?;
         is_known.then(|| self.flags.value_source(name)).flatten()
     }
 
@@ -671,7 +685,7 @@ impl Parsed {
         if self.replaced.contains_key(name) {
             return self.text(name).split(',').map(str::to_owned).collect();
         }
-        let values = self.flags.try_get_many(name).ok().flatten();
+        let values = self.found(name, self.flags.try_get_many(name));
         values.into_iter().flatten().cloned().collect()
     }
 

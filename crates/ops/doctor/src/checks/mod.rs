@@ -29,6 +29,8 @@ mod tests;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use installation::quote as quoted;
+
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Impact, Severity};
 use crate::host::Host;
@@ -406,17 +408,6 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 
 fn megabytes(bytes: f64) -> String {
     format!("{:.0} MiB", bytes / f64::from(1 << 20))
-}
-
-/// Quotes a text, if necessary, so that a shell treats it as a single word.
-pub fn quoted(text: &str) -> String {
-    match text
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c))
-    {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
 }
 
 /// The command that lists a member's client connections on its machine.

@@ -7,7 +7,7 @@ use certs::{
 };
 use clap::builder::styling::{AnsiColor, Styles};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, value_parser};
-use doctor::quoted;
+use installation::quote;
 use serde_json::{Value, json};
 
 use crate::{EXIT_ERROR, Failure, table};
@@ -268,7 +268,7 @@ fn print_settings(entries: &[Entry]) {
         }
         say!("  ETCD_PEER_CERT_ALLOWED_CN={MEMBER_COMMON_NAME}");
     }
-    let shown = |path: &Path| quoted(&path.to_string_lossy());
+    let shown = |path: &Path| quote(&path.to_string_lossy());
     for entry in entries.iter().filter(|entry| entry.kind >= Kind::Client) {
         say!("\nTo connect as the client {}:\n", entry.name);
         say!(

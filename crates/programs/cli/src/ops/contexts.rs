@@ -205,17 +205,19 @@ fn set(parsed: &Parsed, settings: &mut BTreeMap<String, String>) -> Result<(), F
         ));
     }
     for flag in SETTINGS.into_iter().filter(|flag| is_typed(flag)) {
-        let value = match (flag, parsed.text(flag)) {
-            ("endpoints", _) => parsed.list(flag).join(","),
-            (SKIP_VERIFY, _) if parsed.is(flag) => "true".to_owned(),
-            (_, file) if FILES.contains(&flag) && !file.is_empty() => {
+        let value = match flag {
+            "endpoints" => parsed.list(flag).join(","),
+            SKIP_VERIFY if parsed.is(flag) => "true".to_owned(),
+            SKIP_VERIFY => String::new(),
+            _ if FILES.contains(&flag) && !parsed.text(flag).is_empty() => {
+                let file = parsed.text(flag);
                 let failure =
                     |error| Failure::of_file(Path::new(file), &error).wrapped(&format!("--{flag}: "), "");
                 // Don't resolve links, since certificates are often renewed by changing one.
                 let path = std::fs::metadata(file).and_then(|_| std::path::absolute(file));
                 path.map_err(failure)?.display().to_string()
             }
-            (_, text) => text.to_owned(),
+            _ => parsed.text(flag).to_owned(),
         };
         match value.is_empty() {
             true => settings.remove(flag),

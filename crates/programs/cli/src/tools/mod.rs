@@ -2,13 +2,15 @@
 //! `own` extends the client's table for the name `mainstay`.
 
 pub(crate) mod own;
+#[cfg(test)]
+mod tests;
 
 use api::error::USER_NOT_FOUND;
 
 use crate::completion::{self, COMPLETION};
 use crate::context::{self, Context};
 use crate::ctl::{auth, check, cluster, kv, lease, lock, member, mirror, snapshot, supervise, txn, watch};
-use crate::flags::{Command, Parsed, Tool, command};
+use crate::flags::{Command, Flag, Parsed, Tool, command};
 use crate::ops::{backup, console, contexts, doctor, journal, list, recover, replace, top, transfer, undo};
 use crate::screen::{self, Stream};
 use crate::{EXIT_ERROR, Failure, Program, ctl, examples, utl};
@@ -149,9 +151,20 @@ fn prints_data(command: &Command) -> bool {
     }
 }
 
+/// The flags of all tools.
+fn all_flags() -> impl Iterator<Item = &'static Flag> {
+    own::MAINSTAY.flags().chain(ETCDUTL.flags())
+}
+
+fn parse(tool: &Tool, program: &str, args: &[String]) -> Result<Parsed, Failure> {
+    let mut parsed = tool.parse(program, args)?;
+    parsed.is_declared = |name| all_flags().any(|flag| flag.name == name);
+    Ok(parsed)
+}
+
 /// Runs one command line of `etcdutl`. `program` is the name that the user typed.
 pub(crate) fn run_etcdutl(program: &str, args: &[String]) -> Result<(), Failure> {
-    let parsed = ETCDUTL.parse(program, args)?;
+    let parsed = parse(&ETCDUTL, program, args)?;
     if prints_data(&parsed.command) {
         screen::print_data(program == ETCDUTL.name);
     }
@@ -170,7 +183,7 @@ pub(crate) fn run_etcdutl(program: &str, args: &[String]) -> Result<(), Failure>
 pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failure> {
     let is_own = program.is_ours();
     let tool = if is_own { &*own::MAINSTAY } else { &ETCDCTL };
-    let mut parsed = tool.parse(program.name(), args)?;
+    let mut parsed = parse(tool, program.name(), args)?;
     if program == Program::Mainstay {
         tool.check_values(&parsed)?;
     }

@@ -167,13 +167,7 @@ mod tests {
 
     #[test]
     fn each_example_of_a_value_is_valid_and_belongs_to_a_flag() {
-        let of_commands = MAINSTAY.commands.iter().flat_map(|command| command.flags);
-        let names: Vec<_> = MAINSTAY
-            .globals
-            .iter()
-            .chain(of_commands)
-            .map(|flag| flag.name)
-            .collect();
+        let names: Vec<_> = MAINSTAY.flags().map(|flag| flag.name).collect();
         for form in VALUES {
             assert_eq!((form.check)(form.example.trim_matches('"')), None);
             assert!(

@@ -303,12 +303,15 @@ fn the_leader_is_moved_with_tls_and_authentication() {
     }
 }
 
-/// Restarts a member at another peer URL, which the member list knows nothing of.
-fn move_peer_port(cluster: &mut Cluster<'_>, at: usize) {
+/// Restarts a member at another peer URL, which the member list knows nothing of. Dropping the returned member
+/// deletes the directory.
+fn move_peer_port(cluster: &mut Cluster<'_>, at: usize) -> Member {
     cluster.stop(at, Stop::Term);
-    cluster.members[at] = cluster.members[at].with_other_ports();
+    let moved = cluster.members[at].with_other_ports();
+    let old = std::mem::replace(&mut cluster.members[at], moved);
     cluster.spawn(at, &[]);
     cluster.wait(at);
+    old
 }
 
 /// Runs the command at the end of a message about a stale peer URL, after checking that nothing has been added yet.
@@ -329,6 +332,7 @@ fn paste_update(cluster: &Cluster<'_>, message: &str, members: usize) {
 fn a_stale_peer_url_is_named_with_the_command_that_corrects_it() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "join-stale", 1);
+    let mut old_members = Vec::new();
     cluster.start_all();
     for (name, flag) in [
         ("join-stale-voter", "--auto-promote"),
@@ -336,7 +340,7 @@ fn a_stale_peer_url_is_named_with_the_command_that_corrects_it() {
     ] {
         // The voter joins a lone member that has moved, and the replica finds that this voter has moved in turn.
         let last = cluster.members.len() - 1;
-        move_peer_port(&mut cluster, last);
+        old_members.push(move_peer_port(&mut cluster, last));
         let new = add_machine(&mut cluster, name, JOINER);
         cluster.spawn(new, &[&format!("--join={}", cluster.endpoint(0)), flag]);
         wait_for_log(&mut cluster, new, "to correct the member list");
@@ -348,7 +352,7 @@ fn a_stale_peer_url_is_named_with_the_command_that_corrects_it() {
         }
     }
 
-    move_peer_port(&mut cluster, 0);
+    old_members.push(move_peer_port(&mut cluster, 0));
     let new = add_machine(&mut cluster, "join-stale-successor", JOINER);
     let mut command = replace(&cluster, 0, "m1", new);
     let mut child = command.stderr(Stdio::piped()).spawn().expect("it runs");

@@ -6,11 +6,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use config::{Config, ConfigError, Loaded, Sources};
+use types::Lookup;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use crate::error::Error;
 use crate::kind::{self, Kind, Step, variable};
-use crate::machine::{Machine, is_same};
+use crate::machine::{Machine, identify};
 use crate::words::{self, Env, quote};
 
 /// The member on this machine.
@@ -143,10 +144,13 @@ impl Launch {
                 // The path through /proc always works, but only until the process ends, so prefer a lasting path to the
                 // same file.
                 let through_proc = root.join(absolute.strip_prefix("/").ok()?);
-                let lasting = [Some(absolute.clone()), mounted(mounts)].into_iter().flatten();
-                let mut lasting =
-                    lasting.filter(|path| is_same(path, &through_proc) || !through_proc.exists());
-                Some(lasting.next().unwrap_or_else(|| through_proc.clone()))
+                let mut lasting = [Some(absolute.clone()), mounted(mounts)].into_iter().flatten();
+                let lasting = match identify(&through_proc) {
+                    Lookup::Absent => lasting.next(),
+                    Lookup::Unknown(_) => None,
+                    theirs => lasting.find(|path| identify(path) == theirs),
+                };
+                Some(lasting.unwrap_or(through_proc))
             }
         }
     }

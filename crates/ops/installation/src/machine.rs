@@ -4,6 +4,11 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use types::Lookup;
 
 use crate::error::Error;
 
@@ -63,6 +68,18 @@ pub(crate) fn file_name(path: &Path) -> String {
 
 /// Whether both paths lead to the same file, also through links and bind mounts.
 pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
-    let id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
-    one == other || id(one).is_some_and(|found| Some(found) == id(other))
+    one == other || matches!(identify(one), found @ Lookup::Found(_) if found == identify(other))
+}
+
+/// Looks up a file's device and inode. We read the settings of every server on the machine, and any of them may name a
+/// network mount that hangs, which is just when the operator needs our commands. So we don't wait for long.
+pub(crate) fn identify(path: &Path) -> Lookup<(u64, u64)> {
+    const PATIENCE: Duration = Duration::from_millis(500);
+    let (path, (sender, receiver)) = (path.to_owned(), mpsc::channel());
+    let _ = thread::Builder::new().spawn(move || sender.send(path.metadata()));
+    match receiver.recv_timeout(PATIENCE) {
+        Ok(Ok(file)) => Lookup::Found((file.dev(), file.ino())),
+        Ok(Err(_)) => Lookup::Absent,
+        Err(error) => Lookup::Unknown(error.to_string()),
+    }
 }

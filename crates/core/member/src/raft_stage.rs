@@ -339,15 +339,13 @@ impl RaftStage {
         match self.history.examine(&mut message, &self.raft, now, router) {
             Verdict::Pass => {}
             Verdict::Drop => return,
-            Verdict::Stop { reason, is_survivor } => {
+            Verdict::Stop { reason, marker } => {
                 let (shared, fatal) = (self.shared.clone(), Fatal::new(&self.fatal_source, &reason));
-                let write_marker = is_survivor.then(|| self.history.marker_writer());
-                // Write the `other-history` marker file in a job, because this stage must not wait for a disk. Until
-                // the job stops the member, we keep dropping this leader's messages.
+                let write_marker = self.history.marker_writer(marker);
+                // Write the marker file in a job, because this stage must not wait for a disk. Until the job
+                // stops the member, we keep dropping this leader's messages.
                 return router.job(Job::new(JobKind::Read, move |router: &dyn Router| {
-                    if let Some(write) = write_marker {
-                        write();
-                    }
+                    write_marker();
                     fail(&shared, router, fatal);
                 }));
             }

@@ -96,6 +96,18 @@ impl Error {
         )
     }
 
+    /// What the user of a command can do about the error, or an empty string.
+    pub fn advice(&self) -> &'static str {
+        match self {
+            _ if self.cause() == "denied" => {
+                "check the credentials and their permissions: see docs/guides/backups.md"
+            }
+            Error::WorkDir { .. } | Error::Store(_) => "--backup-work-dir selects another directory",
+            Error::Damaged { .. } => "'mainstay backup verify --all' shows which backups are intact",
+            _ => "",
+        }
+    }
+
     /// A one-word cause for use as a metric label. It never includes file or host names.
     pub fn cause(&self) -> &'static str {
         match self {

@@ -69,7 +69,7 @@ impl Location {
 
     /// A `backup` command for this target, for use in advice. It leaves out a URL that needs quotes, and that of a
     /// bucket, whose options we no longer have. The command then finds the members' target by itself.
-    pub(crate) fn command(&self, words: &str) -> String {
+    pub fn command(&self, words: &str) -> String {
         let is_plain = self
             .url
             .chars()

@@ -139,6 +139,33 @@ impl Location {
         Ok((valid, invalid))
     }
 
+    /// Finds the cluster with this hexadecimal ID, or the target's only cluster if `wanted` is empty.
+    ///
+    /// # Errors
+    /// If there is no such cluster. The message lists the clusters to choose from.
+    pub fn choose_cluster(&self, wanted: &str) -> Result<u64, Error> {
+        let all = self.clusters()?;
+        let found = match (wanted, all.as_slice()) {
+            ("", [only]) => Some(*only),
+            _ => u64::from_str_radix(wanted, 16).ok().filter(|id| all.contains(id)),
+        };
+        if let Some(cluster_id) = found {
+            return Ok(cluster_id);
+        }
+        let mut text = format!("choose one of the clusters in {}:", self.url);
+        for cluster_id in all {
+            let inventory = self.archive(cluster_id).inventory()?;
+            let newest = match (inventory.newest(), inventory.catalog.complete().next_back()) {
+                (Some(point), Some((_, manifest))) => {
+                    format!("ends at {point}, member {:?}", manifest.member)
+                }
+                _ => "has no complete backup".to_owned(),
+            };
+            text += &format!("\n  --cluster-id={cluster_id:016x}   {newest}");
+        }
+        Err(Error::Settings(text))
+    }
+
     /// The files of one cluster.
     pub fn archive(&self, cluster_id: u64) -> Archive {
         Archive {

@@ -16,7 +16,7 @@ use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Record, Records, SnapshotRecord, Summary, Tail, snapfile};
 
 use crate::error::Error;
-use crate::local::OTHER_HISTORY;
+use crate::local::{CANNOT_FOLLOW, OTHER_HISTORY};
 use crate::restore::Unfinished;
 use crate::snapshot::OnProgress;
 
@@ -195,6 +195,10 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
              replace it, and run 'mainstay recover --plan'"
                 .to_owned(),
         );
+    }
+    if dir.join(CANNOT_FOLLOW).exists() {
+        let found = "the member has stopped because its cluster can't continue from these files";
+        report.problems.push(problem(&found, true));
     }
     check_snapshot_files(files, &mut report)?;
     if let Some(db) = &db {

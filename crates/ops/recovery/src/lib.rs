@@ -3,7 +3,8 @@
 //!
 //! The greatest danger in a recovery is a split brain, in which the old and the new cluster both accept writes. A
 //! recovery is therefore refused while any old member may be running, and the operator has to confirm every other
-//! member by name. docs/decisions/recovery.md explains why. A recovery has four steps:
+//! member by name. docs/decisions/recovery.md explains why. Start with [`Recovery`], which takes [`Options`], and returns
+//! an [`Action`] or a [`Refusal`]. Making a new cluster has four steps:
 //!
 //! 1. [`Local::read`] examines the files on this machine. If the WAL is damaged, [`Remains`] holds what can be saved.
 //! 2. [`Situation::plan`] decides whether a recovery is safe, and whether to use the local data or a backup.
@@ -12,11 +13,11 @@
 //!
 //! The module `rebuild` handles the simpler case of a damaged data file with an intact WAL.
 //!
-//! [`check`] looks for damage in a stopped member's files, [`restore`] is `snapshot restore`, and [`snapshot`] reads
-//! snapshot files.
+//! [`check`] looks for damage in a stopped member's files, [`inspect`] reads a copy that was set aside, [`restore`] is
+//! `snapshot restore`, and [`snapshot`] reads snapshot files.
 //!
-//! The decision uses no sockets, clock or randomness. The `recover` command collects the observations, which lets the
-//! tests simulate thousands of disasters.
+//! The decision uses no sockets, clock or randomness. [`Recovery`] collects the observations for it, which lets the tests
+//! simulate thousands of disasters.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -24,18 +25,23 @@ pub mod check;
 mod decision;
 mod error;
 mod exchange;
+pub mod inspect;
 mod local;
 mod members;
 pub mod new_cluster;
 mod rebuild;
+mod recover;
+mod refusal;
 mod remains;
 pub mod restore;
 pub mod snapshot;
 pub mod state_file;
 
-pub use decision::{Answers, Plan, Probe, Refusal, Response, Situation, Source};
+pub use decision::{Answers, Plan, Probe, Response, Situation, Source};
 pub use error::{Error, NOT_A_SNAPSHOT};
 pub use exchange::{Directories, RESTORE_STAGING};
 pub use local::{Files, Local, Survivor};
 pub use members::{Members, label};
+pub use recover::{Action, Event, Goal, Options, Outcome, Rebuild, Recovery, Summary};
+pub use refusal::Refusal;
 pub use remains::Remains;

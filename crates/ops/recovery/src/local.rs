@@ -18,6 +18,8 @@ use crate::remains::Remains;
 
 /// The marker file that a member writes when it stops because the leader's history differs from its own.
 pub(crate) const OTHER_HISTORY: &str = "member/other-history";
+/// The marker file that a member writes when it stops because its own files were rolled back or restored.
+pub(crate) const CANNOT_FOLLOW: &str = "member/cannot-follow";
 
 /// The member on this machine, as far as its files can be read.
 #[derive(Default)]
@@ -36,6 +38,8 @@ pub struct Local {
     /// Whether the data file itself is missing or damaged. This is false if the problem is in the WAL, or if the WAL
     /// doesn't match the data file.
     pub has_damaged_data_file: bool,
+    /// Whether the member has stopped because its cluster can't continue from these files, as its marker file shows.
+    pub cannot_follow: bool,
     /// What can be saved if the WAL is damaged but the data file is not. The `Survivor` holds the data file and the
     /// entries that could be saved, and `Remains` is what we know about the lost entries.
     pub salvage: Option<(Survivor, Remains)>,
@@ -128,6 +132,7 @@ impl Local {
             cluster_id: identity.cluster_id,
             member_id: identity.node_id.map(MemberId),
             abandoned_id,
+            cannot_follow: dirs.exists(&dirs.data.join(CANNOT_FOLLOW)).unwrap_or(false),
             ..Local::default()
         };
         local.files = match local.examine(dirs, members, progress) {

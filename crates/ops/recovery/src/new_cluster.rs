@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api::raftpb::ConfChange;
 use api::version::{ReleaseLine, Version};
+use backup::Successor;
 use bbolt::{Batch, Db, Wait};
 use bytes::Bytes;
 use disk::Disk;
@@ -16,6 +17,7 @@ use wal::{Entry, EntryKind, HardState, SnapshotRecord, Wal};
 
 use crate::error::Error;
 use crate::exchange::Directories;
+use crate::refusal::Refusal;
 
 const TERM: Term = Term(1);
 
@@ -26,13 +28,45 @@ const REVISION_STEP: i64 = 1_000_000_000;
 const REVISIONS_PER_SECOND: i64 = 10_000;
 const REVISION_EPOCH: i64 = 1_767_225_600;
 
-/// Chooses a revision higher than any that clients of the old cluster can have seen. `known` is the highest revision in
-/// the surviving data. That data may be very old, so we also derive a lower bound from `now`, which is in seconds since
-/// 1970.
-pub fn first_revision(known: Revision, now: i64) -> Revision {
-    known.saturating_add(REVISION_STEP).max(Revision(
-        (now - REVISION_EPOCH).saturating_mul(REVISIONS_PER_SECOND),
-    ))
+/// Turns the staged data file `db` into a new cluster whose only member is `member`. This is the last step of both
+/// `recover` and `--auto-restore`. Returns the record that announces the new cluster in the backup target, to which the
+/// caller adds whether it is only a copy.
+///
+/// `elsewhere` is the highest revision in the data that isn't being used. The `successors` count too, because an earlier
+/// recovery may have served clients and then lost its disks before its first backup.
+pub fn stage_successor(
+    dirs: &Directories,
+    db: &Db,
+    member: &Member,
+    elsewhere: Revision,
+    successors: &[Successor],
+) -> Result<Successor, Error> {
+    let others = successors.iter().map(|successor| successor.revision);
+    let others = others.fold(elsewhere, Revision::max);
+    let revision = first_revision(
+        revision_of(&db.snapshot())?.max(Revision(1)),
+        others,
+        backup::now(),
+    )?;
+    stage(dirs, db, member, revision)?;
+    Ok(Successor {
+        cluster_id: state_machine::cluster_id([member.id]),
+        peer_urls: member.peer_urls.clone(),
+        revision,
+        copy: None,
+    })
+}
+
+/// Chooses a revision higher than any that clients of the old cluster can have seen. The surviving data may be very old,
+/// so we also derive a lower bound from `now`, which is in seconds since 1970.
+fn first_revision(staged: Revision, others: Revision, now: i64) -> Result<Revision, Refusal> {
+    // Refuse an implausibly high revision. The new cluster would start near the maximum revision, and would soon
+    // refuse to open its own data file.
+    if others > staged.max(Revision(mvcc::REVISION_MAX.0 / 2)) {
+        return Err(Refusal::ImpossibleRevision(others));
+    }
+    let by_time = Revision((now - REVISION_EPOCH).saturating_mul(REVISIONS_PER_SECOND));
+    Ok(staged.max(others).saturating_add(REVISION_STEP).max(by_time))
 }
 
 /// Adds `--bump-revision` to a revision, unless the result would be too large.
@@ -52,7 +86,7 @@ pub fn revision_of(rows: &bbolt::Snapshot) -> Result<Revision, Error> {
 /// Makes `member` the only member in the staged data file `db`, and stages a matching WAL. The new cluster starts at
 /// `revision`. Alarms are cleared, because they belong to members that no longer exist, while keys, leases, users and
 /// the cluster version are kept.
-pub fn stage(dirs: &Directories, db: &Db, member: &Member, revision: Revision) -> Result<(), Error> {
+pub(crate) fn stage(dirs: &Directories, db: &Db, member: &Member, revision: Revision) -> Result<(), Error> {
     let membership = Membership {
         members: [(member.id, member.clone())].into(),
         version: version_for_snapshot_file(db)?,

@@ -928,3 +928,77 @@ fn a_survivor_behind_an_emptied_cluster_stops_and_can_be_recovered() {
     start(&mut cluster, 0);
     assert_eq!(all_keys(&cluster, 0)["kvs"][0]["key"], old["kvs"][0]["key"]);
 }
+
+/// The word in `text` that begins with `start`.
+#[track_caller]
+fn word<'a>(text: &'a str, start: &str) -> &'a str {
+    let found = text.split_whitespace().find(|word| word.starts_with(start));
+    found.unwrap_or_else(|| panic!("{start}: {text}"))
+}
+
+#[test]
+fn a_member_whose_volume_was_rolled_back_is_told_how_to_rejoin() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "rolled-back", 3);
+    cluster.start_all();
+    cluster.make_leader(0);
+    cluster.put(2, "old");
+    cluster.stop(2, Stop::Term);
+    let (data, old) = (cluster.members[2].data(), cluster.members[2].dir.join("old"));
+    copy(&data, &old);
+    start(&mut cluster, 2);
+    (0..5).for_each(|_| cluster.put(2, "new"));
+    cluster.stop(2, Stop::Term);
+    fs::remove_dir_all(&data).expect("removed");
+    fs::rename(&old, &data).expect("renamed");
+    does_not_start(&mut cluster, 2, OURS, "mainstay recover --plan");
+
+    let plan = recover(&cluster, 2, "--plan", "mainstay recover --join --confirm=");
+    assert!(!plan.contains("is intact"), "{plan}");
+    let line = format!("--join {}", word(&plan, "--confirm="));
+    let steps = recover(&cluster, 2, &line, "Start this member");
+    cluster.spawn(2, &[word(&steps, "--join=")]);
+    assert_eq!(all_keys(&cluster, 2)["count"], 2);
+}
+
+#[test]
+fn a_member_that_started_without_its_data_is_pointed_to_the_backup() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "started-empty", 1);
+    let target = format!(
+        "--backup-target={}",
+        cluster.members[0].dir.join("target").display()
+    );
+    cluster
+        .flags
+        .extend([target.clone(), "--backup-log-interval=1s".to_owned()]);
+    cluster.start_all();
+    (0..5).for_each(|_| cluster.put(0, "old"));
+    let wait_for = |text: &str| {
+        eventually(text, || {
+            run(&harness.mainstay, &["backup", "list", &target])
+                .1
+                .contains(text)
+                .then_some(())
+        })
+    };
+    wait_for("(revision 6)");
+    kill(&mut cluster, &[0]);
+    fs::remove_dir_all(cluster.members[0].data()).expect("removed");
+    start(&mut cluster, 0);
+    wait_for("the history has forked");
+    // The new history overtakes the old one, so only its entries show that it is another.
+    (0..8).for_each(|_| cluster.put(0, "new"));
+    cluster.stop(0, Stop::Term);
+
+    let plan = recover(&cluster, 0, "--plan", "went on without the data");
+    let at = word(&plan, "--at=");
+    let plan = recover(&cluster, 0, &format!("{at} --plan"), "revision 6");
+    let line = format!("{at} {}", word(&plan, "--confirm="));
+    recover(&cluster, 0, &line, READY);
+    start(&mut cluster, 0);
+    assert_eq!(
+        cluster.ctl(0, &["get", "", "--prefix", "--keys-only"]).trim(),
+        "old"
+    );
+}

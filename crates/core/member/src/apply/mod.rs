@@ -651,7 +651,7 @@ impl ApplyStage {
                 }
             };
             if shared.is_ready() {
-                crate::history::remove_marker(&*disk, &config);
+                crate::history::remove_markers(&*disk, &config);
             }
             if config.wals_max > 0 {
                 log(

@@ -55,6 +55,14 @@ const PROBE: &[u8] = b"history";
 /// snapshot. Heartbeats and vote requests have no other use for the field, and etcd ignores it there.
 const NEVER_RESTORED: LogIndex = LogIndex(1);
 
+/// The marker file that tells `mainstay recover` that the running cluster lacks this member's data. `recover` can't
+/// always work that out itself, because the cluster's raft log may be longer than this member's even though it has a
+/// different history.
+const OTHER_HISTORY: &str = "other-history";
+/// The marker file for a member whose own files seem to be at fault, because they were rolled back or restored. Such
+/// files show no damage, so `recover` would otherwise advise starting the member again.
+const CANNOT_FOLLOW: &str = "cannot-follow";
+
 /// What the raft stage has to do with a message.
 pub(crate) enum Verdict {
     Pass,
@@ -62,8 +70,8 @@ pub(crate) enum Verdict {
     /// Stop this member, and report `reason` as the cause.
     Stop {
         reason: String,
-        /// Whether this member has data that the leader's quorum lacks.
-        is_survivor: bool,
+        /// The name of the marker file to leave behind.
+        marker: &'static str,
     },
 }
 
@@ -78,7 +86,7 @@ pub(crate) struct Guard {
     acknowledgements: Vec<Message>,
     ids: RequestIds,
     disk: Arc<dyn Disk>,
-    marker: PathBuf,
+    member_dir: PathBuf,
     tick: Duration,
     election_timeout: Duration,
 }
@@ -191,16 +199,16 @@ impl Guard {
             acknowledgements: Vec::new(),
             ids,
             disk,
-            marker: marker(config),
+            member_dir: config.member_dir(),
             tick: config.tick,
             election_timeout: config.election_timeout(),
         }
     }
 
-    /// Returns a closure that writes the marker file for `mainstay recover`. Errors are ignored, because the member is
+    /// Returns a closure that writes a marker file for `mainstay recover`. Errors are ignored, because the member is
     /// about to stop either way.
-    pub(crate) fn marker_writer(&self) -> impl FnOnce() + Send + 'static {
-        let (disk, path) = (self.disk.clone(), self.marker.clone());
+    pub(crate) fn marker_writer(&self, name: &'static str) -> impl FnOnce() + Send + 'static {
+        let (disk, path) = (self.disk.clone(), self.member_dir.join(name));
         move || {
             drop(
                 disk.open(&path, Open::WriteOrCreate)
@@ -565,22 +573,19 @@ fn stop(leader: MemberId, evidence: Evidence, has_witness: bool) -> Verdict {
             "the leader {leader:x} and its quorum have another history than this member: {}. {advice}",
             evidence.describe()
         ),
-        is_survivor: !matches!(evidence, Evidence::NotRestored | Evidence::RemembersMore),
+        marker: match evidence {
+            Evidence::NotRestored | Evidence::RemembersMore => CANNOT_FOLLOW,
+            _ => OTHER_HISTORY,
+        },
     }
 }
 
-/// The path of the marker file, which tells `mainstay recover` that the running cluster lacks this member's data.
-/// `recover` can't always work that out itself, because the cluster's raft log may be longer than this member's even
-/// though it has a different history.
-fn marker(config: &Config) -> PathBuf {
-    config.member_dir().join("other-history")
-}
-
-/// Removes the `other-history` marker file. This is called once this member is again following a leader that shares its
-/// history.
-pub(crate) fn remove_marker(disk: &dyn Disk, config: &Config) {
-    if matches!(disk.metadata(&marker(config)), Ok(Some(_))) {
-        // If this fails, the next purge tries again.
-        drop(disk.remove_file(&marker(config)));
+/// Removes the marker files. This is called once this member is again following a leader that shares its history.
+pub(crate) fn remove_markers(disk: &dyn Disk, config: &Config) {
+    for path in [OTHER_HISTORY, CANNOT_FOLLOW].map(|name| config.member_dir().join(name)) {
+        if matches!(disk.metadata(&path), Ok(Some(_))) {
+            // If this fails, the next purge tries again.
+            drop(disk.remove_file(&path));
+        }
     }
 }

@@ -72,6 +72,26 @@ enum Stop {
     Last,
 }
 
+impl Inventory {
+    /// The flag that selects `point`, which is a backup or the end of a span.
+    pub fn flag_for(&self, point: Point) -> String {
+        let spans = self.spans();
+        let span = spans.iter().rfind(|span| span.from.time <= point.time);
+        let ids = || self.catalog.complete().map(|(entry, _)| entry.id);
+        let backup = ids().rfind(|id| (id.time, id.index) == (point.time, point.index));
+        let Some(id) = backup.filter(|id| span.is_some_and(|span| span.to.index != id.index)) else {
+            return format!("--at={}", format_time(point.time));
+        };
+        // Not every command has `--from`, so we prefer the revision if it leads to this backup.
+        let is_unique = spans.iter().all(|span| span.to.revision < id.revision)
+            && ids().rfind(|other| other.revision == id.revision) == Some(id);
+        match is_unique {
+            true => format!("--revision={}", id.revision),
+            false => format!("--from={}", id.short()),
+        }
+    }
+}
+
 impl Restorer<'_> {
     /// Restores the state that the cluster had at `moment`. If a backup is damaged, the replay begins at an older
     /// backup.
@@ -121,7 +141,7 @@ impl Restorer<'_> {
                     "this cluster has two histories, because a member went on without the data of {rival}, and the \
                      target doesn't have the later one yet. If that member still runs, save its data with 'mainstay \
                      backup now'. Otherwise, {} selects the earlier history",
-                    self.flag_for(rival)
+                    self.inventory.flag_for(rival)
                 )));
             }
             let (accept, cluster_id) = (
@@ -132,8 +152,8 @@ impl Restorer<'_> {
                 "the target has two histories of this cluster, because a member went on without the data of {rival}. \
                  {} selects that data, and {} the later history, at revision {}. To always use the later \
                  one, run '{accept} --cluster-id={cluster_id:x}'",
-                self.flag_for(rival),
-                self.flag_for(newest),
+                self.inventory.flag_for(rival),
+                self.inventory.flag_for(newest),
                 newest.revision
             )));
         }
@@ -159,7 +179,7 @@ impl Restorer<'_> {
             if gap.to.revision.0 <= gap.from.revision.0 / 2 {
                 return Err(Error::Settings(format!(
                     "the {text}, and {} the newest one",
-                    self.flag_for(inventory.newest().unwrap_or(gap.to))
+                    self.inventory.flag_for(inventory.newest().unwrap_or(gap.to))
                 )));
             }
             notes.push(format!("The {text}."));
@@ -237,7 +257,7 @@ impl Restorer<'_> {
                 return Err(Error::Unreachable(format!(
                     "the {doubt}. {} selects it anyway, and --at={} the last archived state before it. If the \
                      cluster is running, you can also try again after its next upload",
-                    self.flag_for(closest),
+                    self.inventory.flag_for(closest),
                     format_time(end.time)
                 )));
             }
@@ -250,24 +270,6 @@ impl Restorer<'_> {
                 Goal::index(closest.index),
                 notes,
             ),
-        }
-    }
-
-    /// The flag that selects `point`, which is a backup or the end of a span.
-    fn flag_for(&self, point: Point) -> String {
-        let spans = self.inventory.spans();
-        let span = spans.iter().rfind(|span| span.from.time <= point.time);
-        let ids = || self.inventory.catalog.complete().map(|(entry, _)| entry.id);
-        let backup = ids().rfind(|id| (id.time, id.index) == (point.time, point.index));
-        let Some(id) = backup.filter(|id| span.is_some_and(|span| span.to.index != id.index)) else {
-            return format!("--at={}", format_time(point.time));
-        };
-        // Not every command has `--from`, so we prefer the revision if it leads to this backup.
-        let is_unique = spans.iter().all(|span| span.to.revision < id.revision)
-            && ids().rfind(|other| other.revision == id.revision) == Some(id);
-        match is_unique {
-            true => format!("--revision={}", id.revision),
-            false => format!("--from={}", id.short()),
         }
     }
 
@@ -284,7 +286,7 @@ impl Restorer<'_> {
             .catalog
             .complete()
             .find(|(entry, _)| entry.id.time >= time);
-        let flag = self.flag_for(closest);
+        let flag = self.inventory.flag_for(closest);
         let reason = match (gap, next_backup) {
             (Some(gap), _) => format!("has a gap {gap}"),
             (None, _) if inventory.idle_until(closest) >= Some(time) => return Ok(()),

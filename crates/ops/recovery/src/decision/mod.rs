@@ -13,6 +13,7 @@ use types::{LogIndex, MemberId, Term};
 
 use crate::local::{Files, Local};
 use crate::members::{Members, label};
+use crate::refusal::Refusal;
 
 /// All observations about the old cluster.
 #[derive(Default)]
@@ -90,6 +91,27 @@ impl Response {
     pub fn has_leader(&self) -> bool {
         matches!(self, Response::Member { has_leader: true, .. })
     }
+
+    /// Completes a sentence that begins with the URL.
+    pub(crate) fn describe(&self) -> String {
+        match self {
+            Response::None(reason) => format!("does not respond: {reason}"),
+            Response::Unclear(reason) => format!("accepts connections, but: {reason}"),
+            Response::Member {
+                cluster_id,
+                has_leader,
+                ..
+            } => {
+                let cluster = cluster_id
+                    .map(|id| format!(" for the cluster {id:x}"))
+                    .unwrap_or_default();
+                format!(
+                    "responds{cluster}, {} a leader",
+                    if *has_leader { "with" } else { "without" }
+                )
+            }
+        }
+    }
 }
 
 /// The origin of the data of the new cluster.
@@ -125,48 +147,6 @@ pub struct Answers {
     pub gone: BTreeSet<String>,
     /// The ID of the cluster that the operator's confirmation refers to.
     pub cluster_id: Option<u64>,
-}
-
-/// Why the recovery is refused. Nothing has been changed.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // The error messages document the variants.
-pub enum Refusal {
-    #[error("the cluster has a leader")]
-    HasLeader,
-    #[error(
-        "the running members have lost data: their leader is at entry {leader}, and this member has committed entry {local}"
-    )]
-    DataLost { local: LogIndex, leader: LogIndex },
-    #[error("the running members have lost data: this member has stopped because they have another history")]
-    OtherHistory,
-    #[error("a quorum of the members runs, although it has no leader")]
-    HasQuorum,
-    #[error("these members still run: {0}")]
-    Running(String),
-    #[error("a member runs on the data directory")]
-    InUse,
-    #[error("a process listens at {0}, and it may be a member")]
-    Unclear(String),
-    #[error("another cluster responds at {0}, so a recovery may have been made already")]
-    OtherCluster(String),
-    #[error("this member is the only voter of its cluster, and its files are intact")]
-    OnlyVoter,
-    #[error("this member is a read replica, which never becomes a voter")]
-    Replica,
-    #[error("the files of this member are damaged")]
-    Damaged,
-    #[error(
-        "the backup has more entries than this member, but this member has newer ones, or was removed in it"
-    )]
-    Forked,
-    #[error("there is neither data on this machine nor a backup")]
-    NoData,
-    #[error("the newest backup has this member at {0}, so it has either moved since or is a clone")]
-    MovedOrCloned(String),
-    #[error("an earlier recovery has made the cluster {0} from this one")]
-    Recovered(String),
-    #[error("the answer must name exactly the other members, and the ID of the cluster")]
-    Unconfirmed,
 }
 
 impl Situation {
@@ -217,6 +197,11 @@ impl Situation {
     pub fn is_spare_machine(&self) -> bool {
         let old_urls = self.members.peer_urls();
         self.local.files == Files::Empty && !self.peer_urls.iter().any(|url| old_urls.contains(url))
+    }
+
+    /// Whether the member on this machine is known to have been removed from its cluster.
+    pub fn is_removed(&self) -> bool {
+        self.local.member_id.is_some_and(|id| self.members.is_removed(id))
     }
 
     /// Refuses if the leader lacks entries that this member has committed. In Raft, that happens only after a quorum has
@@ -302,7 +287,7 @@ impl Situation {
             // backup has removed this member, it may come from a member that was started with `--force-new-cluster`.
             (Some(survivor), Some((_, term)))
                 if survivor.has_request_after(self.backup_time)
-                    || self.local.member_id.is_some_and(|id| self.members.is_removed(id))
+                    || self.is_removed()
                     || (term > Term::ZERO && survivor.applied.1 > term) =>
             {
                 return Err(Refusal::Forked);

@@ -1,14 +1,6 @@
-//! The `inspect` command, which shows what a copy that was set aside holds, and can turn it into a snapshot. It works on
-//! a temporary file, so the copy itself never changes.
+//! The `inspect` command, which shows what a copy that was set aside holds, and can turn it into a snapshot.
 
-use std::path::{Path, PathBuf};
-
-use backup::{Replayer, Rules};
-use bbolt::{Db, Options};
-use disk::RealDisk;
-use recovery::{Directories, Files, Local, Members};
-use serde_json::{Map, Value, json};
-use wal::{Record, Salvaged};
+use std::path::Path;
 
 use super::{failed, one_file};
 use crate::flags::{Command, Parsed, command, text_flag};
@@ -28,10 +20,6 @@ pub(super) const INSPECT: Command = command(
     ),
 ]);
 
-const BATCH_ENTRIES: usize = 1000;
-
-type Facts = Map<String, Value>;
-
 pub(super) fn inspect(parsed: &Parsed) -> Result<(), Failure> {
     let (given, save) = (Path::new(one_file(parsed, "inspect")?), parsed.text("save"));
     let format = parsed.text("write-out");
@@ -43,17 +31,8 @@ pub(super) fn inspect(parsed: &Parsed) -> Result<(), Failure> {
     let output = (!save.is_empty())
         .then(|| Output::open_new(Path::new(save)))
         .transpose()?;
-    let mut facts = Facts::new();
-    if let Some(kept) = aside::Kept::at(&RealDisk::shared(), &path, None) {
-        facts.insert("reason".into(), json!(kept.reason.text()));
-        facts.extend(kept.time.map(|time| ("time".into(), json!(time))));
-    }
     let work = tempfile::tempdir()?;
-    let wal = Some(parsed.text("wal-dir")).filter(|dir| !dir.is_empty());
-    let db = match path.extension().is_some_and(|end| end == "broken") {
-        true => describe_broken(&path, work.path(), &mut facts).map(|()| None)?,
-        false => load(&path, wal.map(PathBuf::from), &work.path().join("db"), &mut facts)?,
-    };
+    let (facts, db) = recovery::inspect::inspect(&path, parsed.path("wal-dir"), work.path())?;
     match format {
         "json" => say!("{}", json::line(&facts.into())),
         _ => facts.iter().for_each(|(name, value)| match value.as_str() {
@@ -74,83 +53,5 @@ pub(super) fn inspect(parsed: &Parsed) -> Result<(), Failure> {
         }
         (None, None) => {}
     }
-    Ok(())
-}
-
-/// Builds the copy's last state in `scratch`. Damage is a fact to report, and gives `None` if it leaves nothing to read.
-fn load(path: &Path, wal: Option<PathBuf>, scratch: &Path, facts: &mut Facts) -> Result<Option<Db>, Failure> {
-    let dirs = Directories {
-        disk: RealDisk::shared(),
-        data: path.to_owned(),
-        wal,
-    };
-    let alone = [path.to_owned(), path.join("db")]
-        .into_iter()
-        .find(|file| file.is_file());
-    let local = match alone {
-        Some(_) => Local::default(),
-        None => Local::read(&dirs, &mut Members::default(), &mut |_| ())?,
-    };
-    match &local.files {
-        Files::InUse => return Err(recovery::Error::InUse(dirs.data_file()).into()),
-        Files::Damaged(text) => drop(facts.insert("problem".into(), json!(text))),
-        Files::Empty | Files::Intact(_) => {}
-    }
-    facts.extend(
-        local
-            .cluster_id
-            .map(|id| ("cluster".into(), json!(format!("{id:x}")))),
-    );
-    let (file, entries) = match local.survivor() {
-        Some(survivor) => (survivor.data_file.clone(), &survivor.entries[..]),
-        None => (alone.unwrap_or_else(|| dirs.data_file()), &[][..]),
-    };
-    if dirs.end_if_intact(&file).is_none() {
-        let text = format!("{} is damaged, missing or unreadable", file.display());
-        facts.entry("problem").or_insert(json!(text));
-        return Ok(None);
-    }
-    disk::copy_file(&RealDisk, &file, &RealDisk, scratch).map_err(|error| {
-        Failure::of_file(scratch, &error).with_tip("set TMPDIR to a directory with room for the data file")
-    })?;
-    let replayed = Replayer::open(scratch, Rules::default()).and_then(|mut replayer| {
-        (entries.chunks(BATCH_ENTRIES)).try_for_each(|entries| replayer.apply(entries))?;
-        replayer.finish()
-    });
-    if let Err(error) = replayed {
-        facts.entry("problem").or_insert(json!(error.to_string()));
-        return Ok(None);
-    }
-    let db = Db::open(&dirs.disk, scratch, Options::default()).map_err(failed)?;
-    let rows = db.snapshot();
-    facts.extend([
-        (
-            "index".into(),
-            json!(mvcc::schema::consistent_index(&rows).map_err(failed)?.0),
-        ),
-        (
-            "revision".into(),
-            json!(aside::revision_of(&rows).map_err(failed)?),
-        ),
-        (
-            "keys".into(),
-            json!(mvcc::status_of_file(&rows).map_err(failed)?.keys),
-        ),
-    ]);
-    Ok(Some(db))
-}
-
-/// Counts the log entries that can still be read in a WAL segment. A `.snap` file has none.
-fn describe_broken(path: &Path, work_dir: &Path, facts: &mut Facts) -> Result<(), Failure> {
-    std::os::unix::fs::symlink(path, work_dir.join(format!("{0:016x}-{0:016x}.wal", 0)))?;
-    let (mut entries, mut last) = (0u64, None);
-    let mut count = |found| {
-        if let Salvaged::Record(Record::Entry(entry)) = found {
-            (entries, last) = (entries + 1, Some(entry.index));
-        }
-    };
-    wal::salvage(&RealDisk, work_dir, &mut count).map_err(failed)?;
-    facts.insert("entries".into(), json!(entries));
-    facts.extend(last.map(|index| ("index".into(), json!(index))));
     Ok(())
 }

@@ -154,26 +154,11 @@ pub fn stage(
     restored.snapshot.save_data_file(&path)?;
     let db = Db::open(&dirs.disk, &path, bbolt::Options::default())?;
     let old_revision = new_cluster::revision_of(&db.snapshot())?;
-    // An earlier restore may have served clients and then lost its disks before its first backup.
-    let successors = archive.successors()?;
-    let known = successors
-        .iter()
-        .map(|successor| successor.revision)
-        .fold(old_revision, Revision::max);
-    if known > old_revision.max(Revision(mvcc::REVISION_MAX.0 / 2)) {
-        return Err(format!(
-            "a record in the target's folder 'successors' has the impossible revision {known}"
-        )
-        .into());
-    }
-    let revision = new_cluster::first_revision(known, backup::now());
-    new_cluster::stage(dirs, &db, member, revision)?;
-    let mut successor = Successor {
-        cluster_id: state_machine::cluster_id([member.id]),
-        peer_urls: member.peer_urls.clone(),
-        revision,
-        copy: None,
-    };
+    let staged = new_cluster::stage_successor(dirs, &db, member, Revision::ZERO, &archive.successors()?);
+    let mut successor = staged.map_err(|error| match error.advice() {
+        Some(advice) => format!("{error}. To go on, {advice}"),
+        None => error.to_string(),
+    })?;
     let mut fence = Fence::default();
     if is_copy {
         successor.copy = Some(CopyOf {

@@ -203,37 +203,13 @@ impl undo::Backups for Backups<'_> {
 
 /// Returns the cluster ID given with `--cluster-id`. Without that flag, the backup target must hold exactly one
 /// cluster, whose ID is returned.
-pub(crate) fn choose_cluster(context: &Context, location: &Location) -> Result<u64, Failure> {
-    let all = location.clusters()?;
-    let cluster_id = match (context.parsed.text(CLUSTER_ID.name), all.as_slice()) {
-        (_, []) => {
-            let text = format!("{} has no backups", location.url);
-            return Err(failed(text).with_tip("check the URL, and that its volume is mounted. If the target is new, run 'mainstay backup now'"));
-        }
-        ("", [only]) => Some(*only),
-        (given, _) => u64::from_str_radix(given, 16).ok().filter(|id| all.contains(id)),
-    };
-    let Some(cluster_id) = cluster_id else {
-        let mut text = format!("choose one of the clusters in {}:", location.url);
-        for cluster_id in all {
-            let archive = Archive {
-                location: location.clone(),
-                cluster_id,
-            };
-            let newest = describe_newest(&archive.inventory()?);
-            text += &format!("\n  --cluster-id={cluster_id:016x}   {newest}");
-        }
-        return Err(failed(text));
-    };
-    Ok(cluster_id)
-}
-
-/// Summarizes a cluster's backups: the latest restorable point, and which member took the last backup.
-fn describe_newest(inventory: &Inventory) -> String {
-    match (inventory.newest(), inventory.catalog.complete().next_back()) {
-        (Some(point), Some((_, manifest))) => format!("ends at {point}, member {:?}", manifest.member),
-        _ => "has no complete backup".to_owned(),
+fn choose_cluster(context: &Context, location: &Location) -> Result<u64, Failure> {
+    if location.clusters()?.is_empty() {
+        return Err(failed(format!("{} has no backups", location.url)).with_tip(
+            "check the URL, and that its volume is mounted. If the target is new, run 'mainstay backup now'",
+        ));
     }
+    Ok(location.choose_cluster(context.parsed.text(CLUSTER_ID.name))?)
 }
 
 /// The value of a flag that the server also has, falling back to the server's `ETCD_*` environment variable.
@@ -370,13 +346,6 @@ pub(crate) fn failed(text: impl ToString) -> Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        failed(&error).with_tip(match error {
-            _ if error.cause() == "denied" => {
-                "check the credentials and their permissions: see docs/guides/backups.md"
-            }
-            Error::WorkDir { .. } | Error::Store(_) => "--backup-work-dir selects another directory",
-            Error::Damaged { .. } => "'mainstay backup verify --all' shows which backups are intact",
-            _ => "",
-        })
+        failed(&error).with_tip(error.advice())
     }
 }

@@ -10,13 +10,14 @@ use api::etcdserverpb::AlarmType;
 use backup::{CopyOf, Replayer, Rules, Successor};
 use bbolt::Db;
 use fence::Fence;
-use recovery::snapshot::{SnapshotFile, copy_verified, has_digest};
-use recovery::{Error, Plan, Source, new_cluster, state_file};
 use types::{MemberId, Revision};
 
-use super::{Recovery, dialog};
-use crate::ops::backup::failed;
-use crate::{Failure, text};
+use super::{Goal, Recovery};
+use crate::decision::{Plan, Source};
+use crate::error::Error;
+use crate::refusal::Refusal;
+use crate::snapshot::{SnapshotFile, copy_verified, has_digest};
+use crate::{new_cluster, state_file};
 
 const BATCH_ENTRIES: usize = 1000;
 
@@ -30,8 +31,8 @@ impl Recovery<'_> {
     /// commits the swap with the old files.
     pub(super) fn with_staging<T>(
         &mut self,
-        work: impl FnOnce(&mut Self) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let (data, is_new) = (&self.dirs.data, !self.dirs.data.exists());
         let parent = doctor_host::existing_ancestor(data);
         disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;
@@ -56,7 +57,7 @@ impl Recovery<'_> {
 
     /// Writes the new cluster's files to the staging directories. Returns a record of the new cluster, along with
     /// advice about any well-known client applications whose keys are in its store.
-    pub(super) fn stage(&mut self, plan: &Plan) -> Result<(Successor, Vec<&'static str>), Failure> {
+    pub(super) fn stage(&mut self, plan: &Plan) -> Result<(Successor, Vec<&'static str>), Error> {
         let source = plan.source;
         let path = self.dirs.staged_snap_dir().join("db");
         let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
@@ -67,41 +68,40 @@ impl Recovery<'_> {
             }
             (_, _, Some(snapshot)) => {
                 self.check_room(snapshot.content.bytes)?;
-                snapshot.save_data_file(&path).map_err(failed)?;
+                snapshot.save_data_file(&path).map_err(Error::at(&path))?;
                 if let Some(remains) = &self.sources.remains {
                     self.replay(&remains.entries, &path)?;
                 }
             }
-            _ => self.copy(Path::new(self.context.parsed.text("snapshot")), &path)?,
+            _ => match &self.options.goal {
+                Goal::Snapshot(file) => self.copy(file, &path)?,
+                _ => return Err(Refusal::NoData.into()),
+            },
         }
-        let db = Db::open(&self.dirs.disk, &path, bbolt::Options::default()).map_err(failed)?;
+        let db = Db::open(&self.dirs.disk, &path, bbolt::Options::default())?;
         if let Some(violation) = db.check().first() {
-            return Err(failed(format!("the data is invalid at {violation}")).with_tip(self.other_sources()));
+            return Err(Refusal::InvalidData(violation.to_string()).into());
         }
-        let alarms = mvcc::schema::alarms(&db.snapshot()).map_err(failed)?;
+        let alarms = mvcc::schema::alarms(&db.snapshot())?;
         // Find the alarms that may concern this member. That includes alarms with member ID 0, which the corruption
         // check uses when it can't tell which member has the wrong data.
         let mut own = alarms.iter().filter(|alarm| {
             [Some(MemberId::NONE), self.seen.local.member_id].contains(&Some(alarm.member_id))
         });
         if source == Source::Survivor && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
-            let tip = format!(
-                "the alarm names the minority, which is not always wrong. If you have checked that this member has the right \
-                 data, add --snapshot={}. Otherwise recover on another member, or from the backup by --at=latest",
-                self.dirs.data_file().display()
-            );
-            return Err(failed("this member has the alarm CORRUPT; nothing was changed").with_tip(tip));
+            return Err(Refusal::Corrupt.into());
         }
         let mut peer_urls = self.seen.peer_urls.clone();
         peer_urls.sort();
         let member = state_machine::Member {
             id: MemberId(fastrand::u64(1..)),
-            name: self.config.name.clone(),
+            name: self.config().name.clone(),
             peer_urls,
             ..state_machine::Member::default()
         };
-        let revision = self.first_revision(&db)?;
-        new_cluster::stage(&self.dirs, &db, &member, revision)?;
+        let highest = self.highest_revision(&db)?;
+        let mut successor =
+            new_cluster::stage_successor(&self.dirs, &db, &member, highest, &self.sources.successors)?;
         let fence = Fence {
             standing: self.standing(plan),
             ..Fence::default()
@@ -110,11 +110,11 @@ impl Recovery<'_> {
         state_file::write(&*self.dirs.disk, &fence_file, &fence)?;
         self.set_owner(&fence_file)?;
         let listed = self
-            .config
+            .config()
             .auto_cluster
             .iter()
             .flat_map(|settings| settings.list.values());
-        let copy = self.copies_backups(plan).then(|| CopyOf {
+        successor.copy = self.copies_backups(plan).then(|| CopyOf {
             listed_urls: listed
                 .chain(&member.peer_urls)
                 .filter(|_| self.seen.is_copy != Some(true))
@@ -123,21 +123,15 @@ impl Recovery<'_> {
             original_urls: self.seen.members.peer_urls(),
             last_active: self.sources.last_active,
         });
-        let successor = Successor {
-            copy,
-            cluster_id: state_machine::cluster_id([member.id]),
-            peer_urls: member.peer_urls,
-            revision,
-        };
-        Ok((successor, dialog::advice_for_clients(&db)?))
+        Ok((successor, super::advice::for_clients(&db)?))
     }
 
-    fn replay(&self, entries: &[wal::Entry], path: &Path) -> Result<(), Failure> {
+    fn replay(&self, entries: &[wal::Entry], path: &Path) -> Result<(), Error> {
         let replay = || {
             // No minimum TTL is needed here, because the member applies its own when it starts.
             let rules = Rules {
                 min_ttl: 0,
-                checkpoint_persist: self.config.gates.is_on("LeaseCheckpointPersist"),
+                checkpoint_persist: self.config().gates.is_on("LeaseCheckpointPersist"),
                 ..Rules::default()
             };
             let mut replayer = Replayer::open(path, rules)?;
@@ -146,48 +140,41 @@ impl Recovery<'_> {
                 .try_for_each(|entries| replayer.apply(entries))?;
             replayer.finish()
         };
-        replay().map_err(|error| failed(error).with_tip(self.other_sources()))
+        replay().map_err(Error::Replay)
     }
 
-    pub(super) fn copy(&self, from: &Path, to: &Path) -> Result<(), Failure> {
+    pub(super) fn copy(&self, from: &Path, to: &Path) -> Result<(), Error> {
         let file = SnapshotFile::open(from, &std::env::temp_dir())?;
         let bytes = file.path.metadata().map_err(Error::at(from))?.len();
         self.check_room(bytes)?;
-        let mut progress = crate::progress::Progress::of_bytes("reading", 0);
-        Ok(copy_verified(
-            &file.path,
-            to,
-            !has_digest(bytes),
-            &mut |done, total| progress.set(done, total),
-        )?)
+        let mut before = 0;
+        copy_verified(&file.path, to, !has_digest(bytes), &mut |done, total| {
+            self.progress("reading", done - std::mem::replace(&mut before, done), total)
+        })
     }
 
-    pub(super) fn check_room(&self, data_bytes: u64) -> Result<(), Failure> {
+    pub(super) fn check_room(&self, data_bytes: u64) -> Result<(), Error> {
         let needed = data_bytes + wal::SEGMENT_BYTES;
         match doctor_host::of_directories(&self.dirs.data, None)
             .file_systems
             .first()
         {
-            Some(system) if system.free_bytes.part < needed => Err(failed(format!(
-                "the new files need {} in {}, and {} are free; nothing was changed",
-                text::bytes(needed),
-                system.path,
-                text::bytes(system.free_bytes.part)
-            ))
-            .with_tip("make room, or move the data directory to a larger disk")),
+            Some(system) if system.free_bytes.part < needed => Err(Refusal::NoRoom {
+                path: system.path.clone(),
+                needed,
+                free: system.free_bytes.part,
+            }
+            .into()),
             _ => Ok(()),
         }
     }
 
-    fn first_revision(&self, db: &Db) -> Result<Revision, Failure> {
+    /// The highest revision in the local data file and in the target. Refuses the staged data `db` if that shows it to be
+    /// from another history.
+    fn highest_revision(&self, db: &Db) -> Result<Revision, Error> {
         let staged = new_cluster::revision_of(&db.snapshot())?.max(Revision(1));
-        let local = self
-            .seen
-            .local
-            .db
-            .as_ref()
-            .and_then(|db| new_cluster::revision_of(&db.snapshot()).ok());
-        let highest = local
+        let highest = self
+            .local_revision()
             .max(self.sources.newest.as_ref().map(|newest| newest.revision))
             .unwrap_or(Revision::ZERO);
         // We chose the source with the higher log index, but that doesn't prove that its data is newer. A cluster that
@@ -197,30 +184,13 @@ impl Recovery<'_> {
         // This check isn't needed if the local WAL continues the backup. Both then have the same history, and the plan
         // has already told the operator which entries are lost.
         if staged < highest && !self.seen.backup_is_selected && !self.seen.wal_continues_backup {
-            let text = format!(
-                "this member and the backup have different histories, with revisions {staged} and {highest}"
-            );
-            return Err(failed(text)
-                .with_tip("select the backup by --at=latest or --from, or this member by --no-backup"));
+            return Err(Refusal::DifferentHistories { staged, highest }.into());
         }
-        let successors = self.sources.successors.iter().map(|successor| successor.revision);
-        let known = successors.fold(highest.max(staged), Revision::max);
-        // Refuse an implausibly high revision. The new cluster would start near the maximum revision, and would soon
-        // refuse to open its own data file.
-        if known > staged.max(Revision(mvcc::REVISION_MAX.0 / 2)) {
-            let text = format!(
-                "a file claims the revision {known}, which no cluster can reach; nothing was changed"
-            );
-            return Err(failed(text).with_tip(
-                "search the file names of the target and the records in its folders 'successors' for this number, and move that \
-                 file away; if there is none, move the local data file away",
-            ));
-        }
-        Ok(new_cluster::first_revision(known, backup::now()))
+        Ok(highest)
     }
 
     /// Gives the staged files the same owner as the old files, and commits the swap.
-    pub(super) fn commit(&mut self) -> Result<(), Failure> {
+    pub(super) fn commit(&mut self) -> Result<(), Error> {
         let dirs = &self.dirs;
         for dir in [dirs.staged_snap_dir(), dirs.staged_wal_dir()] {
             for entry in dirs.disk.list(&dir).map_err(Error::at(&dir))? {
@@ -228,9 +198,8 @@ impl Recovery<'_> {
             }
             self.set_owner(&dir)?;
         }
-        dirs.commit(aside::Reason::Recovery, unix_ms()).map_err(|error| {
-            failed(error).with_tip("the WAL directory must be on the same disk as its parent; if it is a link, give its target as --wal-dir")
-        })?;
+        dirs.commit(aside::Reason::Recovery, unix_ms())
+            .map_err(|error| Error::Commit(Box::new(error)))?;
         self.seen.local.db = None;
         thread::sleep(LOCK_PAUSE);
         Ok(())

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use client::page::{self, Page};
 use futures_util::future::join_all;
-use recovery::{Probe, Response, label};
 use state_machine::Member;
 use survey::{Silence, pages};
 use tokio::time::timeout;
 
 use super::Recovery;
-use crate::ops::doctor::preflight;
+use crate::decision::{Probe, Response};
+use crate::members::label;
 
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 64;
@@ -98,13 +98,13 @@ impl Recovery<'_> {
                 .collect();
             self.seen.leader_commit = self
                 .runtime
-                .block_on(pages::leader_commit(members, self.context.timeout()));
+                .block_on(pages::leader_commit(members, self.options.timeout));
         }
     }
 
     /// All URLs worth probing, from member lists, settings and the backup target, each with a label for its origin.
     fn urls(&self) -> BTreeMap<String, (String, Port)> {
-        let (config, mut all) = (&self.config, BTreeMap::new());
+        let (config, mut all) = (self.config(), BTreeMap::new());
         let mut add = |name: &str, urls: &[String], port| {
             for url in urls {
                 all.entry(url.clone()).or_insert((name.to_owned(), port));
@@ -115,19 +115,22 @@ impl Recovery<'_> {
             add(&label(member), &member.client_urls, Port::Client);
         }
         add(&config.name, &self.seen.peer_urls, Port::Peer);
-        let initial = preflight::initial_cluster(&config.initial_cluster).unwrap_or_default();
         // Skip this member's own entry. If `--initial-cluster` isn't set, the list defaults to this member with a
         // default URL.
-        for (name, url) in initial.iter().filter(|(name, _)| *name != config.name) {
-            add(name, &[url.to_string()], Port::Peer);
+        let initial = config
+            .initial_cluster
+            .split(',')
+            .filter_map(|item| item.split_once('='));
+        for (name, url) in initial.filter(|(name, _)| *name != config.name) {
+            for url in api::url::parse_list(url).unwrap_or_default() {
+                add(name, &[url.to_string()], Port::Peer);
+            }
         }
         for (name, url) in config.auto_cluster.iter().flat_map(|settings| &settings.list) {
             add(name, std::slice::from_ref(url), Port::Peer);
         }
         add(JOIN, &config.join.endpoints, Port::Client);
-        if self.context.parsed.given("endpoints") {
-            add(ENDPOINTS, &self.context.endpoints, Port::Client);
-        }
+        add(ENDPOINTS, &self.options.client.endpoints, Port::Client);
         for successor in &self.sources.successors {
             add("successor", &successor.peer_urls, Port::Peer);
         }
@@ -136,7 +139,9 @@ impl Recovery<'_> {
 
     /// Probes a peer URL. Returns the result and that peer's member list.
     async fn ask_peer(&self, url: &str) -> Result<(Response, Vec<Member>), Response> {
-        let config = preflight::as_peer(self.context, &self.config, url);
+        let (mut config, own) = (self.connection_to(url), self.config());
+        config.security.info = own.peer_tls.clone();
+        config.security.info.insecure_skip_verify = own.peer_auto_tls && own.peer_tls.is_empty();
         let Page { cluster_id, body, .. } = self.fetch(&config, "/members").await?;
         cluster_id.ok_or_else(not_a_member)?;
         let list: Vec<serde_json::Value> = serde_json::from_str(&body).unwrap_or_default();
@@ -160,17 +165,18 @@ impl Recovery<'_> {
     /// The settings for connecting to a client URL. They use `--cert` and `--cacert` if the operator gave TLS flags,
     /// and otherwise the certificates that the member itself would use for `--join`.
     fn as_client(&self, url: &str) -> client::Config {
-        let mut config = self.context.config(vec![url.to_owned()]);
-        if !["cert", "cacert", "insecure-skip-tls-verify"]
-            .iter()
-            .any(|flag| self.context.parsed.given(flag))
-        {
-            config.security.info = self
-                .config
-                .join
-                .tls(&self.config.client_tls, &self.config.peer_tls);
+        let (mut config, own) = (self.connection_to(url), self.config());
+        if !self.options.has_client_tls {
+            config.security.info = own.join.tls(&own.client_tls, &own.peer_tls);
         }
         config
+    }
+
+    fn connection_to(&self, url: &str) -> client::Config {
+        client::Config {
+            endpoints: vec![url.to_owned()],
+            ..self.options.client.clone()
+        }
     }
 
     /// Builds a command line, such as for `doctor`, that reaches these client URLs with our certificates.
@@ -183,7 +189,7 @@ impl Recovery<'_> {
     }
 
     pub(super) async fn has_quorum(&self, url: &str) -> bool {
-        pages::has_quorum(&self.as_client(url), self.context.timeout()).await
+        pages::has_quorum(&self.as_client(url), self.options.timeout).await
     }
 
     pub(super) async fn ask_client(&self, url: &str) -> Response {
@@ -201,7 +207,7 @@ impl Recovery<'_> {
     }
 
     async fn fetch(&self, config: &client::Config, path: &str) -> Result<Page, Response> {
-        let page = pages::fetch(config, path, self.context.timeout()).await;
+        let page = pages::fetch(config, path, self.options.timeout).await;
         page.map_err(|silent| match silent.silence {
             Silence::Closed | Silence::TimedOut => Response::None(silent.reason),
             // It can stay up during the recovery, because it has no data, and will simply join the new cluster.

@@ -1,0 +1,334 @@
+//! What the operator should do after a refusal, and after a success. People paste these commands, so they must be as
+//! safe as the ones that we run ourselves.
+
+use bbolt::Db;
+use mvcc::{Store, StoreOptions};
+
+use super::{Goal, Recovery};
+use crate::error::{Error, IMPOSSIBLE_REVISION};
+use crate::local::Files;
+use crate::refusal::Refusal;
+
+const OTHER_CLUSTER: &str =
+    "--cluster-id selects the cluster from before an earlier recovery; 'mainstay backup list' shows it";
+const GIVE_SETTINGS: &str = "give the settings of this member: export its ETCD_ variables, or add its flags or its --config-file after --";
+
+/// The default key prefixes of well-known etcd clients, each with advice on what that client needs after a recovery.
+const CLIENTS: [(&str, &str); 3] = [
+    (
+        "/registry/",
+        "Kubernetes: restart kube-apiserver on all machines, then kube-controller-manager, kube-scheduler and the kubelets. \
+         Pods that are newer than the data may still run.",
+    ),
+    (
+        "/service/",
+        "Patroni: the data may name a former primary. Compare 'patronictl list' with the databases before 'patronictl resume'.",
+    ),
+    (
+        "/apisix/",
+        "APISIX: it reads its configuration again by itself. Restart versions from before 2021.",
+    ),
+];
+
+impl Recovery<'_> {
+    /// What to do about an error of this recovery, or an empty string if the message says it all.
+    pub fn advice(&self, error: &Error) -> String {
+        // A point in time that can't be found may date from before an earlier recovery, and so be stored under the
+        // previous cluster's ID.
+        let may_be_older = self.seen.backup_is_selected && self.options.backup_cluster.is_none();
+        match error {
+            Error::Refused(refusal) => self.after_refusal(refusal),
+            Error::OptionalTarget(cause) => self.offer_no_backup(&self.advice(cause)),
+            Error::Replay(_) => self.other_sources(),
+            Error::Backup(backup::Error::Unreachable(_)) if may_be_older => OTHER_CLUSTER.to_owned(),
+            Error::Backup(backup::Error::NoKey(_)) if self.options.key_file.is_some() => {
+                "this is no sign of damage: the backup was encrypted for another key. The file may hold several keys, such \
+                 as those from before and after a key change"
+                    .to_owned()
+            }
+            Error::Backup(backup::Error::NoKey(_)) => {
+                "this is no sign of damage. Add --identity=FILE, with the file that 'mainstay backup keygen' wrote".to_owned()
+            }
+            _ => error.advice().unwrap_or_default(),
+        }
+    }
+
+    fn after_refusal(&self, refusal: &Refusal) -> String {
+        let stop = self.installation.kind.stop();
+        let join = self.installation.command("recover --join");
+        let id = self.seen.cluster_id.unwrap_or_default();
+        let confirmed_join = self
+            .installation
+            .command(&format!("recover --join --confirm={id:x}"));
+        let needs_data =
+            matches!(self.seen.local.files, Files::Damaged(_) | Files::Empty) || self.seen.is_removed();
+        match refusal {
+            Refusal::HasLeader if matches!(self.options.goal, Goal::Rejoin(_)) => format!(
+                "this member's cluster runs, and --join names another one. To repair this member, give the client URLs of its own \
+                 cluster. Only if you have recovered that other cluster from this one: both accept writes, so stop all old members \
+                 now (here: {stop}), and run this command on each"
+            ),
+            Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected && self.seen.is_spare_machine() => {
+                "for a restore drill, leave the cluster running and add --as=copy. To replace the cluster, stop all members first".to_owned()
+            }
+            Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
+                format!("stop all members first: {stop}. 'mainstay undo PREFIX' brings keys back without that")
+            }
+            Refusal::HasLeader if needs_data => {
+                format!("the other members are running. To move the files here aside and copy the data from them, run: {join}")
+            }
+            Refusal::HasLeader if self.is_unlisted => format!(
+                "the cluster no longer lists this member, so it cannot start with these files. To move them aside and \
+                 join again, run: {confirmed_join}"
+            ),
+            // The cluster remembers entries from this member that its files lack. Usually the files were rolled back, but
+            // they may also be the last of a history that the cluster has since lost, and we can't tell which.
+            Refusal::HasLeader if self.seen.local.cannot_follow && self.seen.local.files != Files::InUse => format!(
+                "starting this member again won't help. Its files are out of date, as after its volume was rolled back or \
+                 restored. Check that the running cluster has your data. If it doesn't, stop all members and repeat this \
+                 command. If it does, move these files aside and join again: {confirmed_join}"
+            ),
+            Refusal::HasLeader => "if a member is stopped, start it. If it has lost its data, or stops again because its files \
+                 are out of date, run 'mainstay recover --join' on its machine"
+                .to_owned(),
+            Refusal::DataLost { .. } | Refusal::OtherHistory => "do not start or replace this member: it may have the only copy. Stop the others, and run 'mainstay recover' \
+                 here without --join. If you have given them older data on purpose, move this member's files away, and use --join".to_owned(),
+            Refusal::HasQuorum => {
+                let clients = self
+                    .seen
+                    .members
+                    .iter()
+                    .flat_map(|member| member.client_urls.first().cloned());
+                format!(
+                    "no data is lost. Check the peer URLs above, and certificates, clocks and disks: {}",
+                    self.client_command(clients.collect(), "doctor")
+                )
+            }
+            Refusal::Running(_) => {
+                format!("start the other members if you can. If they are lost, stop these, each on its own machine. Here: {stop}")
+            }
+            Refusal::InUse => format!("stop it first: {stop}"),
+            Refusal::Unclear(url) => format!(
+                "check certificates and clocks, or stop that member. If it is another program, add --unrelated={url}"
+            ),
+            Refusal::OtherCluster(url) => {
+                format!(
+                    "if it serves other clients, add --unrelated={url}. To join it, run: {join}"
+                )
+            }
+            Refusal::OnlyVoter => format!("start it: {}", self.installation.start()),
+            Refusal::Replica => "if the cluster has lost its quorum, run this command on a voter's machine. To repair only this \
+                 replica, empty its data directory and start it again. If it has the last copy of the data, see \
+                 docs/guides/read-replicas.md"
+                .to_owned(),
+            Refusal::Damaged | Refusal::InvalidData(_) | Refusal::InvalidCopy => self.other_sources(),
+            Refusal::Forked => "if the cluster was restored with its old token, or another member was started with \
+                 --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, \
+                 --at=latest uses the backup"
+                .to_owned(),
+            Refusal::MovedOrCloned(_) => "add --as=copy if the cluster at that address should stay in charge, or \
+                 --as=replacement to make it refuse writes"
+                .to_owned(),
+            Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
+            Refusal::Recovered(id) => {
+                format!(
+                    "if it is gone as well, add {id} to the names of the members. To join it, run: {join}"
+                )
+            }
+            Refusal::Unconfirmed => {
+                "type the names as shown above, or give both --gone and --confirm".to_owned()
+            }
+            Refusal::Changed => "run the command again, on one machine only".to_owned(),
+            Refusal::StillWrites => "check the network between this machine and the other members".to_owned(),
+            Refusal::Journal => "run 'mainstay doctor', which says what to do if the journal is unavailable or halted. Keep the \
+                 data directory until then. See docs/runbooks/journal.md"
+                .to_owned(),
+            Refusal::OtherRecovery(_) => "wait for it, or end it".to_owned(),
+            Refusal::Interrupted => "run the command without --plan to finish it".to_owned(),
+            Refusal::NoWalDir(dir) => format!(
+                "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
+                 command can rebuild the member from its data file or from the other members: mkdir -p {}",
+                installation::quote(&dir.to_string_lossy())
+            ),
+            Refusal::InsideDataDir(_) => "give the folder that contains it as --data-dir".to_owned(),
+            Refusal::AboveDataDir(dir) => {
+                format!("set the data directory to {}, or move that directory away if no member uses it", dir.display())
+            }
+            Refusal::ForceNewCluster => "remove it from the settings".to_owned(),
+            Refusal::NoPeerUrl => GIVE_SETTINGS.to_owned(),
+            Refusal::NoRoom { .. } => "make room, or move the data directory to a larger disk".to_owned(),
+            Refusal::NoTarget => "set --backup-target or ETCD_BACKUP_TARGET".to_owned(),
+            Refusal::EmptyTarget(_) => "check the URL and the mount; --backup-target names another target".to_owned(),
+            Refusal::NoBackupOfCluster(_) | Refusal::NoSuchBackup(_) => OTHER_CLUSTER.to_owned(),
+            Refusal::NotArchived(end) => format!(
+                "start the members without clients, and wait until 'mainstay backup list' shows their revision. \
+                 Or give --revision={} or an earlier one; 'mainstay backup find KEY' shows the archived changes",
+                end.revision
+            ),
+            Refusal::BackupAhead { flags, .. } => format!(
+                "if a volume wasn't mounted, mount it and start the member. Otherwise, add {flags} to this command, which \
+                 restores the backup and gives up the writes made since. Only if you no longer need the old data, {}",
+                match self.seen.plan() {
+                    Ok(_) => format!("accept the loss with \"{}\", and repeat this command", self.accept_loss_command()),
+                    Err(_) => "the member can go on as it is".to_owned(),
+                }
+            ),
+            Refusal::Corrupt => format!(
+                "the alarm names the minority, which is not always wrong. If you have checked that this member has the right \
+                 data, add --snapshot={}. Otherwise recover on another member, or from the backup by --at=latest",
+                self.dirs.data_file().display()
+            ),
+            Refusal::DifferentHistories { .. } => {
+                "select the backup by --at=latest or --from, or this member by --no-backup".to_owned()
+            }
+            Refusal::ImpossibleRevision(_) => IMPOSSIBLE_REVISION.to_owned(),
+            Refusal::DamagedTarget { .. } | Refusal::LossUnconfirmed => String::new(),
+            Refusal::NobodyToJoin => format!(
+                "give the client URL of a running member after --join. If this was the only member, run: {}",
+                self.installation.command("recover --plan")
+            ),
+            Refusal::NoLeaderToJoin { .. } | Refusal::NoQuorumToJoin(_) => {
+                "give the client URL of a member that has a leader. If half or more of the members are lost, first run \
+                 'mainstay recover' without --join on an intact one, and start it"
+                    .to_owned()
+            }
+            Refusal::LastFiles(id) => {
+                format!("check the URL. If that cluster was recovered from this one, add --confirm={id:x}")
+            }
+            Refusal::LooksIntact(id) => format!(
+                "--join names this member's own cluster, and its files look intact. To replace them nevertheless, add \
+                 --confirm={id:x}. If you have recovered a new cluster, stop all old members now, because both accept writes"
+            ),
+        }
+    }
+
+    fn accept_loss_command(&self) -> String {
+        self.sources.archive.as_ref().map_or_else(String::new, |archive| {
+            format!(
+                "{} --cluster-id={:x}",
+                archive.location.command("accept-loss"),
+                archive.cluster_id
+            )
+        })
+    }
+
+    /// Extends advice to suggest `--no-backup`, and says what data that would give up.
+    fn offer_no_backup(&self, first: &str) -> String {
+        let own = self.seen.local.survivor().map(|survivor| survivor.last().0);
+        let offer = match (self.sources.newest, own) {
+            (Some(newest), Some(own)) if newest.index > own => format!(
+                "the target has newer data; if you cannot correct this, add --no-backup, which gives up the entries {} to {}",
+                own + 1,
+                newest.index
+            ),
+            _ => "the target may have newer data; if you cannot correct this, add --no-backup".to_owned(),
+        };
+        match first {
+            "" => offer,
+            _ => format!("{first}. Note that {offer}"),
+        }
+    }
+
+    fn other_sources(&self) -> String {
+        let mut text = "recover on another member, or from the backup by --at=latest".to_owned();
+        if self.seen.local.db.is_some() {
+            text += &format!(
+                ". The last resort is --snapshot={}",
+                self.dirs.data_file().display()
+            );
+        }
+        text
+    }
+
+    pub(super) fn steps_for_new_cluster(&self, cluster_id: u64, advice: &[&str]) -> Vec<String> {
+        let url = self
+            .config()
+            .advertise_client_urls
+            .first()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let mut steps = vec![
+            format!("The new cluster {cluster_id:x} is ready."),
+            format!(
+                "  1. Start this member with its usual settings:  {}",
+                self.installation.start()
+            ),
+            format!("  2. On each other machine, old or new:          mainstay recover --join {url}"),
+            "     Then run the commands that it prints, which start that member and make it join.".to_owned(),
+        ];
+        if self.config().auto_cluster.is_some() {
+            steps.push(
+                "     A member that has no data needs no command, and joins as soon as it runs.".to_owned(),
+            );
+        }
+        let always = [
+            "  3. Check the result:                           mainstay doctor",
+            "Clients: watches end with \"compacted\", and must read again. Restart clients that hold a lock or a lease.",
+        ];
+        steps.extend(always.iter().chain(advice).map(ToString::to_string));
+        if self.config().backup.is_some() {
+            steps.push(format!("Backups: new ones go to the folder {cluster_id:016x}. Those of the old cluster are no longer pruned."));
+        }
+        steps
+    }
+
+    pub(super) fn steps_to_join(&self, urls: &str) -> Vec<String> {
+        if self.config().auto_cluster.is_some() {
+            return vec![self.start_step()];
+        }
+        match self.installation.start_with("join", urls) {
+            Some(start) => vec![format!("Start this member:  {start}")],
+            None if self.config().join.endpoints.join(",") == urls => vec![self.start_step()],
+            None => vec![
+                format!(
+                    "Tell this member where to join:  {}",
+                    self.installation.set("join", urls)
+                ),
+                self.start_step(),
+            ],
+        }
+    }
+
+    pub(super) fn steps_after_rebuild(&self) -> Vec<String> {
+        let then = "It replays its WAL as it starts. If its cluster has lost the quorum for good, run this command again afterwards.";
+        vec![self.start_step(), then.to_owned()]
+    }
+
+    pub(super) fn steps_after_resuming(&self) -> Result<Vec<String>, Error> {
+        let local = &self.seen.local;
+        Ok(
+            match (local.cluster_id, &local.db, self.configured_urls_to_join()) {
+                (Some(id), Some(db), _) => self.steps_for_new_cluster(id, &for_clients(db)?),
+                (_, _, Some(urls)) => self.steps_to_join(&urls),
+                _ => vec![format!(
+                    "For the remaining steps, run:  {}",
+                    self.installation.command("recover --join")
+                )],
+            },
+        )
+    }
+
+    pub(super) fn start_step(&self) -> String {
+        format!("Start this member:  {}", self.installation.start())
+    }
+}
+
+/// Opens the store as a starting member would, and returns advice for the well-known clients whose keys it contains.
+pub(super) fn for_clients(db: &Db) -> Result<Vec<&'static str>, Error> {
+    let (store, _) = Store::open(db.clone(), StoreOptions::default())?;
+    let has = |prefix: &[u8]| {
+        store
+            .reader()
+            .count(prefix, &client::prefix_end(prefix), store.revision())
+            > 0
+    };
+    let found = CLIENTS.iter().filter(|(prefix, _)| has(prefix.as_bytes()));
+    let mut advice: Vec<&str> = found.map(|(_, text)| *text).collect();
+    if mvcc::schema::auth_enabled(&db.snapshot())? {
+        advice.push(
+            "Authentication: users and passwords are as old as the data. Other members need a user with the root role to join: \
+             ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE, or join-user and join-password-file in a configuration file.",
+        );
+    }
+    Ok(advice)
+}

@@ -1,0 +1,219 @@
+//! Describes for the operator what a recovery has found, and what its plan means for the data.
+
+use doctor::{Scope, Severity};
+use types::Term;
+
+use super::{Event, Recovery, advice};
+use crate::decision::{Plan, Response, Source};
+use crate::local::Files;
+use crate::remains::Remains;
+
+/// What a new cluster will have and lack.
+pub struct Summary {
+    /// Where its data comes from.
+    pub data: String,
+    /// Which writes are lost.
+    pub lost: String,
+    /// If the data would turn authentication off, the command that turns it on again.
+    pub enable_authentication: Option<String>,
+}
+
+impl Recovery<'_> {
+    pub(super) fn show_local(&self) {
+        let seen = &self.seen;
+        let files = match &seen.local.files {
+            Files::Empty => "has no data".to_owned(),
+            Files::InUse => format!(
+                "is in use by {}",
+                disk::user_of(&self.dirs.data_file())
+                    .as_deref()
+                    .unwrap_or("a member")
+            ),
+            Files::Damaged(reason) => format!("is damaged: {reason}"),
+            Files::Intact(survivor) if seen.local.cannot_follow => format!(
+                "ends at term {}, entry {}, and the member has stopped because its cluster can't continue from there",
+                survivor.last().1,
+                survivor.last().0
+            ),
+            Files::Intact(survivor) => format!(
+                "is intact, up to term {}, entry {}",
+                survivor.last().1,
+                survivor.last().0
+            ),
+        };
+        self.show("Here", format!("{} {files}", self.dirs.data.display()));
+        if let Some((survivor, _)) = &seen.local.salvage {
+            let (index, term) = survivor.last();
+            self.show("Here", format!("The data file is intact. With what is left of the WAL, it reaches term {term}, entry {index}."));
+        }
+        if let Files::Intact(survivor) = &seen.local.files {
+            if let Ok(Some(hidden)) = self.dirs.hidden_entries(survivor.last().0) {
+                self.show(
+                    "Warning",
+                    format!(
+                        "The WAL breaks off before the entries {} to {}, which cannot be used. A power failure can leave it like \
+                         that, and then they were never acknowledged by this member. If there was none, the disk has lost them.",
+                        hidden.start(),
+                        hidden.end()
+                    ),
+                );
+            }
+            for path in self.dirs.damaged_snapshot_files().unwrap_or_default() {
+                self.show(
+                    "Here",
+                    format!("{} is damaged, but it holds no keys.", path.display()),
+                );
+            }
+        }
+        if seen.is_removed() {
+            self.show(
+                "Here",
+                "This member was REMOVED from its cluster, so its data and its member list may be old.",
+            );
+        }
+    }
+
+    pub(super) fn show_observations(&self) {
+        let (seen, sources) = (&self.seen, &self.sources);
+        // Check this machine too: an expired certificate or full disk here often explains why the others stopped.
+        let host = Some(doctor_host::of_settings(self.config()));
+        let members = vec![doctor::Member {
+            name: self.config().name.clone(),
+            host,
+            ..doctor::Member::default()
+        }];
+        let findings = doctor::examine(
+            &doctor::Cluster {
+                members,
+                ..doctor::Cluster::default()
+            },
+            Scope::Preflight,
+        )
+        .findings;
+        for finding in findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Error)
+        {
+            self.show("Here", &finding.text);
+        }
+        for probe in &seen.probes {
+            if probe.member != self.config().name || !matches!(probe.response, Response::None(_)) {
+                self.show(
+                    &probe.member,
+                    format!("{} {}", probe.url, probe.response.describe()),
+                );
+            }
+        }
+        if let Some(archive) = &sources.archive {
+            let end = sources.newest.as_ref().map_or(
+                "has no backup of this cluster, or is not mounted".to_owned(),
+                |newest| {
+                    format!(
+                        "ends at {}, entry {}, revision {}",
+                        backup::format_time(newest.time),
+                        newest.index,
+                        newest.revision
+                    )
+                },
+            );
+            self.show("Backup", format!("{} {end}", archive.location.url));
+        }
+        for successor in &sources.successors {
+            let urls = successor.peer_urls.join(",");
+            self.show(
+                "Successor",
+                format!(
+                    "An earlier recovery has made the cluster {:x} at {urls}.",
+                    successor.cluster_id
+                ),
+            );
+        }
+        (self.observer)(Event::Text(""));
+    }
+
+    /// Describes the data of the cluster that `plan` would create.
+    pub fn summary(&self, plan: &Plan) -> Summary {
+        let remains = match plan.source {
+            Source::Survivor => self.seen.local.salvage.as_ref().map(|(_, remains)| remains),
+            Source::Backup => self.sources.remains.as_ref(),
+        };
+        let data = match (plan.source, remains) {
+            (Source::Survivor, None) => "all entries of this member".to_owned(),
+            (Source::Survivor, Some(remains)) => {
+                format!(
+                    "rebuilt from this member's data file and the rest of its WAL, up to entry {}",
+                    remains.reached
+                )
+            }
+            (Source::Backup, None) => self.sources.description.clone(),
+            (Source::Backup, Some(remains)) => {
+                format!(
+                    "{}, and this member's WAL up to entry {}",
+                    self.sources.description, remains.reached
+                )
+            }
+        };
+        let lost = match (plan.source, remains) {
+            (Source::Survivor, None) => "writes that this member has not received".to_owned(),
+            (Source::Backup, None) => "all later writes, if there were any".to_owned(),
+            (_, Some(remains)) if plan.others.is_empty() => self.loss(remains),
+            (_, Some(remains)) => format!(
+                "{}. Another member may have more: compare the plans.",
+                self.loss(remains)
+            ),
+        };
+        let own = self
+            .config()
+            .advertise_client_urls
+            .iter()
+            .map(ToString::to_string);
+        let loses_authentication = plan.source == Source::Backup && self.sources.loses_authentication;
+        Summary {
+            data,
+            lost,
+            enable_authentication: loses_authentication
+                .then(|| self.client_command(own.collect(), "auth enable")),
+        }
+    }
+
+    /// Describes which writes are lost because of the damaged WAL.
+    fn loss(&self, remains: &Remains) -> String {
+        let archived = self.sources.newest.map(|newest| newest.index).unwrap_or_default();
+        let (reached, end) = (remains.reached, remains.end.max(archived));
+        match (end > reached, remains.is_cut) {
+            (true, is_cut) => format!(
+                "the writes in the entries {} to {end}{}, because the WAL is damaged there",
+                reached + 1,
+                if is_cut { " and any later ones" } else { "" }
+            ),
+            (false, true) => format!(
+                "only writes after entry {reached}, if the missing end of the WAL had any. A running member updates its data file \
+                 about every 100 ms"
+            ),
+            (false, false) => {
+                format!("no known write: the WAL can be read to its end, which is entry {reached}")
+            }
+        }
+    }
+
+    /// Shows the next steps again if an earlier recovery has finished here but its cluster has never been started. The
+    /// earlier run may have been killed before it could print them. We recognize this state by a single-member cluster
+    /// that is still in raft term 1.
+    pub(super) fn show_finished_recovery(&self) {
+        let local = &self.seen.local;
+        let is_new = matches!(&local.files, Files::Intact(survivor) if survivor.last().1 == Term(1));
+        if let (true, 1, Some(id), Some(db)) = (
+            is_new,
+            self.seen.members.iter().count(),
+            local.cluster_id,
+            &local.db,
+        ) {
+            let finished =
+                "An earlier recovery or restore has finished here, and its cluster has not been started yet.";
+            (self.observer)(Event::Text(finished));
+            for step in self.steps_for_new_cluster(id, &advice::for_clients(db).unwrap_or_default()) {
+                (self.observer)(Event::Text(&step));
+            }
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Notices that the cluster went on without data that its backups still have, usually after a start on an empty volume.
+//! The member's files are then intact and newer than the backups, but they are hardly what the operator wants to save.
+
+use backup::{Inventory, Loss, Point};
+use types::Revision;
+
+use super::{Goal, Recovery};
+use crate::decision::{Plan, Source};
+use crate::new_cluster;
+use crate::refusal::Refusal;
+
+/// A history that only the backup target may still have.
+pub(super) struct Lost {
+    loss: Loss,
+    /// The flags that select its end.
+    flags: String,
+}
+
+impl Recovery<'_> {
+    /// Shows and remembers the losses that nobody has accepted. `inventory` is that of the cluster with this ID.
+    pub(super) fn note_losses(&mut self, cluster_id: u64, inventory: &Inventory) {
+        let mut losses = inventory.open_losses();
+        // The member may have stopped again before it could record the loss.
+        let unrecorded = inventory.newest().filter(|end| {
+            self.seen.local.cluster_id == Some(cluster_id)
+                && self.seen.local.applied() >= end.index
+                && self
+                    .local_revision()
+                    .is_some_and(|own| own.max(Revision(1)) < end.revision)
+                && !inventory.is_given_up(*end)
+        });
+        if losses.is_empty() {
+            losses.extend(unrecorded.map(|end| Loss {
+                end,
+                cluster_id,
+                was_emptied: false,
+                is_accepted: false,
+            }));
+        }
+        for loss in losses.into_iter().filter(|loss| loss.end.revision > Revision(1)) {
+            let flags = match loss.cluster_id == cluster_id {
+                true => inventory.flag_for(loss.end),
+                false => format!("--cluster-id={:x} --at=latest", loss.cluster_id),
+            };
+            self.show(
+                "Warning",
+                format!(
+                    "The cluster has lost data after {}. {flags} restores that state.",
+                    loss.end
+                ),
+            );
+            self.sources.lost.push(Lost { loss, flags });
+        }
+    }
+
+    /// Shows the losses of a cluster that is still running. The target only adds a warning here, so we don't wait for it
+    /// except in a dry run, and ignore its errors.
+    pub(super) fn look_for_losses(&mut self) {
+        if self.options.is_dry_run
+            && self.options.goal == Goal::Newest
+            && self.sources.archive.is_none()
+            && let Ok(Some(archive)) = self.open_archive()
+            && let Ok(inventory) = archive.inventory()
+        {
+            self.note_losses(archive.cluster_id, &inventory);
+        }
+    }
+
+    /// Refuses to build a new cluster from a member that started without its data, and refuses to call such a member's
+    /// next start the solution. A cluster may have been rolled back on purpose, so that doesn't hold up its recovery.
+    pub(super) fn check_losses(&self, planned: &Result<Plan, Refusal>) -> Result<(), Refusal> {
+        let matters = |lost: &&Lost| match planned {
+            Ok(plan) => plan.source == Source::Survivor && lost.loss.was_emptied,
+            Err(refusal) => *refusal == Refusal::OnlyVoter,
+        };
+        let lacking = self
+            .sources
+            .lost
+            .iter()
+            .filter(matters)
+            .filter(|lost| self.lacks(&lost.loss));
+        match lacking.max_by_key(|lost| lost.loss.end.revision) {
+            Some(lost) => Err(Refusal::BackupAhead {
+                end: lost.loss.end,
+                flags: lost.flags.clone(),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether this member certainly lacks the lost data. It may instead be the last member that has it, and then has
+    /// more than the backup.
+    fn lacks(&self, loss: &Loss) -> bool {
+        let (local, end) = (&self.seen.local, loss.end);
+        let Some(survivor) = local.survivor() else {
+            return false;
+        };
+        let is_behind =
+            !self.has_entry(&end) && !local.has_writes_after(end.index, end.revision.saturating_sub(1));
+        local.cluster_id != Some(loss.cluster_id)
+            || !survivor.met_other_history && (is_behind || self.has_other_entry(end) == Some(true))
+    }
+
+    /// Whether the WAL has another entry at the index of `point`, or `None` if we can't find out.
+    fn has_other_entry(&self, point: Point) -> Option<bool> {
+        let (disk, dir) = (&*self.dirs.disk, self.dirs.wal_dir());
+        let start = wal::snapshot_record_before(disk, &dir, point.index).ok()??;
+        let entries = wal::read(disk, &dir, &start).ok()?.entries;
+        let own = entries.iter().find(|entry| entry.index == point.index)?;
+        (point.fingerprint != 0).then(|| backup::fingerprint(own) != point.fingerprint)
+    }
+
+    pub(super) fn local_revision(&self) -> Option<Revision> {
+        new_cluster::revision_of(&self.seen.local.db.as_ref()?.snapshot()).ok()
+    }
+}

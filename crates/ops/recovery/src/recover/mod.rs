@@ -1,0 +1,485 @@
+//! One run of `mainstay recover`: it gathers the facts, plans what to do or refuses, and carries out the plan.
+//!
+//! `probe` looks for running members, `sources` reads backups, `losses` notices data that only the backups still have,
+//! and `staging` writes the new files. `rebuild` and `rejoin` repair a single member. `findings` describes what we saw,
+//! and `advice` says what to do next.
+//!
+//! Access to the backup target is blocking, so all of this runs outside the async runtime, and enters it only for
+//! requests to members.
+
+mod advice;
+mod findings;
+mod losses;
+mod probe;
+mod rebuild;
+mod rejoin;
+mod sources;
+mod staging;
+#[cfg(test)]
+mod tests;
+
+use std::fmt::Display;
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use backup::{Moment, Successor};
+use config::Config;
+use fence::{Fence, Standing};
+use installation::Installation;
+use tokio::runtime::Runtime;
+use types::{Lookup, MemberId};
+
+pub use self::findings::Summary;
+pub use self::rebuild::Rebuild;
+use self::sources::Sources;
+use crate::decision::{Answers, Plan, Situation};
+use crate::error::Error;
+use crate::exchange::Directories;
+use crate::local::{CANNOT_FOLLOW, Files, Local};
+use crate::refusal::Refusal;
+use crate::state_file;
+
+/// One run of the command. Call [`Recovery::plan`], show the result to the operator, and pass it to
+/// [`Recovery::carry_out`]. If either fails, [`Recovery::advice`] says what to do.
+pub struct Recovery<'a> {
+    options: &'a Options,
+    /// The member's settings, where they come from, and how the member is stopped and started.
+    installation: &'a Installation,
+    runtime: &'a Runtime,
+    observer: &'a dyn Fn(Event<'_>),
+    dirs: Directories,
+    /// The locked data directory, once it exists. The lock keeps out other runs of this command.
+    lock: Option<File>,
+    seen: Situation,
+    /// The member IDs of clusters that have replaced the old cluster. A cluster counts as a replacement if it answers
+    /// at the old cluster's URLs, or if the backup target records that it was recovered from the old cluster.
+    successor_members: Vec<MemberId>,
+    /// The client URLs in the member lists of all peers that respond.
+    listed_urls: Vec<String>,
+    /// Whether this member's cluster is running but no longer lists it.
+    is_unlisted: bool,
+    sources: Sources,
+}
+
+/// What the operator has asked for.
+pub struct Options {
+    /// Where the member's data should come from.
+    pub goal: Goal,
+    /// Whether the plan will only be shown. Members may then still be running, so that plan can't be carried out.
+    pub is_dry_run: bool,
+    /// The ID of the old cluster, with which the operator confirms that intact files or WAL entries are given up.
+    pub confirmed_id: Option<u64>,
+    /// Whether the new cluster is a copy or a replacement, if the operator has said so.
+    pub is_copy: Option<bool>,
+    /// URLs of old members where another program answers now.
+    pub unrelated_urls: Vec<String>,
+    /// The URL of the backup target, unless there is none or it should be ignored.
+    pub backup_target: Option<String>,
+    /// The hexadecimal ID of the cluster whose backups to use, instead of the member's own.
+    pub backup_cluster: Option<String>,
+    /// The file with the private keys for encrypted backups.
+    pub key_file: Option<String>,
+    /// How to connect to members. Its endpoints are probed in addition to the URLs that we find ourselves.
+    pub client: client::Config,
+    /// Whether the TLS settings in `client` were given on purpose. Otherwise, we use the member's certificates.
+    pub has_client_tls: bool,
+    /// How long to wait for each response.
+    pub timeout: Duration,
+}
+
+/// Where the member's data should come from.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// The member's own files or the backup target, whichever has more.
+    Newest,
+    /// A point in time in the backup target.
+    Moment(Moment),
+    /// The backup with this ID or name.
+    Backup(String),
+    /// A snapshot or a data file.
+    Snapshot(PathBuf),
+    /// The running cluster at these client URLs, or at those of the other members if the list is empty.
+    Rejoin(Vec<String>),
+}
+
+/// Something that the operator should see while a recovery is at work.
+pub enum Event<'a> {
+    /// A finding, and before it what it is about, such as a member's name or "Backup".
+    Finding(&'a str, &'a str),
+    /// A line of text between the findings.
+    Text(&'a str),
+    /// A problem that doesn't stop the recovery.
+    Warning(&'a str),
+    /// A long step has advanced.
+    Progress {
+        /// The name of the step.
+        step: &'static str,
+        /// The bytes done since the last event.
+        bytes: u64,
+        /// The bytes of the whole step.
+        total: u64,
+    },
+}
+
+/// What a recovery will do.
+#[derive(Debug)]
+pub enum Action {
+    /// Replace the old cluster with a new one, whose only member is on this machine.
+    Replace(Plan),
+    /// Rebuild the damaged data file. The member stays in its cluster.
+    Rebuild(Rebuild),
+    /// Set these damaged `.snap` files aside. The member stays in its cluster.
+    SetAside(Vec<PathBuf>),
+    /// Set the member's files aside, so that it can join the cluster at these comma-separated client URLs.
+    Rejoin(String),
+    /// Finish a swap of files that an interrupted run had already committed.
+    Resume,
+}
+
+/// What a recovery has done.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The directories that hold the member's old files.
+    pub old_directories: Vec<PathBuf>,
+    /// Where the damaged data file is after a rebuild.
+    pub damaged_file: Option<PathBuf>,
+    /// The new cluster, if this run has made one.
+    pub successor: Option<Successor>,
+    /// What the operator should do now, line by line.
+    pub next_steps: Vec<String>,
+}
+
+impl<'a> Recovery<'a> {
+    /// Prepares a recovery of the installed member, without looking at anything yet.
+    pub fn new(
+        installation: &'a Installation,
+        options: &'a Options,
+        runtime: &'a Runtime,
+        observer: &'a dyn Fn(Event<'_>),
+    ) -> Recovery<'a> {
+        let config = &installation.config;
+        Recovery {
+            options,
+            installation,
+            runtime,
+            observer,
+            dirs: Directories {
+                disk: disk::RealDisk::shared(),
+                data: config.data_dir.clone(),
+                wal: config.wal_dir.clone(),
+            },
+            lock: None,
+            seen: Situation {
+                peer_urls: config
+                    .initial_advertise_peer_urls
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect(),
+                unrelated_urls: options.unrelated_urls.clone(),
+                backup_is_selected: options.goal != Goal::Newest,
+                is_copy: options.is_copy,
+                is_preview: options.is_dry_run,
+                ..Situation::default()
+            },
+            successor_members: Vec::new(),
+            listed_urls: Vec::new(),
+            is_unlisted: false,
+            sources: Sources::default(),
+        }
+    }
+
+    /// What we have observed so far.
+    pub fn situation(&self) -> &Situation {
+        &self.seen
+    }
+
+    /// Examines the member's files, the other members and the backups, and decides what to do. This changes nothing, but
+    /// keeps the member from starting until the recovery is dropped.
+    pub fn plan(&mut self) -> Result<Action, Error> {
+        if self.config().journal.is_some() || crate::check::is_journal_cache(&self.dirs.data) {
+            return Err(Refusal::Journal.into());
+        }
+        self.show("Settings", format!("from {}", self.installation.origin));
+        self.lock()?;
+        if self.dirs.is_committed()? {
+            return match self.options.is_dry_run {
+                true => Err(Refusal::Interrupted.into()),
+                false => Ok(Action::Resume),
+            };
+        }
+        self.read_local()?;
+        self.show_local();
+        self.check_data_dir()?;
+        self.check_wal_dir()?;
+        if let Goal::Rejoin(_) = self.options.goal {
+            return Ok(Action::Rejoin(self.plan_rejoin()?));
+        }
+        if let Some(rebuild) = self.plan_rebuild()? {
+            return Ok(Action::Rebuild(rebuild));
+        }
+        let planned = self.plan_new_cluster();
+        self.show_observations();
+        if planned.is_err() {
+            let damaged = self.snapshot_files_to_repair()?;
+            if !damaged.is_empty() {
+                return Ok(Action::SetAside(damaged));
+            }
+            self.show_finished_recovery();
+        }
+        let plan = planned?;
+        self.check_settings()?;
+        Ok(Action::Replace(plan))
+    }
+
+    /// Does what [`Recovery::plan`] has returned. `answers` only matter for [`Action::Replace`].
+    ///
+    /// # Panics
+    /// In a dry run.
+    pub fn carry_out(&mut self, action: &Action, answers: &Answers) -> Result<Outcome, Error> {
+        assert!(!self.options.is_dry_run, "a dry run tolerates running members");
+        let mut outcome = Outcome::default();
+        outcome.next_steps = match action {
+            Action::Replace(plan) => {
+                plan.accept(answers)?;
+                let (successor, advice) = self.with_staging(|this| {
+                    let (successor, advice) = this.stage(plan)?;
+                    this.commit_as(&successor, plan)?;
+                    Ok((successor, advice))
+                })?;
+                outcome.old_directories = self.finish()?;
+                self.fence_old_clusters(successor.cluster_id, plan);
+                self.steps_for_new_cluster(outcome.successor.insert(successor).cluster_id, &advice)
+            }
+            Action::Rebuild(plan) => {
+                outcome.damaged_file = self.rebuild(plan)?;
+                self.steps_after_rebuild()
+            }
+            Action::SetAside(files) => {
+                files.iter().try_for_each(|path| self.dirs.set_aside(path))?;
+                vec![self.start_step()]
+            }
+            Action::Rejoin(urls) => {
+                self.with_staging(|this| {
+                    this.dirs.stage_join()?;
+                    this.commit()
+                })?;
+                outcome.old_directories = self.finish()?;
+                self.steps_to_join(urls)
+            }
+            Action::Resume => {
+                outcome.old_directories = self.finish()?;
+                self.read_local()?;
+                self.steps_after_resuming()?
+            }
+        };
+        Ok(outcome)
+    }
+
+    fn plan_new_cluster(&mut self) -> Result<Plan, Error> {
+        // Probe first, so that we notice a running cluster before downloading anything.
+        self.probe();
+        if let Err(refusal) = self.seen.check_stopped() {
+            self.look_for_losses();
+            return Err(refusal.into());
+        }
+        self.read_sources()?;
+        self.probe();
+        let planned = self.seen.plan();
+        self.check_losses(&planned)?;
+        Ok(planned?)
+    }
+
+    /// Whether the cluster that took the backups stays in charge. Besides a drill, that is the case when one cluster is
+    /// given the data of an unrelated one, as when staging is refreshed from production.
+    fn copies_backups(&self, plan: &Plan) -> bool {
+        let is_foreign = |archive: &backup::Archive| {
+            archive.cluster_id != plan.cluster_id && !self.sources.heirs.contains(&plan.cluster_id)
+        };
+        plan.is_copy || self.sources.archive.as_ref().is_some_and(is_foreign)
+    }
+
+    /// Says which clusters the new one replaces: the old one, its earlier successors, and those that it has replaced.
+    fn standing(&self, plan: &Plan) -> Standing {
+        if plan.is_copy {
+            return Standing::default();
+        }
+        let has_own_backups = self
+            .sources
+            .archive
+            .as_ref()
+            .is_some_and(|archive| archive.cluster_id == plan.cluster_id);
+        let heirs = self.sources.heirs.iter().copied().filter(|_| has_own_backups);
+        let old = self.stored_fence().unwrap_or_default().standing;
+        let ancestors = old
+            .replaces
+            .keys()
+            .copied()
+            .filter(|id| old.successors().all(|other| other != *id));
+        let mut standing = Standing::replacing(heirs.chain(ancestors).chain([plan.cluster_id]));
+        // A snapshot file has no cluster ID, so the one in the plan may be a wrong guess.
+        if self.seen.cluster_id.is_none() {
+            standing.predecessors = self.seen.members.iter().map(|member| member.id).collect();
+        }
+        standing
+    }
+
+    /// Tells the old clusters, through the backup target, that they have been replaced.
+    fn fence_old_clusters(&self, new_id: u64, plan: &Plan) {
+        let Some(old) = &self.sources.archive else { return };
+        if let Err(error) = old
+            .location
+            .archive(new_id)
+            .exchange_decisions(self.standing(plan))
+        {
+            self.warn(format!(
+                "Old members won't learn of this recovery until the new member can write to the target: {error}"
+            ));
+        }
+    }
+
+    /// The old member's fence. If it can't be read, we only lose its permission to skip checks.
+    fn stored_fence(&self) -> Option<Fence> {
+        let path = state_file::of_fence(&self.dirs.data, self.seen.local.member_id?);
+        match state_file::read(&*self.dirs.disk, &path) {
+            Lookup::Found(fence) => Some(fence),
+            Lookup::Absent | Lookup::Unknown(_) => None,
+        }
+    }
+
+    /// Records the new cluster in the backup target. Then checks that the plan still
+    /// holds, and commits the switch from the old files to the new files.
+    fn commit_as(&mut self, successor: &Successor, plan: &Plan) -> Result<(), Error> {
+        if let Some(archive) = &self.sources.archive
+            && let Err(error) = archive.add_successor(successor)
+        {
+            self.warn(format!(
+                "A second recovery from this target will not be noticed: {error}"
+            ));
+        }
+        let committed = self
+            .check_again(successor.cluster_id, plan)
+            .and_then(|()| self.commit());
+        if let (Some(archive), Ok(false)) = (&self.sources.archive, self.dirs.is_committed()) {
+            let _ = archive.remove_successor(successor.cluster_id);
+        }
+        committed
+    }
+
+    /// Checks that the plan still holds, because members may have come back while we were prompting or copying.
+    fn check_again(&mut self, new_id: u64, plan: &Plan) -> Result<(), Error> {
+        self.check_target_again(new_id, self.seen.is_copy == Some(true))?;
+        self.seen.probes.clear();
+        self.probe();
+        let was_empty = self.seen.local.files == Files::Empty;
+        if was_empty {
+            self.read_local()?;
+        }
+        let now = self.seen.plan()?;
+        match now == *plan && was_empty == (self.seen.local.files == Files::Empty) {
+            true => Ok(()),
+            false => Err(Refusal::Changed.into()),
+        }
+    }
+
+    fn finish(&self) -> Result<Vec<PathBuf>, Error> {
+        let old = self
+            .dirs
+            .finish()
+            .map_err(|error| Error::Finish(Box::new(error)))?;
+        // The marker was about the old files. If it stays, the member removes it later.
+        let _ = self.dirs.disk.remove_file(&self.dirs.data.join(CANNOT_FOLLOW));
+        Ok(old)
+    }
+
+    fn lock(&mut self) -> Result<(), Error> {
+        let path = &self.dirs.data;
+        let dir = match File::open(path) {
+            _ if self.lock.is_some() => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            opened => opened.map_err(|error| Error::Lock(path.clone(), error))?,
+        };
+        // Fail only if another process holds the lock. We ignore other errors, because some network file systems can't
+        // lock a directory, and that must not prevent a recovery.
+        if let Err(TryLockError::WouldBlock) = dir.try_lock() {
+            return Err(Refusal::OtherRecovery(path.clone()).into());
+        }
+        self.lock = Some(dir);
+        Ok(())
+    }
+
+    fn read_local(&mut self) -> Result<(), Error> {
+        let (observer, step) = (self.observer, "checking");
+        let total = self.dirs.data_file().metadata().map_or(0, |file| file.len());
+        let mut progress = |bytes| observer(Event::Progress { step, bytes, total });
+        self.seen.local = Local::read(&self.dirs, &mut self.seen.members, &mut progress)?;
+        self.seen.cluster_id = self.seen.cluster_id.or(self.seen.local.cluster_id);
+        Ok(())
+    }
+
+    /// Fails if there is a data file but no WAL directory, which suggests that the operator forgot `--wal-dir`. The
+    /// overlooked WAL would have writes that the data file lacks, and could later bring the old member back.
+    fn check_wal_dir(&self) -> Result<(), Refusal> {
+        let wal_dir = self.dirs.wal_dir();
+        let local = &self.seen.local;
+        // A server that was waiting to join its cluster leaves a data file without any data.
+        let is_blank = local.db.is_some()
+            && local.applied() == types::LogIndex::ZERO
+            && self.config().auto_cluster.is_some();
+        if local.files != Files::InUse && self.dirs.data_file().exists() && !is_blank && !wal_dir.exists() {
+            return Err(Refusal::NoWalDir(wal_dir));
+        }
+        Ok(())
+    }
+
+    /// Fails if `--data-dir` points one directory level above or below the member's real data directory. The old member
+    /// would otherwise keep its data, and could later form a quorum with other old members.
+    fn check_data_dir(&self) -> Result<(), Refusal> {
+        if self.seen.local.files != Files::Empty {
+            return Ok(());
+        }
+        if self.dirs.data.join("snap/db").exists() {
+            return Err(Refusal::InsideDataDir(self.dirs.data.clone()));
+        }
+        self.dirs
+            .nested_data_dir()
+            .map_or(Ok(()), |path| Err(Refusal::AboveDataDir(path)))
+    }
+
+    /// Fails if the command seems to be running without the member's settings, because it would then use the wrong
+    /// directory or store a wrong peer URL. Also rejects `--force-new-cluster`.
+    fn check_settings(&self) -> Result<(), Refusal> {
+        let urls = &self.seen.peer_urls;
+        if self.config().force_new_cluster {
+            return Err(Refusal::ForceNewCluster);
+        }
+        if urls == &["http://localhost:2380"]
+            && !self.seen.members.iter().any(|member| member.peer_urls == *urls)
+        {
+            return Err(Refusal::NoPeerUrl);
+        }
+        Ok(())
+    }
+
+    /// Whether the operator has given the old cluster's ID.
+    fn is_confirmed(&self) -> bool {
+        self.options.confirmed_id == Some(self.seen.cluster_id.unwrap_or_default())
+    }
+
+    fn config(&self) -> &'a Config {
+        &self.installation.config
+    }
+
+    fn show(&self, subject: &str, text: impl Display) {
+        (self.observer)(Event::Finding(subject, &text.to_string()));
+    }
+
+    fn warn(&self, text: impl Display) {
+        (self.observer)(Event::Warning(&text.to_string()));
+    }
+
+    fn progress(&self, step: &'static str, bytes: u64, total: u64) {
+        (self.observer)(Event::Progress { step, bytes, total });
+    }
+}

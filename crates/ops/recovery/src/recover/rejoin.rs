@@ -1,0 +1,129 @@
+//! Moves a member's old files aside, so that it receives the data of a running cluster. The files may be the last copy
+//! of the data, so we first make sure that the cluster is the right one, and that it works without this member.
+
+use futures_util::future::join_all;
+
+use super::{Goal, Recovery};
+use crate::decision::Response;
+use crate::local::Files;
+use crate::refusal::Refusal;
+
+impl Recovery<'_> {
+    /// Returns the client URLs of the cluster to join, separated by commas.
+    pub(super) fn plan_rejoin(&mut self) -> Result<String, Refusal> {
+        if self.seen.local.files == Files::InUse {
+            return Err(Refusal::InUse);
+        }
+        if self.seen.local.files == Files::Empty {
+            self.show("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
+        }
+        self.check_settings()?;
+        let url = &self.urls_to_join()?;
+        let asked = join_all(url.split(',').map(|url| self.ask_client(url)));
+        let responses = self.runtime.block_on(asked);
+        let response = responses
+            .iter()
+            .find(|found| found.has_leader())
+            .unwrap_or(&responses[0]);
+        if !response.has_leader() {
+            return Err(Refusal::NoLeaderToJoin {
+                urls: url.clone(),
+                response: response.describe(),
+            });
+        }
+        // A fenced member is known to have another history. What matters then is that the other cluster is serving.
+        if self.stored_fence().is_none_or(|fence| fence.reason().is_none()) {
+            self.probe();
+            if let Err(refusal) = self.seen.check_leader() {
+                self.show_observations();
+                return Err(refusal);
+            }
+            for joined in responses.iter().filter(|found| found.has_leader()) {
+                self.check_old_cluster(joined)?;
+            }
+        }
+        if !url
+            .split(',')
+            .any(|url| self.runtime.block_on(self.has_quorum(url)))
+        {
+            return Err(Refusal::NoQuorumToJoin(url.clone()));
+        }
+        Ok(url.clone())
+    }
+
+    /// The client URLs of the cluster to join. They come from the `--join` flag, or failing that from the member's
+    /// settings. As a last resort, we use the URLs of the other members that we know of.
+    fn urls_to_join(&mut self) -> Result<String, Refusal> {
+        if let Some(urls) = self.configured_urls_to_join() {
+            return Ok(urls);
+        }
+        self.probe();
+        let own = Vec::from_iter(
+            self.config()
+                .advertise_client_urls
+                .iter()
+                .map(ToString::to_string),
+        );
+        let is_other = |member: &&state_machine::Member| Some(member.id) != self.seen.local.member_id;
+        let known = self
+            .seen
+            .members
+            .iter()
+            .filter(is_other)
+            .flat_map(|member| &member.client_urls);
+        // Prefer the URLs that running members have listed. The member list in our own files may date from before a
+        // recovery.
+        let mut urls = if self.listed_urls.is_empty() {
+            known.cloned().collect()
+        } else {
+            self.listed_urls.clone()
+        };
+        let has_tls = urls.iter().any(|url| url.starts_with("https://"));
+        urls.retain(|url| !own.contains(url) && url.starts_with("https://") == has_tls);
+        urls.sort_unstable();
+        urls.dedup();
+        if urls.is_empty() {
+            return Err(Refusal::NobodyToJoin);
+        }
+        Ok(urls.join(","))
+    }
+
+    pub(super) fn configured_urls_to_join(&self) -> Option<String> {
+        let given = match &self.options.goal {
+            Goal::Rejoin(urls) => urls.join(","),
+            _ => String::new(),
+        };
+        [given, self.config().join.endpoints.join(",")]
+            .into_iter()
+            .find(|urls| !urls.is_empty())
+    }
+
+    /// Checks that it is safe to discard the local files and join a running cluster. `joined` is that cluster's
+    /// response to our probe. If the member's old cluster is still running, the member may not join any other cluster.
+    fn check_old_cluster(&self, joined: &Response) -> Result<(), Refusal> {
+        let seen = &self.seen;
+        let id = seen.cluster_id.unwrap_or_default();
+        let needs_confirmation = matches!(seen.local.files, Files::Intact(_)) && !self.is_confirmed();
+        if !seen.is_old_member(joined) {
+            let mut responses = seen.probes.iter().map(|probe| &probe.response);
+            if responses.any(|found| seen.is_old_member(found) && found.has_leader()) {
+                self.show_observations();
+                return Err(Refusal::HasLeader);
+            }
+            let is_successor = matches!(joined, Response::Member { member_id: Some(id), .. } if self.successor_members.contains(id));
+            if needs_confirmation && !is_successor {
+                self.show_observations();
+                return Err(Refusal::LastFiles(id));
+            }
+            return Ok(());
+        }
+        // The member is rejoining its own cluster. Files that look intact can still hold wrong data, as after a CORRUPT
+        // alarm, so we allow replacing them if the operator confirms it. A member that was removed from the cluster
+        // needs no confirmation, because its files can never be used again.
+        if needs_confirmation && !seen.is_removed() {
+            self.show_observations();
+            return Err(Refusal::LooksIntact(id));
+        }
+        Ok(())
+    }
+}

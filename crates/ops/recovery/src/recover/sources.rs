@@ -1,0 +1,318 @@
+//! The data sources for a recovery besides the local member: a backup target or a snapshot file. A backup is restored
+//! into an unnamed temporary file, so a run that ends before the confirmation leaves nothing behind.
+
+use std::path::PathBuf;
+
+use backup::age::Identity;
+use backup::{Archive, Inventory, Location, Moment, Point, Restorer, Snapshot, Successor, format_time};
+use bbolt::Db;
+use mvcc::schema;
+
+use super::{Goal, Recovery};
+use crate::error::Error;
+use crate::local::Files;
+use crate::new_cluster;
+use crate::refusal::Refusal;
+use crate::remains::Remains;
+use crate::snapshot::SnapshotFile;
+
+/// What we found in the backup target or snapshot file.
+#[derive(Default)]
+pub(super) struct Sources {
+    is_read: bool,
+    pub archive: Option<Archive>,
+    /// The latest restorable point in the target.
+    pub newest: Option<Point>,
+    pub successors: Vec<Successor>,
+    /// The IDs of the successors that aren't copies.
+    pub heirs: Vec<u64>,
+    /// See [`Archive::last_active`].
+    pub last_active: backup::LastActive,
+    /// The histories that the target has, but that the cluster went on without.
+    pub lost: Vec<super::losses::Lost>,
+    /// The restored backup. `None` with `--snapshot`.
+    pub snapshot: Option<Snapshot>,
+    /// The entries in a damaged member's WAL that come after the end of the restored backup.
+    pub remains: Option<Remains>,
+    /// A description of the backup or snapshot file, shown in the plan.
+    pub description: String,
+    /// Whether restoring this data would turn off authentication, which is on in the local data file.
+    pub loses_authentication: bool,
+}
+
+impl Recovery<'_> {
+    pub(super) fn read_sources(&mut self) -> Result<(), Error> {
+        if std::mem::replace(&mut self.sources.is_read, true) {
+            return Ok(());
+        }
+        let can_do_without =
+            self.has_snapshot_file() || (self.seen.local.db.is_some() && !self.seen.backup_is_selected);
+        self.read_target().map_err(|error| match can_do_without {
+            true => Error::OptionalTarget(Box::new(error)),
+            false => error,
+        })?;
+        if let Goal::Snapshot(path) = &self.options.goal {
+            let options = bbolt::Options {
+                read_only: true,
+                ..bbolt::Options::default()
+            };
+            let file = SnapshotFile::open(path, &std::env::temp_dir())?;
+            let db = Db::open(&self.dirs.disk, &file.path, options)?;
+            self.note_backup(&db.snapshot(), &path.to_string_lossy())?;
+        }
+        if self.seen.backup_is_selected && self.seen.backup.is_none() {
+            return Err(Refusal::NoTarget.into());
+        }
+        Ok(())
+    }
+
+    fn has_snapshot_file(&self) -> bool {
+        matches!(self.options.goal, Goal::Snapshot(_))
+    }
+
+    pub(super) fn open_archive(&self) -> Result<Option<Archive>, Error> {
+        let Some(url) = &self.options.backup_target else {
+            return Ok(None);
+        };
+        let location = Location::open(url)?;
+        let location = backup::Guard::load(&self.dirs.data, &location).protect(location);
+        let cluster_id = match (self.seen.local.cluster_id, self.options.backup_cluster.as_deref()) {
+            (Some(own), None) => own,
+            _ if location.clusters()?.is_empty() => return Err(Refusal::EmptyTarget(location.url).into()),
+            (_, wanted) => location.choose_cluster(wanted.unwrap_or_default())?,
+        };
+        Ok(Some(Archive { location, cluster_id }))
+    }
+
+    fn read_target(&mut self) -> Result<(), Error> {
+        let Some(archive) = self.open_archive()? else {
+            return Ok(());
+        };
+        // If the backup is from a different cluster than the local files, treat it as if the operator had selected it
+        // explicitly. We couldn't tell which of the two is newer, because log indexes of different clusters can't be
+        // compared.
+        self.seen.backup_is_selected |=
+            *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
+        let inventory = archive.inventory()?;
+        self.sources.newest = inventory.newest();
+        self.seen.is_new_to_target = backup::Guard::load(&self.config().data_dir, &archive.location)
+            .digest_if_used()
+            .is_none();
+        let mut names = inventory
+            .catalog
+            .complete()
+            .flat_map(|(_, manifest)| manifest.comparison.same.iter().chain([&manifest.member]));
+        self.seen.is_unconnected = self.has_snapshot_file()
+            && self.seen.local.cluster_id.is_none()
+            && !names.any(|name| *name == self.config().name);
+        if let Some((_, newest)) = inventory.catalog.complete().next_back() {
+            self.seen.backed_up_urls.clone_from(&newest.peer_urls);
+        }
+        self.seen.backup_time = self.sources.newest.map_or(0, |newest| newest.time);
+        if let Some(end) = inventory
+            .stranded()
+            .filter(|end| self.seen.needs_backup(end.index))
+        {
+            self.warn(format!(
+                "The old cluster has reached {end}, but the target lacks files to restore that. 'mainstay backup list' shows the gap."
+            ));
+        }
+        self.note_losses(archive.cluster_id, &inventory);
+        self.sources.last_active = archive.last_active()?;
+        self.sources.heirs = archive.heirs()?.iter().map(|heir| heir.cluster_id).collect();
+        self.sources.successors = archive.successors()?;
+        self.sources
+            .successors
+            .retain(|found| Some(found.cluster_id) != self.seen.local.abandoned_id);
+        self.seen.successors = self
+            .sources
+            .successors
+            .iter()
+            .map(|found| found.cluster_id)
+            .collect();
+        let may_be_ahead = self
+            .sources
+            .newest
+            .as_ref()
+            .is_some_and(|newest| self.seen.needs_backup(newest.index) && !self.has_entry(newest));
+        let mut restored = Ok(());
+        if (may_be_ahead || self.seen.backup_is_selected) && !self.has_snapshot_file() {
+            restored = self
+                .check_archived(archive.cluster_id)
+                .and_then(|()| self.restore(&archive, &inventory, may_be_ahead));
+        }
+        self.sources.archive = Some(archive);
+        restored
+    }
+
+    /// Fails if the requested point in time may be later than the end of the log archive, and the local member has
+    /// writes that were never archived. The restore would then miss those writes.
+    pub(super) fn check_archived(&self, cluster_id: u64) -> Result<(), Error> {
+        let local = &self.seen.local;
+        let Some(end) = self
+            .sources
+            .newest
+            .filter(|_| local.cluster_id == Some(cluster_id))
+        else {
+            return Ok(());
+        };
+        let may_be_later = match self.options.goal {
+            Goal::Moment(Moment::Time(time)) => time > end.time,
+            Goal::Moment(Moment::Revision(revision) | Moment::Before(revision)) => revision > end.revision,
+            Goal::Moment(Moment::BeforeChange(_)) => true,
+            _ => false,
+        };
+        if !may_be_later || !local.has_writes_after(end.index, end.revision) {
+            return Ok(());
+        }
+        Err(Refusal::NotArchived(end).into())
+    }
+
+    /// Whether the local WAL contains the archived log entry at `point`. We search for the entry itself instead of
+    /// comparing commit indexes, because the commit index in the WAL often lags behind.
+    pub(super) fn has_entry(&self, point: &Point) -> bool {
+        let is_same = |entry: &wal::Entry| {
+            entry.index == point.index && backup::fingerprint(entry) == point.fingerprint
+        };
+        self.seen
+            .local
+            .survivor()
+            .is_some_and(|survivor| survivor.entries.iter().any(is_same))
+    }
+
+    fn restore(&mut self, archive: &Archive, inventory: &Inventory, may_be_ahead: bool) -> Result<(), Error> {
+        if inventory.catalog.entries.is_empty() {
+            return Err(Refusal::NoBackupOfCluster(archive.cluster_id).into());
+        }
+        let identities = match &self.options.key_file {
+            None => Vec::new(),
+            Some(path) => Identity::read_file(path)?,
+        };
+        let work_dir = match self
+            .config()
+            .backup
+            .as_ref()
+            .map_or("", |backup| &backup.work_dir)
+        {
+            "" => doctor_host::existing_ancestor(&self.dirs.data),
+            dir => PathBuf::from(dir),
+        };
+        let observer = self.observer;
+        let progress = |step, bytes, total| observer(super::Event::Progress { step, bytes, total });
+        let restorer = Restorer {
+            archive,
+            inventory,
+            identities: &identities,
+            work_dir: &work_dir,
+            progress: &progress,
+        };
+        let (snapshot, time) = if let Goal::Backup(name) = &self.options.goal {
+            let entry = inventory
+                .select(name)
+                .map_err(|error| Refusal::NoSuchBackup(error.to_string()))?;
+            entry.warning().inspect(|warning| self.warn(warning));
+            (
+                archive.fetch(entry, &identities, &work_dir, &progress)?,
+                entry.id.time,
+            )
+        } else {
+            let restored = restorer.restore(match &self.options.goal {
+                Goal::Moment(moment) => moment,
+                _ => &Moment::Latest,
+            })?;
+            restored.notes.iter().for_each(|note| self.warn(note));
+            if !self.seen.backup_is_selected {
+                self.find_remains(&restored.snapshot)?;
+                if restored.is_partial && self.sources.remains.is_none() {
+                    return Err(self.damaged_target(&restored.snapshot).into());
+                }
+            }
+            (restored.snapshot, restored.time)
+        };
+        if may_be_ahead
+            && inventory
+                .newest()
+                .is_some_and(|newest| newest.index > snapshot.content.index)
+        {
+            self.add_newest_members(&restorer)?;
+        }
+        self.note_backup(
+            &snapshot.rows(),
+            &format!("the backup as of {}", format_time(time)),
+        )?;
+        self.sources.snapshot = Some(snapshot);
+        Ok(())
+    }
+
+    /// Looks for entries in the WAL of a damaged member that are newer than the backup.
+    fn find_remains(&mut self, backup: &Snapshot) -> Result<(), Error> {
+        let local = &self.seen.local;
+        if !matches!(local.files, Files::Damaged(_)) {
+            return Ok(());
+        }
+        let remains = self
+            .dirs
+            .remains_after((backup.content.index, backup.content.term))?;
+        if let Some(mut remains) = remains.filter(|remains| remains.is_linked) {
+            if local.has_damaged_data_file {
+                remains.end = remains.end.max(local.applied());
+            }
+            self.seen.wal_continues_backup = true;
+            self.seen
+                .members
+                .add_entries(&remains.entries, backup.content.index);
+            self.sources.remains = Some(remains);
+        }
+        Ok(())
+    }
+
+    /// The refusal of a damaged target that can only be restored up to `restored`.
+    fn damaged_target(&self, restored: &Snapshot) -> Refusal {
+        let own = self.seen.local.survivor();
+        Refusal::DamagedTarget {
+            revision: restored.content.revision,
+            has_all: own.is_some_and(|survivor| survivor.last().0 >= restored.content.index),
+        }
+    }
+
+    /// Adds the members from the end of the archive, since some may have joined after the selected point in time.
+    fn add_newest_members(&mut self, restorer: &Restorer<'_>) -> Result<(), Error> {
+        match restorer.restore(&Moment::Latest) {
+            Ok(latest) => self.seen.members.add_file(&latest.snapshot.rows())?,
+            Err(error) => self.warn(format!("The newest member list cannot be read: {error}")),
+        }
+        Ok(())
+    }
+
+    fn note_backup(&mut self, rows: &bbolt::Snapshot, name: &str) -> Result<(), Error> {
+        self.seen.members.add_file(rows)?;
+        self.seen.backup = Some(schema::consistent_index(rows)?);
+        let is_on = |rows: &bbolt::Snapshot| schema::auth_enabled(rows).unwrap_or(false);
+        self.sources.loses_authentication = !is_on(rows)
+            && self
+                .seen
+                .local
+                .db
+                .as_ref()
+                .is_some_and(|db| is_on(&db.snapshot()));
+        self.sources.description = format!("{name}, revision {}", new_cluster::revision_of(rows)?);
+        Ok(())
+    }
+
+    /// Reads the backup target again, to see whether another recovery has been recorded or new data has been archived
+    /// since we first looked. New data is an error, because it means that the old cluster is still running somewhere
+    /// that this machine can't reach. That is fine if the operator has asked for a copy.
+    pub(super) fn check_target_again(&mut self, new_id: u64, is_copy: bool) -> Result<(), Error> {
+        let Some(archive) = &self.sources.archive else {
+            return Ok(());
+        };
+        let successors = archive.successors()?.into_iter().map(|found| found.cluster_id);
+        self.seen.successors = successors
+            .filter(|id| *id != new_id && Some(*id) != self.seen.local.abandoned_id)
+            .collect();
+        if archive.last_active()? != self.sources.last_active && !is_copy {
+            return Err(Refusal::StillWrites.into());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,557 @@
+//! Provokes every refusal with real files, a real backup target and imitations of the other members.
+
+use std::fs;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::Path;
+
+use api::etcdserverpb::{AlarmMember, AlarmType};
+use backup::{Archive, Draft, Location, Loss, MemberHash, StoreOptions, Voter};
+use bbolt::{Batch, Db};
+use disk::RealDisk;
+use installation::Search;
+use mvcc::schema;
+use prost::Message;
+use state_machine::{Member, Membership};
+use types::{LogIndex, Revision, Term};
+
+use super::rebuild::Base;
+use super::*;
+use crate::new_cluster;
+
+/// Nothing listens on the low ports that we use for stopped members.
+const OWN_URL: &str = "http://127.0.0.1:1";
+
+/// How another member responds.
+#[derive(Clone, Copy, PartialEq)]
+enum Peer {
+    Stopped,
+    /// Another program has its addresses.
+    Stranger,
+    Leaderless,
+    /// It still calls itself the leader, but can't confirm a read.
+    Deposed,
+    /// It leads the old cluster, and has committed this many entries.
+    Leads(u64),
+    /// It leads another cluster.
+    Foreign,
+}
+
+impl Peer {
+    /// Returns a URL at which a member with these IDs responds in this way.
+    fn serve(self, cluster_id: u64, id: u64) -> String {
+        if self == Peer::Stopped {
+            return format!("http://127.0.0.1:{id}");
+        }
+        let (cluster_id, id) = if self == Peer::Foreign {
+            (0xf0, 0xf1)
+        } else {
+            (cluster_id, id)
+        };
+        let leads = u8::from(self != Peer::Leaderless);
+        let commit = if let Peer::Leads(commit) = self { commit } else { 0 };
+        let metrics = format!(
+            "etcd_server_id{{server_id=\"{id:x}\"}} 1\netcd_server_version{{server_version=\"3.7.0\"}} 1\n\
+             etcd_server_has_leader {leads}\netcd_server_is_leader {leads}\netcd_server_proposals_committed_total {commit}\n"
+        );
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let request: String = lines.take_while(|line| !line.is_empty()).collect();
+                let (status, body) = match (self, request.split(' ').nth(1)) {
+                    (Peer::Stranger, _) | (_, None) => continue,
+                    (_, Some("/metrics")) => (200, metrics.as_str()),
+                    (_, Some("/members")) => (200, "[]"),
+                    (Peer::Leaderless | Peer::Deposed, _) => (503, ""),
+                    _ => (200, ""),
+                };
+                let head = format!(
+                    "X-Etcd-Cluster-ID: {cluster_id:x}\r\nContent-Length: {}",
+                    body.len()
+                );
+                let _ = write!(stream, "HTTP/1.1 {status} X\r\n{head}\r\n\r\n{body}");
+            }
+        });
+        url
+    }
+}
+
+/// A data file, as the source of a backup.
+struct DataFile(Db);
+
+impl backup::Cluster for DataFile {
+    fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+        backup::write_snapshot(self.0.snapshot().stream(), to).map(drop)
+    }
+
+    fn voters(&self) -> Vec<Voter> {
+        Vec::new()
+    }
+
+    fn hash(&self, _: &Voter, _: Revision) -> Result<MemberHash, String> {
+        unreachable!("there are no voters")
+    }
+}
+
+/// The machine of the member m1, and the command that the operator runs on it.
+struct Rig {
+    dir: tempfile::TempDir,
+    own_id: MemberId,
+    membership: Membership,
+    /// The server's flags.
+    flags: Vec<String>,
+    options: Options,
+}
+
+/// What a run has told the operator.
+#[derive(Debug)]
+struct Told {
+    result: Result<(), Error>,
+    findings: String,
+    advice: String,
+}
+
+impl Rig {
+    /// A machine without files, in a cluster with these other members.
+    fn empty(peers: &[Peer]) -> Rig {
+        let ids = || (1..).map(MemberId).take(peers.len() + 1);
+        let cluster_id = state_machine::cluster_id(ids());
+        let member = |(id, peer): (MemberId, &Peer)| {
+            let url = || vec![peer.serve(cluster_id, id.0)];
+            let name = format!("m{}", id.0);
+            (
+                id,
+                Member {
+                    id,
+                    name,
+                    peer_urls: url(),
+                    client_urls: url(),
+                    ..Member::default()
+                },
+            )
+        };
+        let members = ids()
+            .zip([Peer::Stopped].iter().chain(peers))
+            .map(member)
+            .collect();
+        let timeout = Duration::from_secs(30);
+        let client = client::Config {
+            endpoints: Vec::new(),
+            dial_timeout: timeout,
+            keepalive: client::Keepalive {
+                time: Duration::ZERO,
+                timeout,
+                without_calls: false,
+            },
+            security: client::Security::default(),
+            identity: None,
+            receive_bytes_max: 1 << 20,
+        };
+        Rig {
+            dir: tempfile::tempdir().unwrap(),
+            own_id: MemberId(1),
+            membership: Membership {
+                members,
+                ..Membership::default()
+            },
+            flags: vec![
+                "--name=m1".to_owned(),
+                format!("--initial-advertise-peer-urls={OWN_URL}"),
+            ],
+            options: Options {
+                goal: Goal::Newest,
+                is_dry_run: false,
+                confirmed_id: None,
+                is_copy: None,
+                unrelated_urls: Vec::new(),
+                backup_target: None,
+                backup_cluster: None,
+                key_file: None,
+                client,
+                has_client_tls: false,
+                timeout,
+            },
+        }
+    }
+
+    /// A stopped member at revision 10. Its log has one entry for each member.
+    fn member(peers: &[Peer]) -> Rig {
+        Rig::empty(peers).with(|rig| rig.write_member())
+    }
+
+    /// A member that could recover its cluster, because the other two are stopped.
+    fn survivor() -> Rig {
+        Rig::member(&[Peer::Stopped; 2])
+    }
+
+    fn with(mut self, change: impl FnOnce(&mut Rig)) -> Rig {
+        change(&mut self);
+        self
+    }
+
+    fn goal(self, goal: Goal) -> Rig {
+        self.with(|rig| rig.options.goal = goal)
+    }
+
+    fn rejoin(self) -> Rig {
+        self.goal(Goal::Rejoin(Vec::new()))
+    }
+
+    /// Creates an empty file in the data directory, or empties an existing one.
+    fn touch(self, name: &str) -> Rig {
+        let path = self.path("data").join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, "").unwrap();
+        self
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn data_file(&self) -> PathBuf {
+        self.path("data/member/snap/db")
+    }
+
+    fn write_data_file(&self, path: &Path, index: u64, revision: i64) -> Db {
+        let db = open(path);
+        new_cluster::clear(&db, &schema::BUCKETS).unwrap();
+        let mut batch = Batch::new();
+        new_cluster::put_members(&mut batch, &self.membership);
+        new_cluster::put_consistent_index(&mut batch, LogIndex(index), Term(1));
+        new_cluster::raise_revision(&mut batch, Revision(revision));
+        db.commit(&batch).unwrap();
+        db
+    }
+
+    fn write_member(&self) {
+        let (snap_dir, wal_dir) = (self.path("data/member/snap"), self.path("data/member/wal"));
+        fs::create_dir_all(&snap_dir).unwrap();
+        self.write_data_file(&self.data_file(), self.membership.members.len() as u64, 10);
+        new_cluster::write_wal(
+            &RealDisk::shared(),
+            &self.membership,
+            self.own_id,
+            &wal_dir,
+            &snap_dir,
+        )
+        .unwrap();
+    }
+
+    /// Selects a snapshot file of the cluster.
+    fn snapshot(self) -> Rig {
+        let path = self.path("snapshot");
+        self.write_data_file(&path, 9, 20);
+        self.goal(Goal::Snapshot(path))
+    }
+
+    /// Gives the cluster a backup target, which is empty at first.
+    fn target(mut self) -> Rig {
+        fs::create_dir_all(self.path("target")).unwrap();
+        self.options.backup_target = Some(self.path("target").display().to_string());
+        self
+    }
+
+    fn archive(&self) -> Archive {
+        let location = Location::open(self.options.backup_target.as_ref().unwrap()).unwrap();
+        location.archive(state_machine::cluster_id(self.membership.members.keys().copied()))
+    }
+
+    /// Stores a backup, and returns the path of its data. Backups with a higher index are newer.
+    fn store(&self, db: Db) -> PathBuf {
+        let mut draft = Draft::take(&DataFile(db), self.dir.path(), &|_, _, _| ()).unwrap();
+        draft.time -= 100 - draft.snapshot.content.index.0 as i64;
+        let entry = self
+            .archive()
+            .store(&draft, &StoreOptions::default(), &|_, _, _| ())
+            .unwrap();
+        let folder = self.path(&format!("target/{:016x}/full", self.archive().cluster_id));
+        let mut paths = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
+        let name = format!("{}.db", entry.id);
+        paths.find(|path| path.to_string_lossy().contains(&name)).unwrap()
+    }
+
+    fn back_up(&self, index: u64, revision: i64) -> PathBuf {
+        self.store(self.write_data_file(&self.path(&format!("backup-{index}")), index, revision))
+    }
+
+    fn backup(self, index: u64, revision: i64) -> Rig {
+        self.target().with(|rig| drop(rig.back_up(index, revision)))
+    }
+
+    /// Records that the cluster went on without the newest backup.
+    fn loss(self, was_emptied: bool, is_accepted: bool) -> Rig {
+        let archive = self.archive();
+        let (end, cluster_id) = (archive.inventory().unwrap().newest().unwrap(), archive.cluster_id);
+        archive
+            .record_loss(Loss {
+                end,
+                cluster_id,
+                was_emptied,
+                is_accepted,
+            })
+            .unwrap();
+        self
+    }
+
+    fn successor(self, revision: Revision) -> Rig {
+        let successor = Successor {
+            cluster_id: 0xab,
+            revision,
+            ..Successor::default()
+        };
+        self.archive().add_successor(&successor).unwrap();
+        self
+    }
+
+    /// Runs `work`, and checks that it has left the member's data file alone if it fails.
+    fn call(&self, work: impl FnOnce(&mut Recovery<'_>) -> Result<(), Error>) -> Told {
+        let mut args = self.flags.clone();
+        args.push(format!("--data-dir={}", self.path("data").display()));
+        let search = Search {
+            args,
+            env: Vec::new(),
+            root: self.path("root"),
+            default_host: || None,
+        };
+        let installation = search.given().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap();
+        let findings = std::cell::RefCell::new(String::new());
+        let observer = |event: Event<'_>| {
+            if let Event::Finding(_, text) = event {
+                findings.borrow_mut().extend([text, "\n"]);
+            }
+        };
+        let mut recovery = Recovery::new(&installation, &self.options, &runtime, &observer);
+        let before = fs::read(self.data_file()).ok();
+        let result = work(&mut recovery);
+        assert!(result.is_ok() || before.is_none() || before == fs::read(self.data_file()).ok());
+        let advice = result.as_ref().err().map(|error| recovery.advice(error));
+        Told {
+            result,
+            findings: findings.take(),
+            advice: advice.unwrap_or_default(),
+        }
+    }
+
+    /// Runs the whole command. `meanwhile` is called at the prompt, and may change the correct answers.
+    fn run_with(&self, meanwhile: impl FnOnce(&Rig, &mut Answers)) -> Told {
+        self.call(|recovery| {
+            let (action, mut answers) = (recovery.plan()?, Answers::default());
+            if let Action::Replace(plan) = &action {
+                (answers.gone, answers.cluster_id) = (&plan.others | &plan.successors, Some(plan.cluster_id));
+            }
+            meanwhile(self, &mut answers);
+            recovery.carry_out(&action, &answers).map(drop)
+        })
+    }
+
+    fn run(&self) -> Told {
+        self.run_with(|_, _| ())
+    }
+
+    fn rebuild(&self, base: Base, lost: Option<std::ops::RangeInclusive<LogIndex>>) -> Told {
+        let action = Action::Rebuild(Rebuild {
+            source: String::new(),
+            lost,
+            base,
+        });
+        self.call(|recovery| recovery.carry_out(&action, &Answers::default()).map(drop))
+    }
+}
+
+fn open(path: &Path) -> Db {
+    Db::open(&RealDisk::shared(), path, bbolt::Options::default()).unwrap()
+}
+
+fn put(db: &Db, bucket: &str, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+    let mut batch = Batch::new();
+    batch.put(bucket.as_bytes(), key.into().into(), value.into().into());
+    db.commit(&batch).unwrap();
+}
+
+/// Puts two rows out of order, which only a check of all pages notices.
+fn damage_page(path: &Path) {
+    new_cluster::clear(&open(path), &["unread"]).unwrap();
+    for key in ["row-a", "row-b"] {
+        put(&open(path), "unread", key, [0; 1500]);
+    }
+    let mut bytes = fs::read(path).unwrap();
+    let at = bytes.windows(5).position(|window| window == b"row-b").unwrap();
+    bytes[at] = b'a';
+    fs::write(path, bytes).unwrap();
+}
+
+impl Told {
+    fn refusal(&self) -> Option<&Refusal> {
+        match self.result.as_ref().err()? {
+            Error::OptionalTarget(cause) => match &**cause {
+                Error::Refused(refusal) => Some(refusal),
+                _ => None,
+            },
+            Error::Refused(refusal) => Some(refusal),
+            _ => None,
+        }
+    }
+}
+
+/// Each row has a refusal, a part of its advice, and a run that must end in it. A refusal without a row doesn't compile.
+macro_rules! check_all {
+    ($($refusal:pat, $advice:literal => $run:expr;)*) => {
+        let _has_all_rows = |refusal: Refusal| match refusal { $($refusal => (),)* };
+        let mut wrong = Vec::new();
+        $(
+            let told = $run;
+            if !matches!(told.refusal(), Some($refusal)) || !told.advice.contains($advice) {
+                wrong.push(format!("{}: {told:?}", stringify!($refusal)));
+            }
+        )*
+        assert!(wrong.is_empty(), "{wrong:#?}");
+    };
+}
+
+#[test]
+fn every_refusal_has_its_cause_and_its_advice() {
+    use Peer::*;
+    use Refusal::*;
+    let latest = || Goal::Moment(Moment::Latest);
+    check_all! {
+        HasLeader, "if a member is stopped" => Rig::member(&[Leads(3), Stopped]).run();
+        DataLost { .. }, "the only copy" => Rig::member(&[Leads(2), Stopped]).run();
+        OtherHistory, "the only copy" => Rig::member(&[Leads(9), Stopped]).touch("member/other-history").rejoin().run();
+        HasQuorum, "doctor" => Rig::member(&[Leaderless; 2]).run();
+        Running(_), "stop these" => Rig::member(&[Leaderless, Stopped]).run();
+        InUse, "stop it first" => {
+            let rig = Rig::survivor();
+            let _running = open(&rig.data_file());
+            rig.run()
+        };
+        Unclear(_), "--unrelated=http" => Rig::member(&[Stranger, Stopped]).run();
+        OtherCluster(_), "To join it" => Rig::member(&[Foreign, Stopped]).run();
+        OnlyVoter, "start it" => Rig::member(&[]).run();
+        Replica, "a voter's machine" => Rig::empty(&[]).with(|rig| {
+            rig.own_id = MemberId(0x4ead_0000_0000_0001);
+            rig.write_member();
+        }).run();
+        Damaged, "another member" => Rig::survivor().touch("member/snap/db").run();
+        Forked, "--no-backup" => Rig::survivor().target().with(|rig| {
+            let db = rig.write_data_file(&rig.path("forced"), 9, 20);
+            put(&db, schema::MEMBERS_REMOVED, schema::member_id_text(rig.own_id), "removed");
+            rig.store(db);
+        }).run();
+        NoData, "--snapshot" => Rig::empty(&[]).run();
+        MovedOrCloned(_), "--as=copy" => Rig::survivor().snapshot().with(|rig| {
+            let own = rig.membership.members.get_mut(&MemberId(1)).unwrap();
+            own.peer_urls = vec!["http://127.0.0.1:9".to_owned()];
+        }).backup(3, 10).run();
+        Recovered(_), "add ab" => Rig::survivor().backup(3, 10).successor(Revision(50))
+            .run_with(|_, answers| assert!(answers.gone.remove("ab")));
+        Unconfirmed, "--gone" => Rig::survivor().run_with(|_, answers| assert!(answers.gone.remove("m2")));
+        Changed, "one machine" => Rig::empty(&[Stopped; 2]).snapshot().run_with(|rig, _| rig.write_member());
+        StillWrites, "network" => Rig::survivor().backup(3, 10).run_with(|rig, _| drop(rig.back_up(9, 20)));
+
+        Journal, "journal.md" => Rig::survivor().touch("member/journal").run();
+        OtherRecovery(_), "wait" => {
+            let rig = Rig::survivor();
+            let other = File::open(rig.path("data")).unwrap();
+            other.lock().unwrap();
+            rig.run()
+        };
+        Interrupted, "finish" => Rig::survivor().touch(&format!("member/wal/{}/old", wal::EXCHANGE_MARKER))
+            .with(|rig| rig.options.is_dry_run = true).run();
+        NoWalDir(_), "--wal-dir" => Rig::survivor().with(|rig| fs::remove_dir_all(rig.path("data/member/wal")).unwrap()).run();
+        InsideDataDir(_), "contains it" => Rig::empty(&[]).touch("snap/db").run();
+        AboveDataDir(_), "data/inner" => Rig::empty(&[]).touch("inner/member/snap/db").run();
+        ForceNewCluster, "remove it" => Rig::survivor().with(|rig| rig.flags.push("--force-new-cluster".to_owned())).run();
+        NoPeerUrl, "ETCD_ variables" => Rig::survivor().with(|rig| rig.flags.truncate(1)).run();
+        NoRoom { .. }, "make room" => Rig::survivor().call(|recovery| recovery.check_room(1 << 60));
+
+        NoTarget, "--backup-target" => Rig::survivor().goal(latest()).run();
+        EmptyTarget(_), "mount" => Rig::empty(&[]).target().run();
+        NoBackupOfCluster(_), "--cluster-id" => Rig::survivor().target().goal(latest()).run();
+        NoSuchBackup(_), "--cluster-id" => Rig::survivor().backup(3, 10).goal(Goal::Backup("typo".to_owned())).run();
+        NotArchived(_), "--revision=5" => Rig::survivor().backup(2, 5).goal(Goal::Moment(Moment::Revision(Revision(8)))).run();
+        DamagedTarget { .. }, "--no-backup" => Rig::survivor().backup(5, 15).with(|rig| {
+            let path = rig.back_up(9, 20);
+            fs::write(&path, vec![0; fs::read(&path).unwrap().len()]).unwrap();
+        }).run();
+        BackupAhead { .. }, "add --at=" => Rig::member(&[]).backup(1, 20).run();
+
+        InvalidData(_), "another member" => Rig::survivor().snapshot().with(|rig| damage_page(&rig.path("snapshot"))).run();
+        InvalidCopy, "another member" => {
+            let rig = Rig::survivor().snapshot();
+            damage_page(&rig.path("snapshot"));
+            rig.rebuild(Base::Received(rig.path("snapshot")), None)
+        };
+        Corrupt, "--snapshot=" => Rig::survivor().with(|rig| {
+            let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Corrupt.into() };
+            put(&open(&rig.data_file()), schema::ALARM, alarm.encode_to_vec(), "");
+        }).run();
+        DifferentHistories { .. }, "--at=latest" => Rig::survivor().backup(3, 20).run();
+        ImpossibleRevision(_), "'successors'" => Rig::survivor().backup(3, 10).successor(mvcc::REVISION_MAX).run();
+        LossUnconfirmed, "" => Rig::member(&[]).rebuild(Base::Empty, Some(LogIndex(4)..=LogIndex(5)));
+
+        NobodyToJoin, "only member" => Rig::member(&[]).rejoin().run();
+        NoLeaderToJoin { .. }, "has a leader" => Rig::member(&[Leaderless; 2]).rejoin().run();
+        NoQuorumToJoin(_), "half or more" => Rig::empty(&[]).goal(Goal::Rejoin(vec![Deposed.serve(1, 2)])).run();
+        LastFiles(_), "--confirm=" => Rig::survivor().goal(Goal::Rejoin(vec![Foreign.serve(0, 0)])).run();
+        LooksIntact(_), "--confirm=" => Rig::member(&[Leads(3), Stopped]).rejoin().run();
+    }
+}
+
+#[test]
+fn the_advice_for_a_member_that_cannot_follow_its_cluster_works() {
+    let mut rig = Rig::member(&[Peer::Leads(9), Peer::Stopped]).touch(CANNOT_FOLLOW);
+    let told = rig.run();
+    assert!(!told.findings.contains("intact"), "{told:?}");
+    let (_, rest) = told
+        .advice
+        .split_once("mainstay recover --join --confirm=")
+        .unwrap();
+    rig.options.confirmed_id = u64::from_str_radix(rest.split(' ').next().unwrap(), 16).ok();
+    let rig = rig.rejoin();
+    rig.run().result.unwrap();
+    assert!(!rig.data_file().exists() && !rig.path("data").join(CANNOT_FOLLOW).exists());
+
+    // The marker is no reason to give up entries that the cluster is known to lack.
+    let told = Rig::member(&[Peer::Leads(2), Peer::Stopped])
+        .touch(CANNOT_FOLLOW)
+        .run();
+    assert!(
+        matches!(told.refusal(), Some(Refusal::DataLost { .. })),
+        "{told:?}"
+    );
+}
+
+#[test]
+fn a_loss_is_named_and_holds_up_only_a_member_that_started_empty() {
+    // The member is at revision 10, and the lost history ends at the given one.
+    for (revision, was_emptied, is_accepted, is_named, is_refused) in [
+        (20, true, false, true, true),
+        (20, true, true, false, false),
+        (20, false, false, true, false),
+        (8, true, false, true, false),
+    ] {
+        let mut rig = Rig::survivor().backup(2, revision).loss(was_emptied, is_accepted);
+        rig.options.is_dry_run = true;
+        let told = rig.call(|recovery| recovery.plan().map(drop));
+        assert_eq!(
+            told.findings.contains("restores that state"),
+            is_named,
+            "{told:?}"
+        );
+        assert_eq!(told.result.is_err(), is_refused, "{told:?}");
+        assert_eq!(told.advice.contains("accept-loss"), is_refused, "{told:?}");
+    }
+    let mut rig = Rig::member(&[Peer::Leads(9), Peer::Stopped])
+        .backup(2, 20)
+        .loss(true, false);
+    rig.options.is_dry_run = true;
+    let told = rig.run();
+    assert!(told.findings.contains("restores that state"), "{told:?}");
+}

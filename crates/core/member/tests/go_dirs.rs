@@ -295,7 +295,7 @@ fn damaged_directories_are_refused_and_not_changed() {
     // a torn tail that could be repaired. Both must be refused.
     for (beyond, expected) in [
         (0, "exceeds the last WAL entry index"),
-        (20, "mainstay recover --plan"),
+        (20, "mainstay recover --dry-run"),
     ] {
         check_damaged(
             "3.7-kill",

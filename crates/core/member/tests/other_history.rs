@@ -69,7 +69,7 @@ fn play(story: Story) {
     });
     let fatal = trio.members[SURVIVOR].queues.fatal.borrow().clone().unwrap();
     assert!(
-        fatal.reason.contains("mainstay recover --plan"),
+        fatal.reason.contains("mainstay recover --dry-run"),
         "{story:?}: {fatal}"
     );
 

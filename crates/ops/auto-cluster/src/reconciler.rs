@@ -551,7 +551,7 @@ impl<'a> Cluster<'a> {
         match silent.is_empty() {
             _ if self.survey.is_refused => {
                 "there is no leader, and a peer says that this member was removed, which can't \
-                be confirmed; stop this member, and run 'mainstay recover --plan'"
+                be confirmed; stop this member, and run 'mainstay recover --dry-run'"
                     .to_owned()
             }
             false => format!(

@@ -41,7 +41,7 @@ pub enum Error {
     #[error("cannot copy the data of the member: {0}")]
     Source(String),
     /// None of the given private keys can decrypt the backup. Contains the public keys listed in the manifest.
-    #[error("the backup is encrypted; give --identity a file with the private key of {}", .0.join(" or "))]
+    #[error("the backup is encrypted; give --backup-key-file a file with the private key of {}", .0.join(" or "))]
     NoKey(Vec<String>),
     /// A log file does not continue the backup or the log file before it.
     #[error("the history has forked: the log file {file} follows another entry {index}")]

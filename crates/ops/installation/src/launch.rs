@@ -286,7 +286,7 @@ impl Installation {
         names
     }
 
-    /// Builds a command line for a `mainstay` subcommand such as `recover --plan`. It includes the arguments that the
+    /// Builds a command line for a `mainstay` subcommand such as `recover --dry-run`. It includes the arguments that the
     /// command needs to find this member again, even after the member has been stopped.
     pub fn command(&self, words: &str) -> String {
         match (&self.kind, &self.launch.view) {

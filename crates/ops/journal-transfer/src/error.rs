@@ -145,7 +145,7 @@ impl Error {
             }
             Error::WouldDiscard { on_member: false, .. } => {
                 "only one history can go on. To choose this file's, add --discard-writes, which first saves \
-                 the journal's data to a file. To choose the journal's, run 'mainstay journal export \
+                 the journal's data to a file. To choose the journal's, run 'mainstay journal snapshot \
                  journal.db', and import that file with --discard-writes. See docs/runbooks/journal.md"
             }
             Error::OldDataUnreadable { .. } => {

@@ -137,7 +137,7 @@ pub(crate) async fn check_format(session: &Session, settings: &Settings) -> Resu
         true => Ok(()),
         false => Err(misconfigured(format!(
             "the schema {schema:?} at {host} has been renamed, but a journal only works under its original name. Rename \
-             it back, and use `mainstay journal export` and `import` to move it"
+             it back, and use `mainstay journal snapshot` and `import` to move it"
         ))),
     }
 }

@@ -21,7 +21,8 @@ use crate::restore::Unfinished;
 use crate::snapshot::OnProgress;
 
 /// The advice for any kind of damage.
-pub const REPAIR: &str = "run 'mainstay recover --plan' on its machine to see what can be saved or rebuilt";
+pub const REPAIR: &str =
+    "run 'mainstay recover --dry-run' on its machine to see what can be saved or rebuilt";
 
 /// The result of a check. Each text is a sentence for the operator.
 #[derive(Default)]
@@ -68,7 +69,7 @@ pub fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Fi
         let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
         let found = look().or_else(|_| look());
         files.refusals.extend(found.unwrap_or_else(|error| match error {
-            // `recover --join` has replaced the WAL with a marker that tells the member to join a cluster. That is fine
+            // `recover --rejoin` has replaced the WAL with a marker that tells the member to join a cluster. That is fine
             // if the member is configured to join.
             wal::Error::MustJoin(_) if joins => None,
             wal::Error::MustJoin(_) | wal::Error::Exchanging(_) => Some(error.to_string()),
@@ -159,7 +160,7 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
             match wal::snapshot_record_before(&*files.disk, &files.wal_dir, LogIndex::ZERO) {
                 Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
                     report.problems.push(format!(
-                        "the data file {db} is missing, and 'mainstay recover --join' has run without --wal-dir; run it \
+                        "the data file {db} is missing, and 'mainstay recover --rejoin' has run without --wal-dir; run it \
                          again with that flag"
                     ));
                 }
@@ -192,7 +193,7 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
     if has_met_other_history(dir) {
         report.refusals.push(
             "the member has stopped because the leader had another history, so it may have the only copy of the data; do not \
-             replace it, and run 'mainstay recover --plan'"
+             replace it, and run 'mainstay recover --dry-run'"
                 .to_owned(),
         );
     }

@@ -232,7 +232,7 @@ impl Local {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Files, Error> {
         let (disk, wal_dir, mut path) = (&*dirs.disk, dirs.wal_dir(), dirs.data_file());
-        // If the default WAL directory has a join marker, `--join` has deliberately moved away the data file that
+        // If the default WAL directory has a join marker, `--rejoin` has deliberately moved away the data file that
         // belonged to this WAL. A missing data file then doesn't count as damage.
         let has_wal = wal::exists(disk, &wal_dir)? && !dirs.exists(&wal_dir.join(wal::JOIN_MARKER))?;
         let is_member = has_wal && !wal::awaits_join(disk, &dirs.data.join("member/wal"));

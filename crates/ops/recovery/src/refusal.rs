@@ -114,7 +114,7 @@ pub enum Refusal {
     NoLeaderToJoin { urls: String, response: String },
     #[error("{0} has no quorum without this member, or refuses writes")]
     NoQuorumToJoin(String),
-    #[error("--join names another cluster, and these may be the last intact files of {0:x}")]
+    #[error("--rejoin names another cluster, and these may be the last intact files of {0:x}")]
     LastFiles(u64),
     #[error("the cluster has a leader")]
     LooksIntact(u64),

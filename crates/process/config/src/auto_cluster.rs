@@ -34,7 +34,7 @@ pub struct AutoCluster {
     pub derived: String,
     /// `--auto-restore`.
     pub restore: bool,
-    /// `--auto-restore-key-file`, or empty.
+    /// `--backup-key-file`, or empty.
     pub restore_key_file: String,
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn fill_in(
         file,
         url: own.to_string(),
         restore,
-        restore_key_file: text(given, "auto-restore-key-file"),
+        restore_key_file: text(given, "backup-key-file"),
     }))
 }
 

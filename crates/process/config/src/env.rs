@@ -5,6 +5,7 @@ use gocompat::quote;
 
 use super::flags::Target;
 use super::secrets::{HIDDEN, shown_value};
+use super::table::RENAMED;
 use super::value;
 use super::{ConfigError, Given, Notice};
 
@@ -23,8 +24,10 @@ pub fn apply(
     given: &mut Given,
     notices: &mut Vec<Notice>,
 ) -> Result<(), ConfigError> {
+    let old_names = RENAMED.iter().filter(|(_, new)| given.get(new).is_some());
+    let taken = Vec::from_iter(given.names().chain(old_names.map(|(old, _)| *old)).map(variable));
     for (name, _) in env {
-        if given.names().any(|flag| variable(flag) == *name) {
+        if taken.contains(name) {
             return Err(ConfigError::Shadowed(name.clone()));
         }
     }
@@ -82,6 +85,27 @@ mod tests {
             .iter()
             .map(|(k, v)| ((*k).to_string(), (*v).to_string()))
             .collect()
+    }
+
+    #[test]
+    fn the_old_name_of_a_renamed_flag_works_in_every_source() {
+        let vars = env(&[("ETCD_AUTO_RESTORE_KEY_FILE", "key")]);
+        let (mut sources, notices) = (<[Given; 3]>::default(), &mut Vec::new());
+        crate::flags::parse(
+            &["--auto-restore-key-file=key".to_owned()],
+            &mut sources[0],
+            notices,
+        )
+        .unwrap();
+        crate::file::apply("auto-restore-key-file: key", &mut sources[1], notices).unwrap();
+        apply(&vars, &mut sources[2], notices).unwrap();
+        for given in &sources {
+            assert_eq!(given.get("backup-key-file"), Some(&Value::Text("key".into())));
+        }
+        assert!(matches!(
+            apply(&vars, &mut sources[0], notices),
+            Err(ConfigError::Shadowed(_))
+        ));
     }
 
     #[test]

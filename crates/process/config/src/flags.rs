@@ -5,7 +5,7 @@
 use api::url;
 use gocompat::quote;
 
-use super::table::{self, FLAGS, FlagSupport, RETIRED, Replacement};
+use super::table::{self, FLAGS, FlagSupport, RENAMED, RETIRED, Replacement};
 use super::value::{self, Kind, Value};
 use super::{Given, Leftover, Notice, usage};
 
@@ -31,7 +31,8 @@ pub struct Target {
 impl Target {
     /// Finds a flag of 3.7 or of an older release.
     pub fn find(name: &str) -> Option<Target> {
-        if let Some(flag) = table::find(name) {
+        let renamed = RENAMED.iter().find(|(old, _)| *old == name);
+        if let Some(flag) = table::find(renamed.map_or(name, |(_, new)| new)) {
             return Some(Target {
                 name: flag.name,
                 kind: flag.kind,
@@ -46,10 +47,11 @@ impl Target {
         })
     }
 
-    /// The names of all flags, old ones included.
+    /// The names of all flags, old ones included. A renamed flag's old name comes first, so that the new one wins.
     pub fn all() -> impl Iterator<Item = &'static str> {
         let retired = RETIRED.iter().map(|(name, _, _)| *name);
-        FLAGS.iter().map(|flag| flag.name).chain(retired)
+        let renamed = RENAMED.iter().map(|(old, _)| *old);
+        renamed.chain(FLAGS.iter().map(|flag| flag.name)).chain(retired)
     }
 
     /// Whether this flag was removed in etcd 3.7, which therefore ignores its environment variable and its key in the

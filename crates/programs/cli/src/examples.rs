@@ -192,10 +192,10 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
     ),
     (
         "recover",
-        "  etcdctl recover --plan -- --config-file=/etc/etcd/etcd.yaml
+        "  etcdctl recover --dry-run -- --config-file=/etc/etcd/etcd.yaml
   etcdctl recover --gone=m2,m3 --confirm=4f1c2a9be07d3311
-  etcdctl recover --before=4021190 --identity=backup.key
-  etcdctl recover --join=https://10.0.0.1:2379",
+  etcdctl recover --before=4021190 --backup-key-file=backup.key
+  etcdctl recover --rejoin=https://10.0.0.1:2379",
     ),
     (
         "backup now",
@@ -218,9 +218,9 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
   etcdctl journal import --replace --bump-revision=1000000000 backup.db",
     ),
     (
-        "journal export",
-        "  etcdctl journal export backup.db                         # with ETCD_JOURNAL set
-  etcdctl journal export --seal final.db                   # to move the cluster elsewhere",
+        "journal snapshot",
+        "  etcdctl journal snapshot backup.db                         # with ETCD_JOURNAL set
+  etcdctl journal snapshot --seal final.db                   # to move the cluster elsewhere",
     ),
     (
         "make-mirror",

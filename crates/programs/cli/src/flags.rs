@@ -42,8 +42,10 @@ pub(crate) struct Flag {
     pub(crate) kind: Kind,
     pub(crate) default: &'static str,
     pub(crate) help: &'static str,
-    /// Set for an old spelling that still works, but that the help no longer shows.
+    /// Set for a flag that still works, but that the help no longer shows.
     is_hidden: bool,
+    /// The name that the flag had in an earlier release. It still works, but we never show it.
+    old_name: Option<&'static str>,
 }
 
 /// What a flag's value looks like, for the help and for errors.
@@ -65,6 +67,7 @@ pub(crate) const fn flag(name: &'static str, kind: Kind, default: &'static str, 
         default,
         help,
         is_hidden: false,
+        old_name: None,
     }
 }
 
@@ -103,11 +106,24 @@ impl Flag {
         }
     }
 
+    /// Keeps the name from an earlier release working.
+    pub(crate) const fn formerly(self, name: &'static str) -> Flag {
+        Flag {
+            old_name: Some(name),
+            ..self
+        }
+    }
+
+    fn is_called(&self, name: &str) -> bool {
+        self.name == name || self.old_name == Some(name)
+    }
+
     /// Converts the flag to a clap argument. Set `is_page` if the argument is for a help page or a completion script,
     /// and not for parsing. It then shows a boolean flag simply as `--flag`, without the optional `=true`.
     fn arg(&self, is_page: bool) -> Arg {
         let arg = Arg::new(self.name)
             .long(self.name)
+            .aliases(self.old_name)
             .short(self.short)
             .help(self.help)
             .hide(self.is_hidden);
@@ -168,6 +184,8 @@ pub(crate) struct Command {
     pub(crate) usage: &'static str,
     pub(crate) help: &'static str,
     pub(crate) flags: &'static [Flag],
+    /// The last word of the path in an earlier release. It still works, but we never show it.
+    pub(crate) old_name: Option<&'static str>,
 }
 
 /// A command without flags of its own.
@@ -181,10 +199,19 @@ pub(crate) const fn command(
         usage,
         help,
         flags: &[],
+        old_name: None,
     }
 }
 
 impl Command {
+    /// Keeps the command's last word from an earlier release working.
+    pub(crate) const fn formerly(self, word: &'static str) -> Command {
+        Command {
+            old_name: Some(word),
+            ..self
+        }
+    }
+
     pub(crate) const fn flags(self, flags: &'static [Flag]) -> Command {
         Command { flags, ..self }
     }
@@ -357,7 +384,7 @@ impl Tool {
     /// Splits a command line into the words that name the command (such as `lease grant`) and all other arguments.
     /// etcd's tools accept flags anywhere on the line, but clap expects them after the command's name.
     fn split<'a>(&self, line: &'a [String]) -> (Vec<&'a str>, Vec<&'a str>) {
-        let is_known = |name: &str| name == "help" || self.flags().any(|flag| flag.name == name);
+        let is_known = |name: &str| name == "help" || self.flags().any(|flag| flag.is_called(name));
         let takes_value = |is_meant: &dyn Fn(&Flag) -> bool| {
             self.flags().any(|flag| flag.kind != Kind::Bool && is_meant(flag))
         };
@@ -381,7 +408,7 @@ impl Tool {
                     // Stop at an unknown flag, because we can't tell whether the next word is its value or part of the
                     // command's name. clap will then report the unknown flag, instead of an unknown command.
                     Some(name) if !name.contains('=') && !is_known(name) => break,
-                    Some(name) => takes_value(&|flag| flag.name == name),
+                    Some(name) => takes_value(&|flag| flag.is_called(name)),
                     None => {
                         let is_switch = |letter: &char| !takes_value(&|flag| flag.short == Some(*letter));
                         arg[1..].chars().skip_while(is_switch).count() == 1
@@ -529,6 +556,7 @@ impl Tool {
             "--help"
         };
         clap::Command::new(command.path[command.path.len() - 1])
+            .aliases(command.old_name)
             .about(command.help)
             .override_usage(format!("{program} {path} {}", command.usage))
             .args(command.flags.iter().map(|flag| self.arg(flag, is_page)))

@@ -263,20 +263,25 @@ fn deleted_keys_come_back_from_encrypted_backups() {
         run("grep".as_ref(), &["-r", "secret-a", &target]),
         (false, String::new())
     );
-    for line in ["get z", "get z --identity=other", "find z", "export plain.db"] {
+    for line in [
+        "get z",
+        "get z --backup-key-file=other",
+        "find z",
+        "snapshot plain.db",
+    ] {
         assert!(check(&format!("backup {line}"), 1).contains("is encrypted"));
     }
     check("backup verify", 4);
-    check("backup verify --all --identity=key", 0);
-    check("backup export plain.db --identity=key", 0);
+    check("backup verify --all --backup-key-file=key", 0);
+    check("backup snapshot plain.db --backup-key-file=key", 0);
     check("utl snapshot restore plain.db --data-dir=restored", 0);
 
     let found = json(&check(
-        "backup find app/ --prefix --deleted --identity=key -w json",
+        "backup find app/ --prefix --deleted --backup-key-file=key -w json",
         0,
     ));
     let get = format!(
-        "backup get app/ --prefix --identity=key --rev={} --put",
+        "backup get app/ --prefix --backup-key-file=key --rev={} --put",
         found[0]["readable_at"]
     );
     let keys = || check("ctl get a --from-key", 0).replace('\n', " ");
@@ -292,7 +297,7 @@ fn deleted_keys_come_back_from_encrypted_backups() {
         (!member.metrics().contains("last_timestamp_seconds 0")).then_some(())
     });
     assert_eq!(
-        check("backup verify --all --identity=key", 0)
+        check("backup verify --all --backup-key-file=key", 0)
             .matches("verified")
             .count(),
         3

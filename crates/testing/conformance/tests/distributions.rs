@@ -389,7 +389,7 @@ fn check(settings: &str) {
         Reach::Service => deployment.client_flags.replace("--endpoints", "--unrelated"),
         _ => String::new(),
     };
-    let plan = deployment.output_of(&format!("mainstay recover {unrelated} --plan"));
+    let plan = deployment.output_of(&format!("mainstay recover {unrelated} --dry-run"));
     let confirmation = plan
         .lines()
         .find_map(|line| line.strip_prefix("A script confirms this by "));

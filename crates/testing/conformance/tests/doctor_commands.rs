@@ -248,11 +248,11 @@ fn the_commands_work_while_members_are_down() {
     cluster.stop(1, Stop::Kill);
     cluster.stop(2, Stop::Kill);
     let report = machine.report_with(&["First start the stopped members"]);
-    machine.paste(commands_in(&report), &["recover --plan"]);
+    machine.paste(commands_in(&report), &["recover --dry-run"]);
     let mut commands = commands_in_console(&cluster, "no-leader");
     // Skip the example that reads a key, because logging in requires a leader.
     commands.retain(|command| !command.ends_with(" greeting"));
-    machine.paste(commands.iter().map(String::as_str), &["recover --plan"]);
+    machine.paste(commands.iter().map(String::as_str), &["recover --dry-run"]);
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn a_removed_member_is_reported_on_its_machine_until_it_can_join() {
         errors.contains("Skipping an endpoint").then_some(())
     });
 
-    // Create the marker that `recover --join` leaves behind. While it exists, the member only starts if it is told to
+    // Create the marker that `recover --rejoin` leaves behind. While it exists, the member only starts if it is told to
     // join a cluster.
     let wal = cluster.members[0].data().join("member/wal");
     fs::remove_dir_all(cluster.members[0].data()).expect("removed");

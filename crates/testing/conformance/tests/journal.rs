@@ -78,7 +78,7 @@ fn members_share_keys_watches_leases_and_users() {
         1,
         &format!("snapshot save {}/saved.db", database.desk.dir.display()),
     );
-    database.ok("journal export exported.db");
+    database.ok("journal snapshot exported.db");
     assert_eq!(
         database.json("utl hashkv saved.db"),
         database.json("utl hashkv exported.db")

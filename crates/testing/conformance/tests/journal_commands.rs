@@ -121,7 +121,7 @@ fn etcd_moves_into_a_journal_and_back_with_its_hash_leases_and_users() {
             database.json("journal status")["members"][0]["client_urls"],
             json!([member.endpoint()])
         );
-        assert_eq!(database.json("journal export --seal final.db")["revision"], 8);
+        assert_eq!(database.json("journal snapshot --seal final.db")["revision"], 8);
         database.fails(
             &format!("ctl --endpoints={} {ROOT} put late 1", member.endpoint()),
             "Error",
@@ -193,7 +193,7 @@ fn the_printed_commands_end_a_halt() {
     database.ok("journal create");
     let mut server = serve(&database, &member, "");
     ctl(&member, "put a 1");
-    database.ok("journal export --seal FILE");
+    database.ok("journal snapshot --seal FILE");
     // The first command in this text is the one that has sealed the journal.
     follow_advice(&database, 1);
     assert!(!server.wait().success());
@@ -206,7 +206,7 @@ fn the_printed_commands_end_a_halt() {
         let (_, text) = database.finish(database.spawn("journal status"));
         text.contains("HALTED").then_some(())
     });
-    database.fails("journal export --seal short.db", "has lost writes");
+    database.fails("journal snapshot --seal short.db", "has lost writes");
     // The data file of the running member would do as well.
     eventually("the data file has the last write", || {
         let line = format!(
@@ -354,7 +354,7 @@ fn kine_moves_into_a_journal_with_every_revision() {
 fn mistakes_with_a_database_are_explained_and_change_nothing() {
     let database = Database::start(1);
     let (url, password) = (database.postgres.url(), database.postgres.password());
-    for command in ["journal status", "journal export a.db"] {
+    for command in ["journal status", "journal snapshot a.db"] {
         database.fails(command, "journal create");
     }
     database.fails(
@@ -382,14 +382,14 @@ fn mistakes_with_a_database_are_explained_and_change_nothing() {
     drop(server);
 
     let before = database.json("journal status");
-    database.ok("journal export a.db");
+    database.ok("journal snapshot a.db");
     database.fails("journal import a.db", "--replace");
     database.fails(
         "journal import a.db --replace --bump-revision=9223372036854775807",
         "too large",
     );
     database.fails("journal import text --replace", "is not a snapshot");
-    database.fails("journal export --seal missing/a.db", "no such file");
+    database.fails("journal snapshot --seal missing/a.db", "no such file");
     assert_eq!(database.json("journal create")["created"], false);
     let after = database.json("journal status");
     assert_eq!(

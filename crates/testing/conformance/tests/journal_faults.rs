@@ -66,7 +66,7 @@ fn hash(member: &Member, revision: i64) -> u64 {
 
 /// The same hash, computed from nothing but the database.
 fn exported_hash(database: &Database, schema: &str, revision: i64) -> u64 {
-    database.ok(&format!("journal export --journal-schema={schema} export.db"));
+    database.ok(&format!("journal snapshot --journal-schema={schema} export.db"));
     let hash = database.json(&format!("utl hashkv --rev={revision} export.db"))["hash"].as_u64();
     fs::remove_file(database.desk.dir.join("export.db")).expect("the export is removed");
     hash.expect("a hash")

@@ -74,9 +74,12 @@ fn an_outage_and_a_halt_are_explained_everywhere() {
             format!("ctl --endpoints={endpoint} member replace m1 --peer-urls=http://a:1"),
             "start a new member",
         ),
-        (format!("migrate check --endpoints={endpoint}"), "journal export"),
         (
-            format!("recover --plan -- --data-dir={cache}"),
+            format!("migrate check --endpoints={endpoint}"),
+            "journal snapshot",
+        ),
+        (
+            format!("recover --dry-run -- --data-dir={cache}"),
             "no quorum to recover",
         ),
         (format!("doctor --offline={cache}"), "only the cache"),
@@ -109,7 +112,7 @@ fn an_outage_and_a_halt_are_explained_everywhere() {
 
     database.postgres.restart(1).unwrap();
     cluster.ctl_until_success(0, &["put", "a", "1"]);
-    database.ok("journal export --seal final.db");
+    database.ok("journal snapshot --seal final.db");
     // The metrics show the halt at once, but its reason only arrives with the member's next round of checks.
     eventually("doctor says why the journal is halted", || {
         let halt = finding(&database, &endpoint, "journal-halted");
@@ -138,7 +141,7 @@ fn scheduled_backups_are_verified_and_compressed_and_can_be_imported() {
         let log = cluster.servers[at].as_ref().unwrap().log();
         assert!(!log.contains("without compression"), "{log}");
     }
-    database.ok(&format!("backup export {target} backup.db"));
+    database.ok(&format!("backup snapshot {target} backup.db"));
     assert_eq!(
         database.json("journal import --journal-schema=copy backup.db")["revision"],
         2

@@ -150,7 +150,7 @@ fn each_second_of_a_run_with_faults_has_the_state_that_the_cluster_had() {
     cluster.put(0, "end");
     wait_for_archive(&cluster);
     for (expected, time) in moments {
-        check(&cluster, &format!("backup export past.db --at={time}"), 0);
+        check(&cluster, &format!("backup snapshot past.db --at={time}"), 0);
         assert_eq!(content(&cluster, "past.db"), expected, "{time}");
     }
     assert!(gaps(&cluster).is_empty());
@@ -217,7 +217,7 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
         "--backup-encrypt-to={}",
         tool(&harness, &keys, "backup keygen key", 0).trim()
     );
-    let key = format!("--identity={}", keys.dir.join("key").display());
+    let key = format!("--backup-key-file={}", keys.dir.join("key").display());
     let mut cluster = Cluster::start(
         &harness,
         "archive-keys",
@@ -239,7 +239,7 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
     for line in [
         "get app/a --revision=2",
         "find app/a",
-        "export plain.db --at=latest",
+        "snapshot plain.db --at=latest",
     ] {
         assert!(check(&cluster, &format!("backup {line}"), 1).contains("is encrypted"));
     }
@@ -349,7 +349,7 @@ fn the_only_base_of_the_archive_is_not_deleted_without_confirmation() {
     wait_for_archive(&cluster);
     check(&cluster, "backup now", 0);
     assert!(check(&cluster, &delete, 1).contains("the log archive needs this backup"));
-    check(&cluster, &format!("{delete} --yes"), 0);
+    check(&cluster, &format!("{delete} --force"), 0);
     assert_eq!(gaps(&cluster), ["lost-file"]);
 }
 
@@ -376,7 +376,7 @@ fn a_backup_follows_a_gap() {
     cluster.put(0, "b");
     expect_present_state(&cluster);
     assert_eq!(gaps(&cluster), ["not-archived"]);
-    assert!(check(&cluster, "backup export a.db --revision=3", 1).contains("--revision=1"));
+    assert!(check(&cluster, "backup snapshot a.db --revision=3", 1).contains("--revision=1"));
     assert!(metric(&cluster.members[0], "log_gap_timestamp_seconds") > 0);
 }
 
@@ -498,7 +498,11 @@ fn one_member_archives_a_cluster_of_etcd_and_etcd_restores_the_result() {
         cluster.put(1, key);
     }
     let revision = wait_for_archive(&cluster);
-    check(&cluster, &format!("backup export past.db --before={revision}"), 0);
+    check(
+        &cluster,
+        &format!("backup snapshot past.db --before={revision}"),
+        0,
+    );
     let restored = Member::new("archive-restored");
     crate::backup::restore_file(
         &harness,

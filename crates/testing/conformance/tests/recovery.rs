@@ -207,7 +207,7 @@ fn lose_two(program: Program) {
     assert!(String::from_utf8_lossy(&errors).contains("has been compacted"));
 
     // The disks of the lost members reappear.
-    let join = format!("--join={}", cluster.endpoint(0));
+    let join = format!("--rejoin={}", cluster.endpoint(0));
     refuses(&cluster, 1, "", "another cluster responds");
     recover(&cluster, 1, &join, "mainstay server --join=");
     cluster.spawn(1, &[&format!("--join={}", cluster.endpoint(2))]);
@@ -226,7 +226,7 @@ fn lose_two(program: Program) {
             "is a directory"
         },
     );
-    cluster.spawn(1, &[&join]);
+    cluster.spawn(1, &[&format!("--join={}", cluster.endpoint(0))]);
     eventually("the member has the keys", || {
         cluster
             .try_ctl(1, &["get", "leased", "--consistency=s"], "")
@@ -317,7 +317,7 @@ fn a_recovered_member_does_not_start_without_its_data_file() {
     refuses(
         &cluster,
         1,
-        &format!("--join={}", cluster.endpoint(0)),
+        &format!("--rejoin={}", cluster.endpoint(0)),
         "--wal-dir",
     );
 
@@ -331,7 +331,7 @@ fn a_recovered_member_does_not_start_without_its_data_file() {
 
     recover(&cluster, 0, "", READY);
     fs::remove_file(cluster.members[0].db()).expect("removed");
-    does_not_start(&mut cluster, 0, OURS, "recover --join");
+    does_not_start(&mut cluster, 0, OURS, "recover --rejoin");
     let data = cluster.members[0].data().display().to_string();
     assert!(!run(&harness.mainstay, &["utl", "check", &data]).0);
 }
@@ -398,7 +398,7 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
         format!("--backup-target={}", dir.display()),
         format!("--backup-encrypt-to={public}"),
     );
-    let identity = format!("--identity={key}");
+    let identity = format!("--backup-key-file={key}");
     let mut cluster = Cluster::start(
         &harness,
         "recover-target",
@@ -439,15 +439,15 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     kill(&mut cluster, &[1, 2]);
     assert!(!contains(&dir, "secret-") && !contains(&cluster.members[0].dir, "AGE-SECRET"));
     refuses(&cluster, 0, "", "the backup is encrypted");
-    refuses(&cluster, 0, "--no-backup --plan", "all entries of this member");
-    refuses(&cluster, 0, &format!("{identity} --plan"), "the backup as of");
-    refuses(&cluster, 1, "--plan", "all entries of this member");
+    refuses(&cluster, 0, "--no-backup --dry-run", "all entries of this member");
+    refuses(&cluster, 0, &format!("{identity} --dry-run"), "the backup as of");
+    refuses(&cluster, 1, "--dry-run", "all entries of this member");
 
     // Make new uploads appear in the backup target while `recover` waits at its prompt. It must refuse to continue,
     // because uploads mean that some member is still running where this machine can't reach it.
     let away = outside.dir.join("away");
     fs::rename(&dir, &away).expect("renamed");
-    refuses(&cluster, 1, "--plan", "its mark is missing");
+    refuses(&cluster, 1, "--dry-run", "its mark is missing");
     assert!(run(&harness.mainstay, &["backup", "mark", &target]).0);
     let asking = until_question(&cluster, 1, "");
     for entry in fs::read_dir(&away).expect("a directory").flatten() {
@@ -506,7 +506,7 @@ fn a_moment_among_unarchived_changes_is_refused() {
     cluster.stop(0, Stop::Term);
     for (line, expected) in [
         ("--before=4", "has later writes"),
-        ("--revision=3 --plan", "OFF in that data"),
+        ("--revision=3 --dry-run", "OFF in that data"),
         ("--revision=1", "--cluster-id selects"),
         ("--at=latest --no-backup", "cannot be combined"),
     ] {
@@ -537,7 +537,7 @@ fn the_history_from_before_a_restore_does_not_replace_the_writes_after_it() {
     refuses(
         &cluster,
         0,
-        &format!("{target} --at=latest --plan"),
+        &format!("{target} --at=latest --dry-run"),
         "the backup as of",
     );
     recover(&cluster, 0, &format!("{target} --no-backup"), READY);
@@ -583,7 +583,7 @@ fn a_cluster_with_stopped_members_is_left_alone() {
     let mut cluster = Cluster::start(&harness, "recover-stopped", &[OURS, OURS, leader], &[]);
     cluster.put(0, "a");
     let old = all_keys(&cluster, 0);
-    let (id, join) = (cluster_id(&old), format!("--join={}", cluster.endpoint(1)));
+    let (id, join) = (cluster_id(&old), format!("--rejoin={}", cluster.endpoint(1)));
     refuses(&cluster, 0, "", HAS_LEADER);
     refuses(&cluster, 0, &join, "a member runs on");
     cluster.make_leader(2);
@@ -640,7 +640,7 @@ fn a_cluster_with_stopped_members_is_left_alone() {
         &cluster,
         0,
         &format!(
-            "--plan -w=json --command-timeout=300ms --unrelated={}",
+            "--dry-run -w=json --command-timeout=300ms --unrelated={}",
             cluster.endpoint(1)
         ),
         r#""gone":["m1","m2"]"#,
@@ -795,9 +795,10 @@ fn repair(damaged: Option<&str>) {
     let id = cluster_id(&all_keys(&cluster, 0));
     cluster.stop(0, Stop::Term);
     cluster.put(1, "after");
-    // `--join` must work even if its list of endpoints includes the damaged member itself.
-    let mut line = format!("--join={}", [0, 1, 2].map(|at| cluster.endpoint(at)).join(","));
-    cluster.flags.push(line.clone());
+    // `--rejoin` must work even if its list of endpoints includes the damaged member itself.
+    let endpoints = [0, 1, 2].map(|at| cluster.endpoint(at)).join(",");
+    let mut line = format!("--rejoin={endpoints}");
+    cluster.flags.push(format!("--join={endpoints}"));
     match damaged {
         Some(name) => {
             let path = cluster.members[0].data().join("member").join(name);
@@ -805,7 +806,7 @@ fn repair(damaged: Option<&str>) {
             // Overwrite both meta pages of the data file, or the WAL records that follow the cluster and member IDs.
             let (offset, bytes) = if name == "snap/db" { (0, 8192) } else { (128, 64) };
             file.write_all_at(&vec![0x55; bytes], offset).expect("written");
-            does_not_start(&mut cluster, 0, OURS, "mainstay recover --join");
+            does_not_start(&mut cluster, 0, OURS, "mainstay recover --rejoin");
         }
         None => line = format!("{line} --confirm={id}"),
     }
@@ -833,12 +834,12 @@ fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
     cluster.make_leader(1);
     kill(&mut cluster, &[0]);
     let stale = format!(
-        "--join={} {confirm} --dial-timeout=1s --command-timeout=1s",
+        "--rejoin={} {confirm} --dial-timeout=1s --command-timeout=1s",
         cluster.endpoint(1)
     );
     refuses(&cluster, 0, &stale, "nothing was changed");
     kill(&mut cluster, &[1]);
-    let foreign = format!("--join={}", unrelated.endpoint(0));
+    let foreign = format!("--rejoin={}", unrelated.endpoint(0));
     refuses(&cluster, 0, &foreign, "the last intact files");
     recover(
         &cluster,
@@ -876,7 +877,7 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     cluster.stop(0, Stop::Term);
     fs::remove_dir_all(&data).expect("removed");
     fs::rename(&away, &data).expect("renamed");
-    for line in [String::new(), format!("--join={}", cluster.endpoint(1))] {
+    for line in [String::new(), format!("--rejoin={}", cluster.endpoint(1))] {
         // Retry, because during an election `recover` refuses with a different message.
         eventually("recover reports the loss", || {
             recover(&cluster, 0, &line, "nothing was changed")
@@ -951,11 +952,11 @@ fn a_member_whose_volume_was_rolled_back_is_told_how_to_rejoin() {
     cluster.stop(2, Stop::Term);
     fs::remove_dir_all(&data).expect("removed");
     fs::rename(&old, &data).expect("renamed");
-    does_not_start(&mut cluster, 2, OURS, "mainstay recover --plan");
+    does_not_start(&mut cluster, 2, OURS, "mainstay recover --dry-run");
 
-    let plan = recover(&cluster, 2, "--plan", "mainstay recover --join --confirm=");
+    let plan = recover(&cluster, 2, "--dry-run", "mainstay recover --rejoin --confirm=");
     assert!(!plan.contains("is intact"), "{plan}");
-    let line = format!("--join {}", word(&plan, "--confirm="));
+    let line = format!("--rejoin {}", word(&plan, "--confirm="));
     let steps = recover(&cluster, 2, &line, "Start this member");
     cluster.spawn(2, &[word(&steps, "--join=")]);
     assert_eq!(all_keys(&cluster, 2)["count"], 2);
@@ -991,9 +992,9 @@ fn a_member_that_started_without_its_data_is_pointed_to_the_backup() {
     (0..8).for_each(|_| cluster.put(0, "new"));
     cluster.stop(0, Stop::Term);
 
-    let plan = recover(&cluster, 0, "--plan", "went on without the data");
+    let plan = recover(&cluster, 0, "--dry-run", "went on without the data");
     let at = word(&plan, "--at=");
-    let plan = recover(&cluster, 0, &format!("{at} --plan"), "revision 6");
+    let plan = recover(&cluster, 0, &format!("{at} --dry-run"), "revision 6");
     let line = format!("{at} {}", word(&plan, "--confirm="));
     recover(&cluster, 0, &line, READY);
     start(&mut cluster, 0);

@@ -136,7 +136,7 @@ fn the_printed_commands_recover_a_static_pod_and_a_systemd_service_from_quorum_l
     fs::remove_dir_all(cluster.members[1].data()).expect("the disk is lost");
 
     let plan = eventually("the survivor has no leader", || {
-        let plan = paste(&cluster, 0, "mainstay recover --plan || true");
+        let plan = paste(&cluster, 0, "mainstay recover --dry-run || true");
         plan.contains("The plan is").then_some(plan)
     });
     assert!(after(&plan, "Settings").ends_with(MANIFEST), "{plan}");
@@ -190,7 +190,7 @@ fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
             cluster.ctl(0, &["snapshot", "save", &file]);
             cluster.stop(0, Stop::Term);
             let recover = format!("mainstay recover --snapshot={file}");
-            let plan = paste(&cluster, 0, &format!("{recover} --plan"));
+            let plan = paste(&cluster, 0, &format!("{recover} --dry-run"));
             paste(
                 &cluster,
                 0,

@@ -126,7 +126,7 @@ fn recover_reads_a_compressed_snapshot() {
             &format!("recover --snapshot=saved.gz {flags} -- --data-dir=new {peer}"),
         )
     };
-    let plan = String::from_utf8_lossy(&recover("--plan")).into_owned();
+    let plan = String::from_utf8_lossy(&recover("--dry-run")).into_owned();
     let confirmation = plan
         .split_whitespace()
         .filter(|word| word.starts_with("--confirm=") || word.starts_with("--gone="));

@@ -86,7 +86,7 @@ fn a_forced_or_copied_member_gives_way_to_the_majority() {
             .then_some(())
     });
     cluster.stop(0, Stop::Kill);
-    recover(&harness, &cluster, 0, &["--join", &cluster.endpoint(1)]);
+    recover(&harness, &cluster, 0, &["--rejoin", &cluster.endpoint(1)]);
     cluster.spawn(0, &[]);
     wait_for_voters(&cluster, &[0, 1, 2]);
     assert_eq!(get(&cluster, 0, "acknowledged")["count"], 1);

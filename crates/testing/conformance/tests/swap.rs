@@ -144,7 +144,7 @@ fn every_tool_knows_of_damage_that_only_the_checkpoint_revealed() {
         assert!(server.log().contains(expected), "{}", server.log());
     }
     let dir = member.data().display().to_string();
-    let recover = ["recover", "--plan", "--no-backup", "--", "--data-dir", &dir];
+    let recover = ["recover", "--dry-run", "--no-backup", "--", "--data-dir", &dir];
     for (args, succeeds) in [(&["utl", "check", &dir][..], false), (&recover, true)] {
         let (succeeded, text) = conformance::run(&harness.mainstay, args);
         assert!(

@@ -241,7 +241,7 @@ fn they_agree_on_a_journal() {
         (&|c| {
             database.borrow_mut().postgres.restart(1).expect("started");
             c.put(0, "a");
-            database.borrow().ok("journal export --seal final.db");
+            database.borrow().ok("journal snapshot --seal final.db");
         }, "unavailable", "The journal is halted"),
     ]);
 }

@@ -134,7 +134,7 @@ spec:
             {{- if $backup.autoRestore }}
             - {name: ETCD_AUTO_RESTORE, value: "true"}
             {{- if $backup.restoreKeySecret }}
-            - {name: ETCD_AUTO_RESTORE_KEY_FILE, value: /etc/mainstay/restore/backup.key}
+            - {name: ETCD_BACKUP_KEY_FILE, value: /etc/mainstay/restore/backup.key}
             {{- end }}
             {{- end }}
             {{- with $backup.encryptTo }}

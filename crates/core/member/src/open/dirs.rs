@@ -16,7 +16,7 @@ pub(super) fn prepare(disk: &dyn Disk, config: &Config, log: &dyn Log) -> Result
     if crate::journal_marker::is_cache(disk, &config.data_dir) {
         return Err(Error::Refused(format!(
             "{} is the cache of a member whose log is in a journal. Start it with --journal, or choose another \
-             --data-dir. To leave the journal, use 'mainstay journal export'",
+             --data-dir. To leave the journal, use 'mainstay journal snapshot'",
             config.data_dir.display()
         )));
     }

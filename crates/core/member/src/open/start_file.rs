@@ -50,7 +50,7 @@ pub(super) fn open_with_log(
         .is_some_and(|found| found.len > 0);
     if !exists && wal::awaits_join(&**disk, &config.member_dir().join("wal")) {
         return Err(Error::Refused(format!(
-            "the data file is missing, and 'mainstay recover --join' has once run without --wal-dir, so {} may have \
+            "the data file is missing, and 'mainstay recover --rejoin' has once run without --wal-dir, so {} may have \
              the old member; run it again with that flag",
             config.wal_dir().display()
         )));

@@ -77,7 +77,7 @@ impl Identity {
         let keys = read(path).and_then(|text| parse_lines(&text, parse));
         keys.map_err(|reason| {
             Error::Settings(format!(
-                "invalid --identity: {reason}; give the file that 'mainstay backup keygen' has written"
+                "invalid --backup-key-file: {reason}; give the file that 'mainstay backup keygen' has written"
             ))
         })
     }

@@ -48,7 +48,7 @@ fn no_leader(cluster: &Cluster) -> Finding {
                 names(lost)
             ))
             .run(
-                "mainstay recover --plan",
+                "mainstay recover --dry-run",
                 format!("otherwise, on the machine of {place}. It changes nothing. See docs/runbooks/quorum-loss.md"),
             );
     }
@@ -74,7 +74,7 @@ fn no_leader(cluster: &Cluster) -> Finding {
              says which peers it cannot reach.",
         )
         .run(
-            "mainstay recover --plan",
+            "mainstay recover --dry-run",
             "on a surviving member's machine, only if you can't bring a majority back. It changes nothing. See \
              docs/runbooks/quorum-loss.md",
         )
@@ -155,7 +155,7 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
         finding
     } else if member.silence == Silence::Replaced {
         finding.run(
-            "mainstay recover --plan",
+            "mainstay recover --dry-run",
             "on its machine, to compare the two clusters. It changes nothing. See docs/runbooks/split.md",
         )
     } else if member.is_learner {
@@ -166,13 +166,13 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
     } else if cluster.roster().is_some() {
         finding.advise(
             "If its data is lost, start it with an empty data directory, and the cluster will replace it. If it has \
-             files but won't start, run 'mainstay recover --plan' there.",
+             files but won't start, run 'mainstay recover --dry-run' there.",
         )
     } else {
         let urls = quoted(&member.peer_urls.join(","));
         finding.run(
             format!("etcdctl member replace {:x} --peer-urls={urls}", member.id),
-            "if its data is lost. If it still has files, run 'mainstay recover --plan' there first. See \
+            "if its data is lost. If it still has files, run 'mainstay recover --dry-run' there first. See \
              docs/runbooks/lost-member.md",
         )
     }

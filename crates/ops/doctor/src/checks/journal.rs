@@ -49,7 +49,7 @@ fn halted(cluster: &Cluster, halt: Option<&JournalHalt>) -> Finding {
     let lost = ", because PostgreSQL has lost writes that it had confirmed, as happens after an asynchronous \
                 failover or a restore";
     let finding = match halt {
-        Some(JournalHalt::Sealed) => finding(", because 'mainstay journal export --seal' has sealed it")
+        Some(JournalHalt::Sealed) => finding(", because 'mainstay journal snapshot --seal' has sealed it")
             .advise("If the data has moved to another cluster, point the clients there and stop these members.")
             .run(
                 "mainstay journal import --replace FILE",

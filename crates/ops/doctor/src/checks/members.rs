@@ -227,7 +227,7 @@ pub(super) const DATA_LOST: Check = Check {
                     "on every machine, starting with this member's. Do not replace this member",
                 )
                 .run(
-                    "mainstay recover --plan",
+                    "mainstay recover --dry-run",
                     "on this member's machine. See docs/runbooks/quorum-loss.md",
                 )
         });

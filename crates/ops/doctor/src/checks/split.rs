@@ -65,7 +65,7 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
             let finding = Finding::new(Severity::Error, name, text)
                 .causes(Impact::Reduced, format!("{name} is not a member."));
             return Some(finding.run(
-                "mainstay recover --join",
+                "mainstay recover --rejoin",
                 "here, to bring it back, unless it is joining right now",
             ));
         }
@@ -74,11 +74,9 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
                 format!("{url} leads to {id:x}, which is not a member of this cluster and was not checked.");
             let summary = format!("{url} is not a member.");
             let finding = Finding::new(Severity::Error, "", text).causes(Impact::Reduced, summary);
-            return Some(
-                finding.advise(
-                    "Take it out of your clients' endpoints, or run 'mainstay recover --plan' there.",
-                ),
-            );
+            return Some(finding.advise(
+                "Take it out of your clients' endpoints, or run 'mainstay recover --dry-run' there.",
+            ));
         }
     };
     let (member, status) = cluster.running().next()?;
@@ -134,7 +132,7 @@ fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
     let finding = finding.advise(COMPARE);
     match serving {
         Some(url) => finding.run(
-            format!("mainstay recover --join {}", quoted(url)),
+            format!("mainstay recover --rejoin {}", quoted(url)),
             format!(
                 "on the machine of {name} after you have stopped it, to set its data aside and join the \
                  cluster that is serving"
@@ -163,7 +161,7 @@ fn has_rivals(member: &Member, fence: &Fence) -> Option<Finding> {
             .causes(Impact::Reduced, summary)
             .advise(COMPARE)
             .run(
-                format!("mainstay recover --join {}", url_of(member)),
+                format!("mainstay recover --rejoin {}", url_of(member)),
                 format!("on {names}, once stopped, to set that data aside and join this cluster"),
             ),
     )

@@ -136,7 +136,7 @@ pub(super) const FILES: Check = Check {
         let problems = files.problems.iter().map(|text| {
             Finding::new(Severity::Error, "", text)
                 .run(
-                    "mainstay recover --plan",
+                    "mainstay recover --dry-run",
                     "on the member's machine, to see what can be saved without changing anything",
                 )
                 .advise("Make a copy of the directory before you repair it. See docs/runbooks/corruption.md.")

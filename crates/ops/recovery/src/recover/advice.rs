@@ -47,7 +47,7 @@ impl Recovery<'_> {
                     .to_owned()
             }
             Error::Backup(backup::Error::NoKey(_)) => {
-                "this is no sign of damage. Add --identity=FILE, with the file that 'mainstay backup keygen' wrote".to_owned()
+                "this is no sign of damage. Add --backup-key-file=FILE, with the file that 'mainstay backup keygen' wrote".to_owned()
             }
             _ => error.advice().unwrap_or_default(),
         }
@@ -55,16 +55,16 @@ impl Recovery<'_> {
 
     fn after_refusal(&self, refusal: &Refusal) -> String {
         let stop = self.installation.kind.stop();
-        let join = self.installation.command("recover --join");
+        let join = self.installation.command("recover --rejoin");
         let id = self.seen.cluster_id.unwrap_or_default();
         let confirmed_join = self
             .installation
-            .command(&format!("recover --join --confirm={id:x}"));
+            .command(&format!("recover --rejoin --confirm={id:x}"));
         let needs_data =
             matches!(self.seen.local.files, Files::Damaged(_) | Files::Empty) || self.seen.is_removed();
         match refusal {
             Refusal::HasLeader if matches!(self.options.goal, Goal::Rejoin(_)) => format!(
-                "this member's cluster runs, and --join names another one. To repair this member, give the client URLs of its own \
+                "this member's cluster runs, and --rejoin names another one. To repair this member, give the client URLs of its own \
                  cluster. Only if you have recovered that other cluster from this one: both accept writes, so stop all old members \
                  now (here: {stop}), and run this command on each"
             ),
@@ -85,14 +85,14 @@ impl Recovery<'_> {
             // they may also be the last of a history that the cluster has since lost, and we can't tell which.
             Refusal::HasLeader if self.seen.local.cannot_follow && self.seen.local.files != Files::InUse => format!(
                 "starting this member again won't help. Its files are out of date, as after its volume was rolled back or \
-                 restored. Check that the running cluster has your data. If it doesn't, stop all members and repeat this \
-                 command. If it does, move these files aside and join again: {confirmed_join}"
+                 restored. Check that the running cluster has your data. If it doesn't, keep these files and see \
+                 docs/runbooks/quorum-loss.md. If it does, move these files aside and join again: {confirmed_join}"
             ),
             Refusal::HasLeader => "if a member is stopped, start it. If it has lost its data, or stops again because its files \
-                 are out of date, run 'mainstay recover --join' on its machine"
+                 are out of date, run 'mainstay recover --rejoin' on its machine"
                 .to_owned(),
             Refusal::DataLost { .. } | Refusal::OtherHistory => "do not start or replace this member: it may have the only copy. Stop the others, and run 'mainstay recover' \
-                 here without --join. If you have given them older data on purpose, move this member's files away, and use --join".to_owned(),
+                 here without --rejoin. If you have given them older data on purpose, move this member's files away, and use --rejoin".to_owned(),
             Refusal::HasQuorum => {
                 let clients = self
                     .seen
@@ -144,7 +144,7 @@ impl Recovery<'_> {
                  data directory until then. See docs/runbooks/journal.md"
                 .to_owned(),
             Refusal::OtherRecovery(_) => "wait for it, or end it".to_owned(),
-            Refusal::Interrupted => "run the command without --plan to finish it".to_owned(),
+            Refusal::Interrupted => "run the command without --dry-run to finish it".to_owned(),
             Refusal::NoWalDir(dir) => format!(
                 "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
                  command can rebuild the member from its data file or from the other members: mkdir -p {}",
@@ -184,19 +184,19 @@ impl Recovery<'_> {
             Refusal::ImpossibleRevision(_) => IMPOSSIBLE_REVISION.to_owned(),
             Refusal::DamagedTarget { .. } | Refusal::LossUnconfirmed => String::new(),
             Refusal::NobodyToJoin => format!(
-                "give the client URL of a running member after --join. If this was the only member, run: {}",
-                self.installation.command("recover --plan")
+                "give the client URL of a running member after --rejoin. If this was the only member, run: {}",
+                self.installation.command("recover --dry-run")
             ),
             Refusal::NoLeaderToJoin { .. } | Refusal::NoQuorumToJoin(_) => {
                 "give the client URL of a member that has a leader. If half or more of the members are lost, first run \
-                 'mainstay recover' without --join on an intact one, and start it"
+                 'mainstay recover' without --rejoin on an intact one, and start it"
                     .to_owned()
             }
             Refusal::LastFiles(id) => {
                 format!("check the URL. If that cluster was recovered from this one, add --confirm={id:x}")
             }
             Refusal::LooksIntact(id) => format!(
-                "--join names this member's own cluster, and its files look intact. To replace them nevertheless, add \
+                "--rejoin names this member's own cluster, and its files look intact. To replace them nevertheless, add \
                  --confirm={id:x}. If you have recovered a new cluster, stop all old members now, because both accept writes"
             ),
         }
@@ -253,7 +253,7 @@ impl Recovery<'_> {
                 "  1. Start this member with its usual settings:  {}",
                 self.installation.start()
             ),
-            format!("  2. On each other machine, old or new:          mainstay recover --join {url}"),
+            format!("  2. On each other machine, old or new:          mainstay recover --rejoin {url}"),
             "     Then run the commands that it prints, which start that member and make it join.".to_owned(),
         ];
         if self.config().auto_cluster.is_some() {
@@ -302,7 +302,7 @@ impl Recovery<'_> {
                 (_, _, Some(urls)) => self.steps_to_join(&urls),
                 _ => vec![format!(
                     "For the remaining steps, run:  {}",
-                    self.installation.command("recover --join")
+                    self.installation.command("recover --rejoin")
                 )],
             },
         )

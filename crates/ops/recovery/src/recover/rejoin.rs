@@ -51,7 +51,7 @@ impl Recovery<'_> {
         Ok(url.clone())
     }
 
-    /// The client URLs of the cluster to join. They come from the `--join` flag, or failing that from the member's
+    /// The client URLs of the cluster to join. They come from `--rejoin`, or failing that from the member's
     /// settings. As a last resort, we use the URLs of the other members that we know of.
     fn urls_to_join(&mut self) -> Result<String, Refusal> {
         if let Some(urls) = self.configured_urls_to_join() {

@@ -511,7 +511,7 @@ fn the_advice_for_a_member_that_cannot_follow_its_cluster_works() {
     assert!(!told.findings.contains("intact"), "{told:?}");
     let (_, rest) = told
         .advice
-        .split_once("mainstay recover --join --confirm=")
+        .split_once("mainstay recover --rejoin --confirm=")
         .unwrap();
     rig.options.confirmed_id = u64::from_str_radix(rest.split(' ').next().unwrap(), 16).ok();
     let rig = rig.rejoin();

@@ -3,7 +3,7 @@
 use tokio::runtime::Runtime;
 use undo::{Changed, Connection, HostError, Options, Undo};
 
-use super::backup::{Backups, CLUSTER_ID, IDENTITY, TARGET, WORK_DIR};
+use super::backup::{Backups, CLUSTER_ID, KEY_FILE, TARGET, WORK_DIR};
 use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Proposal, YES};
 use crate::context::Context;
 use crate::flags::{Command, command, switch, text_flag};
@@ -34,7 +34,7 @@ pub(crate) const UNDO: Command = command(
     ALLOW_EMPTY,
     TARGET,
     CLUSTER_ID,
-    IDENTITY,
+    KEY_FILE,
     WORK_DIR,
 ]);
 

@@ -75,7 +75,7 @@ pub(crate) static ETCDCTL: Tool = Tool {
         backup::VERIFY,
         backup::PRUNE,
         backup::DELETE,
-        backup::EXPORT,
+        backup::SNAPSHOT,
         backup::FIND,
         backup::GET,
         backup::KEYGEN,

@@ -100,7 +100,7 @@ const VALUES: &[ValueForm] = &[
     form(&["journal"], "URL", "postgres://mainstay@db/mainstay"),
     form(&["cacert", "dest-cacert"], "FILE", "ca.crt"),
     form(&["cert", "dest-cert"], "FILE", "client.crt"),
-    form(&["key", "dest-key", "identity"], "FILE", "private.key"),
+    form(&["key", "dest-key", "backup-key-file"], "FILE", "private.key"),
     form(&["journal-password-file", "bundle"], "FILE", "./file"),
     form(&["data-dir", "wal-dir", "offline", "backup-work-dir"], "DIR", "/var/lib/etcd"),
     form(&["context", "name"], "NAME", "production"),
@@ -147,7 +147,7 @@ const SELECTORS: &[&str] = &[
 pub(super) fn check_empty_values(parsed: &Parsed) -> Result<(), Failure> {
     let takes_name = match parsed.command.path {
         ["import"] | ["backup", "delete"] | ["member", "replace"] | ["journal", "import"] => true,
-        ["undo" | "recover"] | ["backup", "prune"] | ["journal", "create" | "export"] => false,
+        ["undo" | "recover"] | ["backup", "prune"] | ["journal", "create" | "snapshot"] => false,
         ["backup", "get"] if parsed.is("put") => false,
         _ => return Ok(()),
     };
@@ -175,6 +175,60 @@ mod tests {
                 "{:?}",
                 form.flags
             );
+        }
+    }
+
+    #[test]
+    fn the_spellings_of_earlier_releases_still_work_but_are_not_shown() {
+        let parse =
+            |line: &str| MAINSTAY.parse("mainstay", &Vec::from_iter(line.split(' ').map(String::from)));
+        let meaning = |line| {
+            let parsed = parse(line).unwrap();
+            let given = parsed.command.flags.iter().filter(|flag| parsed.given(flag.name));
+            let value = |flag: &crate::flags::Flag| match flag.kind {
+                crate::flags::Kind::Bool => parsed.is(flag.name).to_string(),
+                _ => parsed.text(flag.name).to_owned(),
+            };
+            let flags = Vec::from_iter(given.map(|flag| (flag.name, value(flag))));
+            (parsed.command.path, flags, parsed.args)
+        };
+        for (old, new, help, hidden) in [
+            ("--plan recover", "recover --dry-run", "recover", "--plan"),
+            ("recover --join", "recover --rejoin", "recover", "--join"),
+            (
+                "--join a recover -- --join=b",
+                "recover --rejoin=a -- --join=b",
+                "recover",
+                "--join",
+            ),
+            (
+                "backup delete a --yes",
+                "backup delete a --force",
+                "backup delete",
+                "--yes",
+            ),
+            (
+                "undo a --identity k",
+                "undo a --backup-key-file k",
+                "undo",
+                "--identity",
+            ),
+            (
+                "backup export a --at=latest",
+                "backup snapshot a --at=latest",
+                "backup",
+                "export",
+            ),
+            (
+                "journal --seal export a",
+                "journal snapshot a --seal",
+                "journal",
+                "export",
+            ),
+        ] {
+            assert_eq!(meaning(old), meaning(new), "{old}");
+            let page = parse(&format!("{help} --help")).unwrap_err().to_string();
+            assert!(!page.contains(hidden), "{page}");
         }
     }
 }

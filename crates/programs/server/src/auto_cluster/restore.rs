@@ -76,11 +76,9 @@ pub fn identities(backups: &backup::Settings, settings: &AutoCluster) -> Result<
     let identities = match settings.restore_key_file.as_str() {
         "" if recipients.is_empty() => Vec::new(),
         "" => {
-            return Err("--auto-restore needs --auto-restore-key-file to read encrypted backups".to_owned());
+            return Err("--auto-restore needs --backup-key-file to read encrypted backups".to_owned());
         }
-        path => {
-            Identity::read_file(path).map_err(|error| format!("invalid --auto-restore-key-file: {error}"))?
-        }
+        path => Identity::read_file(path).map_err(|error| format!("invalid --backup-key-file: {error}"))?,
     };
     let is_recipient = |identity: &Identity| {
         recipients
@@ -89,7 +87,7 @@ pub fn identities(backups: &backup::Settings, settings: &AutoCluster) -> Result<
     };
     match recipients.is_empty() || identities.iter().any(is_recipient) {
         true => Ok(identities),
-        false => Err("--auto-restore-key-file has no private key for --backup-encrypt-to".to_owned()),
+        false => Err("--backup-key-file has no private key for --backup-encrypt-to".to_owned()),
     }
 }
 

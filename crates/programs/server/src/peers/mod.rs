@@ -236,7 +236,7 @@ impl RaftHandler for Peers {
             .warn("data-dir used by this member must be removed")
             .text(
                 "advice",
-                "unless you removed it on purpose, keep its files and run 'mainstay recover --plan' here",
+                "unless you removed it on purpose, keep its files and run 'mainstay recover --dry-run' here",
             )
             .emit();
         if let Some(driver) = self.driver.upgrade() {

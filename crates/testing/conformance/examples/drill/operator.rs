@@ -46,7 +46,7 @@ pub fn follow(world: &mut World, at: usize, advice: &str) {
             return;
         }
         let output = match line.starts_with("mainstay recover") {
-            true => recover(world, at, &line.replace(" --plan", "")),
+            true => recover(world, at, &line.replace(" --dry-run", "")),
             false => Some(paste(world, at, &line).1),
         };
         let Some(output) = output else { return };
@@ -100,7 +100,7 @@ pub fn interrupt_recover(world: &mut World, at: usize) {
 /// Adds the flags that confirm the plan of a `recover` command.
 pub fn confirmed(world: &World, at: usize, line: &str) -> String {
     let with = |flags: &str| line.replacen("recover", &format!("recover {flags}"), 1);
-    let (_, plan) = world.run(at, &with("--plan"));
+    let (_, plan) = world.run(at, &with("--dry-run"));
     let flags = plan
         .lines()
         .find_map(|line| line.strip_prefix("A script confirms this by "));
@@ -110,7 +110,7 @@ pub fn confirmed(world: &World, at: usize, line: &str) -> String {
 pub fn paste(world: &World, at: usize, line: &str) -> (bool, String) {
     let (is_done, output) = world.run(at, line);
     let is_name = |word: &&str| {
-        word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--join", "--keep"].contains(word)
+        word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--rejoin", "--keep"].contains(word)
     };
     let name = Vec::from_iter(line.split_whitespace().filter(is_name)).join(" ");
     count(

@@ -198,18 +198,18 @@ impl Operator<'_> {
 
     /// Returns the output if `recover` refuses.
     fn recover(&mut self, at: usize, line: &str) -> Option<String> {
-        let line = line.replace(" --plan", "");
-        if line.contains("--join") {
+        let line = line.replace(" --dry-run", "");
+        if line.contains("--rejoin") {
             return operator::recover(self.world, at, &line);
         }
-        let (_, plan) = self.world.run(at, &format!("{line} --plan"));
+        let (_, plan) = self.world.run(at, &format!("{line} --dry-run"));
         if !plan.contains("A script confirms this") && !plan.contains("stop all") {
             return Some(plan);
         }
         self.members.iter().for_each(|at| self.world.machines[*at].kill());
         let refusal = operator::recover(self.world, at, &line);
         self.world.wait(2);
-        let join = format!("mainstay recover --join {}", self.world.machines[at].endpoint());
+        let join = format!("mainstay recover --rejoin {}", self.world.machines[at].endpoint());
         for other in self.members.clone().into_iter().filter(|other| *other != at) {
             match refusal {
                 None => drop(operator::recover(self.world, other, &join)),

@@ -248,7 +248,7 @@ impl World {
             let _ = fs::remove_file(&export);
             let args = [
                 "journal",
-                "export",
+                "snapshot",
                 "--journal",
                 &postgres.url(),
                 &export.to_string_lossy(),

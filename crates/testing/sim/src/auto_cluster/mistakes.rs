@@ -103,7 +103,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs `recover --join` on all members outside the serving cluster.
+    /// Runs `recover --rejoin` on all members outside the serving cluster.
     pub(super) fn reunite(&mut self) -> Result<(), String> {
         let serving = self.serving()?;
         if self.kept.is_some() && serving != self.kept {

@@ -1,4 +1,4 @@
-//! The backup commands that work on whole files: `list`, `verify`, `prune`, `delete`, `export`, `keygen`, `mark`
+//! The backup commands that work on whole files: `list`, `verify`, `prune`, `delete`, `snapshot`, `keygen`, `mark`
 //! and `accept-loss`.
 
 use std::fs::File;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::log_archive::{self, describe_restored};
 use super::{
-    Backups, CLUSTER_ID, EXIT_UNVERIFIED, FROM, IDENTITY, TARGET, WORK_DIR, failed, print, print_rows,
+    Backups, CLUSTER_ID, EXIT_UNVERIFIED, FROM, KEY_FILE, TARGET, WORK_DIR, failed, print, print_rows,
     target_url,
 };
 use crate::Failure;
@@ -36,7 +36,7 @@ pub(crate) const VERIFY: Command = command(
 .flags(&[
     TARGET,
     CLUSTER_ID,
-    IDENTITY,
+    KEY_FILE,
     WORK_DIR,
     switch("all", "Check all backups and the whole log archive"),
     AT,
@@ -71,19 +71,20 @@ pub(crate) const DELETE: Command = command(
     TARGET,
     CLUSTER_ID,
     switch(
-        "yes",
+        "force",
         "Delete the backup even if no other verified backup exists, or if the log archive or an earlier history depends on it",
-    ),
+    ).formerly("yes"),
 ]);
-pub(crate) const EXPORT: Command = command(
-    &["backup", "export"],
+pub(crate) const SNAPSHOT: Command = command(
+    &["backup", "snapshot"],
     "[options] <filename>",
     "Writes a backup or a past state to a verified, decrypted file for 'snapshot restore'",
 )
+.formerly("export")
 .flags(&[
     TARGET,
     CLUSTER_ID,
-    IDENTITY,
+    KEY_FILE,
     WORK_DIR,
     FROM,
     AT,
@@ -311,22 +312,22 @@ pub(super) fn delete(backups: &Backups<'_>, wanted: &str) -> Result<(), Failure>
         .catalog
         .complete()
         .any(|(other, manifest)| other.id != entry.id && manifest.comparison.verified);
-    if !has_other && !backups.context.parsed.is("yes") {
+    if !has_other && !backups.context.parsed.is("force") {
         return Err(failed("no verified backup would remain")
-            .with_tip("run 'mainstay backup now' first, or add --yes"));
+            .with_tip("run 'mainstay backup now' first, or add --force"));
     }
-    if backups.inventory.depends_on(entry) && !backups.context.parsed.is("yes") {
-        let tip = "wait for the next scheduled backup. Or add --yes, and then restart a member, which saves one at once";
+    if backups.inventory.depends_on(entry) && !backups.context.parsed.is("force") {
+        let tip = "wait for the next scheduled backup. Or add --force, and then restart a member, which saves one at once";
         return Err(failed(
             "the log archive needs this backup; one of 'mainstay backup now' cannot replace it",
         )
         .with_tip(tip));
     }
-    if backups.inventory.preserves_history(entry) && !backups.context.parsed.is("yes") {
+    if backups.inventory.preserves_history(entry) && !backups.context.parsed.is("force") {
         return Err(failed(
             "this backup preserves an earlier history of the cluster, whose data may exist nowhere else",
         )
-        .with_tip("add --yes if you no longer need that data"));
+        .with_tip("add --force if you no longer need that data"));
     }
     backups.archive.delete(entry)?;
     let text = format!(
@@ -369,7 +370,7 @@ pub(super) fn accept_loss(backups: &Backups<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn export(backups: &Backups<'_>, path: &str) -> Result<(), Failure> {
+pub(super) fn snapshot(backups: &Backups<'_>, path: &str) -> Result<(), Failure> {
     refuse_existing(path)?;
     if let Some(moment) = backups.moment_or_latest()? {
         let restored = backups.restore(&moment)?;

@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use types::Revision;
 use undo::{Outcome, Plan, Skip};
 
-use super::{Backups, CLUSTER_ID, FROM, IDENTITY, TARGET, WORK_DIR, failed, print_rows};
+use super::{Backups, CLUSTER_ID, FROM, KEY_FILE, TARGET, WORK_DIR, failed, print_rows};
 use crate::Failure;
 use crate::context::{Context, decode};
 use crate::flags::key_range;
@@ -36,7 +36,7 @@ pub(crate) const FIND: Command = command(
 .flags(&[
     TARGET,
     CLUSTER_ID,
-    IDENTITY,
+    KEY_FILE,
     WORK_DIR,
     PREFIX,
     switch("deleted", "List only deletions"),
@@ -55,7 +55,7 @@ pub(crate) const GET: Command = command(
 .flags(&[
     TARGET,
     CLUSTER_ID,
-    IDENTITY,
+    KEY_FILE,
     WORK_DIR,
     PREFIX,
     FROM,

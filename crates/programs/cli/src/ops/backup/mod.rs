@@ -24,7 +24,7 @@ use crate::flags::{Flag, Kind, flag, text_flag};
 use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure, json, table};
 
-pub(crate) use files::{ACCEPT_LOSS, DELETE, EXPORT, KEYGEN, LIST, MARK, PRUNE, VERIFY};
+pub(crate) use files::{ACCEPT_LOSS, DELETE, KEYGEN, LIST, MARK, PRUNE, SNAPSHOT, VERIFY};
 pub(crate) use keys::{FIND, GET};
 pub(crate) use now::NOW;
 
@@ -43,8 +43,11 @@ pub(crate) const CLUSTER_ID: Flag = text_flag(
     "cluster-id",
     "ID of the cluster whose backups to use, if the target holds backups of several clusters",
 );
-pub(crate) const IDENTITY: Flag =
-    text_flag("identity", "File with the private key that decrypts the backups");
+pub(crate) const KEY_FILE: Flag = text_flag(
+    "backup-key-file",
+    "File with the private key that decrypts the backups",
+)
+.formerly("identity");
 pub(crate) const WORK_DIR: Flag = text_flag(
     "backup-work-dir",
     "Directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or else TMPDIR)",
@@ -78,7 +81,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
         ("verify", [] | [_]) => files::verify(&open()?),
         ("prune", []) => files::prune(&open()?),
         ("delete", [wanted]) => files::delete(&open()?, wanted),
-        ("export", [file]) => files::export(&open()?, file),
+        ("snapshot", [file]) => files::snapshot(&open()?, file),
         ("get", [key] | [key, _]) => keys::get(&open()?, runtime, key),
         ("find", [key] | [key, _]) => keys::find(&open()?, key),
         _ => Err(Failure::bad_args(format!(
@@ -152,7 +155,7 @@ impl Backups<'_> {
             context,
             archive,
             inventory,
-            identities: match context.parsed.text(IDENTITY.name) {
+            identities: match context.parsed.text(KEY_FILE.name) {
                 "" => Vec::new(),
                 path => Identity::read_file(path)?,
             },

@@ -86,7 +86,7 @@ fn failure(error: Error, member: Option<&Installation>) -> Failure {
     let has = |silence| urls.iter().any(|url| url.silence == silence);
     let tip = match member {
         Some(member) if recovery::check::has_met_other_history(&member.config.data_dir) => {
-            "the member on this machine may have the only copy of the data: run 'mainstay recover --plan' here".to_owned()
+            "the member on this machine may have the only copy of the data: run 'mainstay recover --dry-run' here".to_owned()
         }
         _ if has(Silence::Waiting) && !has(Silence::Closed) => {
             "servers that wait without data are running already, and each says above what it is waiting for".to_owned()

@@ -95,7 +95,7 @@ async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
     if cluster.has_journal {
         let text = "this cluster keeps its log in a journal, so it has no etcd members to replace";
         return Err(Failure::new(EXIT_ERROR, text).with_tip(
-            "run 'mainstay doctor' to check its health. To move to etcd, use 'mainstay journal export', as \
+            "run 'mainstay doctor' to check its health. To move to etcd, use 'mainstay journal snapshot', as \
              docs/guides/journal-migration.md describes",
         ));
     }

@@ -88,10 +88,10 @@ pub(crate) const IMPORT: Command = command(
 ]);
 
 pub(crate) const EXPORT: Command = command(
-    &["journal", "export"],
+    &["journal", "snapshot"],
     "<filename>",
     "Saves a journal's data as a snapshot that etcd and Mainstay can restore",
-)
+).formerly("export")
 .flags(&[
     URL,
     SCHEMA,
@@ -122,7 +122,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
         ("create", []) => create(context),
         ("import", [file]) if !has_source => import(context, runtime, Some(file)),
         ("import", []) if has_source => import(context, runtime, None),
-        ("export", [file]) => export(context, file),
+        ("snapshot", [file]) => export(context, file),
         ("status", []) => status::status(context, &settings(context)?),
         _ => {
             let usage = format!("usage: journal {command} {}", context.parsed.command.usage);

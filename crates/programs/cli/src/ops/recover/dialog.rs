@@ -112,7 +112,7 @@ impl Dialog<'_> {
             self.show(format!(
                 "  - The old cluster has no further members besides {others}."
             ));
-            self.show("  - Each of them is destroyed, or stays stopped until 'recover --join' has run on its machine.");
+            self.show("  - Each of them is destroyed, or stays stopped until 'recover --rejoin' has run on its machine.");
         }
         for successor in &plan.successors {
             self.show(format!(
@@ -155,13 +155,15 @@ impl Dialog<'_> {
     /// Prints the commands that carry out the plan, at the end of a dry run.
     pub(super) fn show_how_to_proceed(&self, recovery: &Recovery<'_>, action: &Action) {
         let Action::Replace(_) = action else {
-            return self.show("To carry out the plan, run the same command without --plan.");
+            return self.show("To carry out the plan, run the same command without --dry-run.");
         };
         if recovery.situation().local.files == Files::InUse {
             self.show("This member is running, so its files can only be checked, and compared with the backup, once it has stopped.");
             self.show(format!("Stop this member:  {}", self.installation.kind.stop()));
         }
-        self.show("To carry out the plan, stop all other members, and run the same command without --plan.");
+        self.show(
+            "To carry out the plan, stop all other members, and run the same command without --dry-run.",
+        );
     }
 
     pub(super) fn show_outcome(&self, outcome: &Outcome) {

@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
         true => say!(
             "{endpoint} accepts writes again, and the other members of its cluster will follow.\n\
              If another cluster had taken its place, stop that cluster's members, and run this on each:\n  \
-             mainstay recover --join {endpoint}"
+             mainstay recover --rejoin {endpoint}"
         ),
         false => {
             say!("{endpoint} already accepts writes, and has recorded that you want to keep its cluster.")

@@ -8,7 +8,7 @@ use installation::{Installation, Search};
 use recovery::{Event, Goal, Options, Recovery};
 use tokio::runtime::Runtime;
 
-use super::backup::{CLUSTER_ID, IDENTITY, TARGET, failed, progress, setting};
+use super::backup::{CLUSTER_ID, KEY_FILE, TARGET, failed, progress, setting};
 use crate::context::Context;
 use crate::context::print::Format;
 use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
@@ -21,7 +21,7 @@ pub(crate) const RECOVER: Command = command(
     "Recovers from quorum loss, restores a backup, or repairs this machine's member",
 )
 .flags(&[
-    switch("plan", "Show the plan without changing anything"),
+    switch("dry-run", "Show the plan without changing anything").formerly("plan"),
     flag(
         "gone",
         Kind::List,
@@ -34,12 +34,13 @@ pub(crate) const RECOVER: Command = command(
         "For scripts: the ID of the old cluster, which confirms the plan without a prompt",
     ),
     flag(
-        "join",
+        "rejoin",
         Kind::OptionalText,
         "",
         "Move this member's damaged or old files aside, so that it can join the running cluster at these \
          client URLs (default: the other members' URLs)",
-    ),
+    )
+    .formerly("join"),
     switch(
         "keep",
         "After a split, choose the cluster at the endpoint as the one that accepts writes",
@@ -70,7 +71,7 @@ pub(crate) const RECOVER: Command = command(
     ),
     TARGET,
     CLUSTER_ID,
-    IDENTITY,
+    KEY_FILE,
 ]);
 
 pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
@@ -121,7 +122,7 @@ fn options(context: &Context, installation: &Installation) -> Result<Options, Fa
     let endpoints = parsed.given("endpoints").then(|| context.endpoints.clone());
     Ok(Options {
         goal: goal(parsed)?,
-        is_dry_run: parsed.is("plan"),
+        is_dry_run: parsed.is("dry-run"),
         confirmed_id: u64::from_str_radix(parsed.text("confirm").trim(), 16).ok(),
         is_copy: match parsed.text("as") {
             _ if !parsed.given("as") => None,
@@ -134,7 +135,7 @@ fn options(context: &Context, installation: &Installation) -> Result<Options, Fa
         backup_cluster: parsed
             .given(CLUSTER_ID.name)
             .then(|| parsed.text(CLUSTER_ID.name).to_owned()),
-        key_file: Some(parsed.text(IDENTITY.name).to_owned()).filter(|path| !path.is_empty()),
+        key_file: Some(parsed.text(KEY_FILE.name).to_owned()).filter(|path| !path.is_empty()),
         client: context.config(endpoints.unwrap_or_default()),
         has_client_tls: ["cert", "cacert", "insecure-skip-tls-verify"]
             .iter()
@@ -151,7 +152,7 @@ fn goal(parsed: &Parsed) -> Result<Goal, Failure> {
         moment::parse(parsed)?.map(Goal::Moment),
         given("from").map(|name| Goal::Backup(name.to_owned())),
         given("snapshot").map(|path| Goal::Snapshot(path.into())),
-        given("join").map(|text| Goal::Rejoin(if text.is_empty() { Vec::new() } else { urls(text) })),
+        given("rejoin").map(|text| Goal::Rejoin(if text.is_empty() { Vec::new() } else { urls(text) })),
     ];
     let mut goals = goals.into_iter().flatten();
     match (goals.next(), goals.next()) {
@@ -160,7 +161,7 @@ fn goal(parsed: &Parsed) -> Result<Goal, Failure> {
         )),
         (goal, None) => Ok(goal.unwrap_or(Goal::Newest)),
         _ => Err(Failure::bad_args(
-            "give only one of a moment, --from, --snapshot and --join",
+            "give only one of a moment, --from, --snapshot and --rejoin",
         )),
     }
 }

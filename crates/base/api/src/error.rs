@@ -447,7 +447,7 @@ pub const MEMBERS_OF_JOURNAL: Status = Status::new(
     "mainstay: the members of a journal join and leave by themselves. To add one, start it with the same --journal, and \
      to remove one, stop it",
 );
-/// Returned for writes and linearizable reads after `mainstay journal export --seal`. This error is specific to Mainstay,
+/// Returned for writes and linearizable reads after `journal snapshot --seal`. This error is specific to Mainstay,
 /// and uses the `Unavailable` code so that clients try their other endpoints.
 pub const JOURNAL_SEALED: Status = Status::new(
     Code::Unavailable,

@@ -216,7 +216,7 @@ pub enum Halt {
         /// The end of the log at that time, as (row, index).
         journal: (u64, LogIndex),
     },
-    /// `mainstay journal export --seal` has stopped all writes.
+    /// `mainstay journal snapshot --seal` has stopped all writes.
     Sealed,
 }
 
@@ -230,7 +230,7 @@ impl Halt {
     /// Says what has happened and what to do about it. The log, `doctor` and `journal status` all show this text.
     pub fn explain(&self, members: &[MemberRow]) -> String {
         let Halt::LostRows { member, journal } = self else {
-            return "the journal was sealed by `mainstay journal export --seal`, so its data now lives in that export. To \
+            return "the journal was sealed by `mainstay journal snapshot --seal`, so its data now lives in that file. To \
                     use this journal again, run `mainstay journal import --replace FILE` with the exported file"
                 .to_owned();
         };

@@ -3,7 +3,7 @@
 /// Why data was set aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// `recover` has replaced the member's files, with or without `--join`.
+    /// `recover` has replaced the member's files, with or without `--rejoin`.
     Recovery,
     /// `recover` has rebuilt a damaged data file.
     Rebuild,

@@ -51,6 +51,9 @@ struct Options {
     /// The number of random steps in a story
     #[arg(long, default_value_t = 6)]
     steps: usize,
+    /// End each random story with a repair by an operator who follows our advice
+    #[arg(long)]
+    repair: bool,
     /// Only run seeds whose set-up has this word
     #[arg(long, value_parser = SETUP_WORDS)]
     only: Option<String>,
@@ -180,7 +183,13 @@ impl Drill {
             .or(options.minutes.map(|_| usize::MAX))
             .or(options.seed.map(|_| 1));
         let stories = (options.seed.unwrap_or_else(|| fastrand::u64(..1_000_000_000))..)
-            .map(|seed| (format!("seed {seed}, "), Story::random(seed, options.steps)))
+            .map(|seed| {
+                let mut story = Story::random(seed, options.steps);
+                if options.repair {
+                    story.push("repair", Vec::new());
+                }
+                (format!("seed {seed}, "), story)
+            })
             .filter(|(_, story)| story.has(options.only.as_deref().unwrap_or_default()))
             .take(count.unwrap_or(options.jobs.into()))
             .take_while(move |_| {

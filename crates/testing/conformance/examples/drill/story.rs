@@ -148,7 +148,7 @@ pub const VERBS: &[Verb] = &[
 ];
 
 impl Story {
-    /// Makes up a story with this many random steps. Waits, the end of all faults and the repair come on top.
+    /// Makes up a story with this many random steps. Waits and the end of all faults come on top.
     pub fn random(seed: u64, length: usize) -> Story {
         let rng = &mut Rng::with_seed(seed);
         let mut story = Story {
@@ -177,7 +177,6 @@ impl Story {
         }
         story.push("end-faults", Vec::new());
         story.wait(8);
-        story.push("repair", Vec::new());
         story
     }
 
@@ -255,7 +254,7 @@ impl Story {
         machines.into_iter().cycle().take(count).collect()
     }
 
-    fn push(&mut self, verb: &'static str, args: Vec<String>) {
+    pub fn push(&mut self, verb: &'static str, args: Vec<String>) {
         self.steps.push(Step { verb, args });
     }
 

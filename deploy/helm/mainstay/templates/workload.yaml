@@ -134,7 +134,8 @@ spec:
             {{- if $backup.autoRestore }}
             - {name: ETCD_AUTO_RESTORE, value: "true"}
             {{- if $backup.restoreKeySecret }}
-            - {name: ETCD_BACKUP_KEY_FILE, value: /etc/mainstay/restore/backup.key}
+            {{- /* The image of 1.1.0 only knows this old name of ETCD_BACKUP_KEY_FILE. */}}
+            - {name: ETCD_AUTO_RESTORE_KEY_FILE, value: /etc/mainstay/restore/backup.key}
             {{- end }}
             {{- end }}
             {{- with $backup.encryptTo }}

@@ -38,7 +38,6 @@ fn finding<'a>(page: &'a Value, check: &str, member: &str) -> Option<&'a Value> 
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_last_member_accepts_a_password_and_names_the_missing_ones() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(
@@ -136,7 +135,6 @@ fn events_and_figures_of_a_mixed_cluster() {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_steps_for_a_full_store_make_it_writable() {
     let harness = Harness::find();
     let flags = [

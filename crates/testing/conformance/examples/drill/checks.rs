@@ -16,11 +16,13 @@ type Check = fn(&World) -> Result<Excuses, String>;
 
 type Excuses = BTreeSet<&'static str>;
 
+pub const FALSE_PASS: &str = "false pass";
+
 /// The search for writes comes last, so that little can happen between it and a step that destroys data.
 pub const CHECKS: [(&str, Check); 5] = [
     ("split cluster", split_cluster),
     ("empty cluster", empty_cluster),
-    ("false pass", false_pass),
+    (FALSE_PASS, false_pass),
     ("failed repair", |world| {
         world.failed_repair.clone().map_or(Ok(Excuses::new()), Err)
     }),

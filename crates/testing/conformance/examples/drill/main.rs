@@ -141,6 +141,7 @@ fn play(story: &Story) -> ! {
     let mut world = World::new(story);
     story.setup.iter().for_each(|word| count("set-ups", word));
     steps::save(&mut world, 0);
+    let mut failure = None;
     'story: for (step, length) in story.steps.iter().zip(1..) {
         eprintln!("== {}: {step}", httpdate::fmt_http_date(SystemTime::now()));
         steps::take(&mut world, step);
@@ -160,7 +161,13 @@ fn play(story: &Story) -> ! {
                 Err(_) => count(&group, "FAILED"),
             }
             if let Err(text) = result {
-                println!("failed\t{name}\t{length}\t{text}");
+                let line = format!("failed\t{name}\t{length}\t{text}");
+                // A wrong verdict harms no data, so it must not keep us from finding something worse.
+                if name == checks::FALSE_PASS {
+                    failure.get_or_insert(line);
+                    continue;
+                }
+                failure = Some(line);
                 machine::sh(
                     "cd $TMPDIR; find nfs */volume */data */under-nfs -type f -ls > ../files || true",
                 );
@@ -168,6 +175,7 @@ fn play(story: &Story) -> ! {
             }
         }
     }
+    failure.iter().for_each(|line| println!("{line}"));
     // The kernel cleans up when the first process of a namespace exits.
     process::exit(0)
 }

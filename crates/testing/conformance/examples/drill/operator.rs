@@ -7,6 +7,9 @@ use serde_json::Value;
 
 use crate::world::{World, count};
 
+/// The drill also runs on version 1.1.0, so its own commands use the old spellings of `--dry-run` and `--rejoin`.
+pub const PREVIEW: &str = " --plan";
+
 const COMMANDS_MAX: usize = 8;
 
 /// How the commands that we run begin. Others, such as `rm` or `sysctl`, could affect the real machine.
@@ -46,7 +49,7 @@ pub fn follow(world: &mut World, at: usize, advice: &str) {
             return;
         }
         let output = match line.starts_with("mainstay recover") {
-            true => recover(world, at, &line.replace(" --dry-run", "")),
+            true => recover(world, at, &line.replace(" --dry-run", "").replace(PREVIEW, "")),
             false => Some(paste(world, at, &line).1),
         };
         let Some(output) = output else { return };
@@ -100,7 +103,7 @@ pub fn interrupt_recover(world: &mut World, at: usize) {
 /// Adds the flags that confirm the plan of a `recover` command.
 pub fn confirmed(world: &World, at: usize, line: &str) -> String {
     let with = |flags: &str| line.replacen("recover", &format!("recover {flags}"), 1);
-    let (_, plan) = world.run(at, &with("--dry-run"));
+    let (_, plan) = world.run(at, &with(PREVIEW.trim()));
     let flags = plan
         .lines()
         .find_map(|line| line.strip_prefix("A script confirms this by "));
@@ -110,7 +113,7 @@ pub fn confirmed(world: &World, at: usize, line: &str) -> String {
 pub fn paste(world: &World, at: usize, line: &str) -> (bool, String) {
     let (is_done, output) = world.run(at, line);
     let is_name = |word: &&str| {
-        word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--rejoin", "--keep"].contains(word)
+        word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--join", "--rejoin", "--keep"].contains(word)
     };
     let name = Vec::from_iter(line.split_whitespace().filter(is_name)).join(" ");
     count(

@@ -50,7 +50,7 @@ pub fn take(world: &mut World, step: &Step) {
                 true => world.start(at),
                 false => {
                     let line = "mainstay recover --at=latest";
-                    let (_, plan) = world.run(at, &format!("{line} --dry-run"));
+                    let (_, plan) = world.run(at, &format!("{line}{}", operator::PREVIEW));
                     let advised = if plan.contains("--as=copy") {
                         " --as=copy"
                     } else {
@@ -162,7 +162,7 @@ fn act(world: &mut World, verb: &str, at: usize) {
         }
         "recover" => drop(operator::recover(world, at, "mainstay recover")),
         "interrupt-recover" => operator::interrupt_recover(world, at),
-        "rejoin" => operator::follow(world, at, "$ mainstay recover --rejoin"),
+        "rejoin" => operator::follow(world, at, "$ mainstay recover --join"),
         "import" => {
             let import = "mainstay journal import --replace --bump-revision=1000000000";
             operator::follow(world, at, &format!("$ {import} {data}/member/snap/db"));

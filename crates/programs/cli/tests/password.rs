@@ -38,7 +38,10 @@ fn ctrl_c_at_the_prompt_restores_the_echo() {
     match std::env::var(PART).as_deref() {
         Ok("shell") => return shell(),
         Ok(_) => {
-            cli::ctl("etcdctl", &["--user", "root", "get", "a"].map(String::from));
+            cli::ctl(
+                cli::Program::Etcdctl,
+                &["--user", "root", "get", "a"].map(String::from),
+            );
             return;
         }
         Err(_) => {}

@@ -76,7 +76,7 @@ pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
 pub(crate) fn identify(path: &Path) -> Lookup<(u64, u64)> {
     const PATIENCE: Duration = Duration::from_millis(500);
     let (path, (sender, receiver)) = (path.to_owned(), mpsc::channel());
-    let _ = thread::Builder::new().spawn(move || sender.send(path.metadata()));
+    let _ = thread::Builder::new().spawn(move || drop(sender.send(path.metadata())));
     match receiver.recv_timeout(PATIENCE) {
         Ok(Ok(file)) => Lookup::Found((file.dev(), file.ino())),
         Ok(Err(_)) => Lookup::Absent,

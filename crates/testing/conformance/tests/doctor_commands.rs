@@ -308,7 +308,7 @@ fn a_removed_member_is_reported_on_its_machine_until_it_can_join() {
     });
     eventually("doctor misses m0", || {
         let (code, report, _) = machine.run("mainstay doctor --window=0s");
-        (code != 0 && report.contains("m0, the member on this machine, was not checked")).then_some(())
+        (code != 0 && report.contains("m0, the member on this machine, does not respond")).then_some(())
     });
     eventually("doctor names the endpoint that it skips", || {
         let (_, _, errors) = machine.run(&format!("{ctl},{} doctor --window=0s", cluster.endpoint(0)));

@@ -104,8 +104,9 @@ fn traffic_adds_up_the_clients_of_all_members() {
         "{first}"
     );
     for (mut request, writes) in [
-        (json!({"view": "clients"}), 101),
-        (json!({"view": "clients", "prefix": "/denied/"}), 1),
+        // The refused write only counts as an error.
+        (json!({"view": "clients"}), 100),
+        (json!({"view": "clients", "prefix": "/denied/"}), 0),
         (
             json!({"client": first["client"]["id"], "member": all["members"][1]["id"]}),
             40,

@@ -436,7 +436,7 @@ fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
     let Some(Output::Fatal(fatal)) = front.poll() else {
         panic!("the member continues");
     };
-    for part in ["/data/member/snap/db: ", "its row is missing", "--join"] {
+    for part in ["/data/member/snap/db: ", "its row is missing", "--rejoin"] {
         assert!(fatal.to_string().contains(part), "{fatal}");
     }
 }

@@ -87,7 +87,11 @@ fn many_connections_with_unfinished_heads_are_evicted_in_favour_of_small_ones() 
         socket
     });
     let memory = &running.server.common.shared.memory;
-    eventually(true, || memory.evictions() > 0 && memory.used() < 30 << 20);
+    // Until every head has been read or evicted, the memory may still fill up again.
+    let has_read_all = || memory.evictions() as usize + memory.used() / head.len() >= sockets.len();
+    eventually(true, || {
+        has_read_all() && memory.evictions() > 0 && memory.used() < 30 << 20
+    });
     client.put("a", "b");
     let health = "GET /health HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
     assert!(http(&running.client, health).1.contains("true"));

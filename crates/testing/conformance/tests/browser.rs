@@ -234,7 +234,7 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
         visit.tab.see("[role=alert]", &["password"]);
         visit.audit();
         sign_in(&mut visit.tab, "root", "open-sesame");
-        visit.tab.see(".outage h1", &["no quorum"]);
+        visit.tab.see(".outage h1", &["Only 1 of 3 voters is up"]);
         visit.tab.see("tr", &["m1", "Down since"]);
         visit.tab.see("tr", &["m2", "Down since"]);
         // The first finding is already open, and names its condition before the command.
@@ -256,7 +256,9 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
                /disconnected|no leader/.test(document.querySelector('.tip').innerText) }",
         );
         visit.tab.click("Keys");
-        visit.tab.see(".top .notice.outage", &["no quorum"]);
+        visit
+            .tab
+            .see(".top .notice.outage", &["Only 1 of 3 voters is up"]);
 
         visit.cluster.stop(0, Stop::Kill);
         visit.tab.press(".");

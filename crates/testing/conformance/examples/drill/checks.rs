@@ -176,6 +176,12 @@ fn false_pass(world: &World) -> Result<Excuses, String> {
             .find(is_absent);
         problem = match (absent, refusing(world, &members)) {
             (Some(host), _) => format!("the listed member {host} is missing"),
+            // The peers vouch for a member that status can't reach, but they are talking to its namesake.
+            (None, Some(at))
+                if world.machines[at].is_cut && world.named(&world.machines[at].host()) != Some(at) =>
+            {
+                return Ok(["a member is out of reach, and another machine has its name and ID"].into());
+            }
             (None, Some(at)) => format!("{} accepts no writes", world.machines[at].name),
             (None, None) => {
                 count("verdicts of status", "healthy");

@@ -11,6 +11,8 @@ pub enum Availability {
     JournalHalted,
     /// Its journal hasn't confirmed a round recently.
     JournalUnreachable,
+    /// It can read its journal, but not append to it.
+    JournalReadOnly,
     /// A write to its WAL is hanging.
     WalStalled,
     /// It has no leader, and no space for its WAL.
@@ -39,6 +41,9 @@ impl Availability {
             }
             Availability::JournalUnreachable => {
                 Some("the journal is unavailable; run mainstay doctor to see why")
+            }
+            Availability::JournalReadOnly => {
+                Some("writes to the journal fail; run mainstay doctor to see why")
             }
             Availability::WalStalled => Some("the WAL disk does not respond"),
             Availability::WalFull => Some("no space left for the WAL"),

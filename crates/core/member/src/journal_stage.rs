@@ -70,6 +70,8 @@ const WAIT: Duration = Duration::from_secs(1);
 const STOP_WITHIN: Duration = Duration::from_secs(3);
 /// A problem that persists is logged this often.
 const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(10);
+/// While appends are failing and no client writes, we append an empty batch this often to find out when they work again.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// The stage reads no more rows while entries of this size are waiting for the apply stage.
 const READ_AHEAD_BYTES: usize = 32 << 20;
 
@@ -120,6 +122,8 @@ pub struct JournalStage {
     report_at: Instant,
     /// When the last round was confirmed. `None` once that is so long ago that we have no leader.
     confirmed_at: Option<Instant>,
+    /// The first and the latest failure of an append since the last one that succeeded.
+    failed_appends: Option<(Instant, Instant)>,
     interruptions: Interruptions,
     announced: Leadership,
     is_listed: bool,
@@ -143,6 +147,7 @@ struct InFlight {
     /// Our row at that time.
     row: u64,
     is_round: bool,
+    appends: bool,
     reads: Vec<u64>,
     queries: Vec<LeaseRequest>,
     /// For a round with a report, the membership when it was sent.
@@ -198,6 +203,7 @@ impl JournalStage {
             poll_at: now,
             report_at: now,
             confirmed_at: None,
+            failed_appends: None,
             interruptions: Interruptions {
                 count: 0,
                 contact_at: now,
@@ -417,6 +423,7 @@ impl JournalStage {
             sent_at: now,
             row: self.position.row,
             is_round: false,
+            appends: false,
             reads: Vec::new(),
             queries: Vec::new(),
             joined: None,
@@ -468,6 +475,7 @@ impl JournalStage {
             sent_at: now,
             row: self.position.row,
             is_round: true,
+            appends: round.append.is_some(),
             reads: std::mem::take(&mut self.reads),
             queries: std::mem::take(&mut self.queries),
             joined: reports.then(|| self.shared.cluster_info()),
@@ -490,8 +498,13 @@ impl JournalStage {
         }
         self.drop_outdated(now, router);
         self.outbox.send_queued().or_else(|| {
-            let must_hand_over = self.stop_by.is_some() && self.last.leader == self.shared.member_id;
-            let successor = must_hand_over.then(|| self.heir())??;
+            if self.stop_by.is_none() {
+                let is_due = self
+                    .failed_appends
+                    .is_some_and(|(_, latest)| latest + PROBE_EVERY <= now);
+                return is_due.then(|| self.outbox.send_changes([]));
+            }
+            let successor = (self.last.leader == self.shared.member_id).then(|| self.heir())??;
             Some(self.outbox.send_election(self.last.term, successor))
         })
     }
@@ -548,6 +561,9 @@ impl JournalStage {
                     self.session.round_timed_out();
                 }
                 self.session.failed(now);
+                if request.appends {
+                    self.note_failed_append(&error.message, now);
+                }
                 self.note_problem(error.message, now, router);
             }
             Ok(Response::MustResume | Response::Confirmed(_)) => self.session.failed(now),
@@ -727,6 +743,9 @@ impl JournalStage {
             let is_foreign = batch.author != self.shared.member_id;
             if !is_foreign {
                 self.has_joined = true;
+                if self.failed_appends.take().is_some() {
+                    self.state().update(|status| status.write_problem = None);
+                }
                 read.answers.extend(self.outbox.settle(batch.number));
                 self.state().counters.rows_appended.add(1);
                 self.state().counters.bytes_appended.add(row.data.len() as u64);
@@ -790,6 +809,16 @@ impl JournalStage {
         (self.confirmed_at, self.election) = (None, None);
         self.shared.set_active(BTreeMap::new());
         self.announce_leader(false, router);
+    }
+
+    /// A database that is full, locked or short of a privilege confirms every round that only reads.
+    fn note_failed_append(&mut self, problem: &str, now: Instant) {
+        let first = self.failed_appends.map_or(now, |(first, _)| first);
+        self.failed_appends = Some((first, now));
+        if first + LEADERLESS_AFTER <= now {
+            self.state()
+                .update(|status| status.write_problem = Some(problem.to_owned()));
+        }
     }
 
     fn note_problem(&mut self, problem: String, now: Instant, router: &dyn Router) {

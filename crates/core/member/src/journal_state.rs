@@ -34,6 +34,8 @@ pub struct Status {
     pub halt: Option<Halt>,
     /// Why the last request didn't lead to a confirmed round. It is cleared by the next one that does.
     pub problem: Option<String>,
+    /// Why appends have been failing for several seconds. It is cleared by the next one that succeeds.
+    pub write_problem: Option<String>,
 }
 
 /// Counts the work of the journal stage since the process started.

@@ -135,7 +135,7 @@ impl Shared {
 
     /// Whether member `id` runs a program that knows read replicas. `None` unless it has answered on its current
     /// connection, because its binary may have been swapped since an earlier answer.
-    pub(crate) fn knows_replicas(&self, id: MemberId) -> Option<bool> {
+    pub fn knows_replicas(&self, id: MemberId) -> Option<bool> {
         if id == self.member_id {
             return Some(true);
         }
@@ -344,13 +344,15 @@ impl Shared {
 
     /// Whether the member can accept writes at the moment.
     pub fn availability(&self) -> Availability {
-        let (raft, journal) = (&self.raft_status, self.journal.as_ref());
+        let (raft, journal) = (&self.raft_status, self.journal.as_ref().map(|it| it.status()));
         let has_leader = raft.leader() != MemberId::NONE;
-        if journal.is_some_and(|journal| journal.status().halt.is_some()) {
+        if journal.as_ref().is_some_and(|status| status.halt.is_some()) {
             Availability::JournalHalted
         } else if journal.is_some() && !has_leader {
             // The journal stage names a leader for exactly as long as the journal confirms its rounds.
             Availability::JournalUnreachable
+        } else if journal.is_some_and(|status| status.write_problem.is_some()) {
+            Availability::JournalReadOnly
         } else if raft.wal_is_stalled() {
             Availability::WalStalled
         } else if !has_leader && raft.wal_is_full() {

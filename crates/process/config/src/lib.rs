@@ -261,6 +261,15 @@ impl Config {
         self.client_tls.demands_certificates() && !(self.client_auto_tls && self.client_tls.is_empty())
     }
 
+    /// The TLS settings with which the member connects to its peers. With `--peer-auto-tls`, their certificates are
+    /// self-signed, and can't be verified.
+    pub fn tls_to_peers(&self) -> tls::Info {
+        tls::Info {
+            insecure_skip_verify: self.peer_auto_tls && self.peer_tls.is_empty(),
+            ..self.peer_tls.clone()
+        }
+    }
+
     /// Like [`Config::demands_client_certificates`], but for peers.
     pub fn demands_peer_certificates(&self) -> bool {
         self.peer_tls.demands_certificates() && !(self.peer_auto_tls && self.peer_tls.is_empty())

@@ -148,10 +148,6 @@ impl ApplyStage {
         let (shared, config) = (parts.shared, parts.config);
         let revision = parts.machine.store().revision();
         let alarms = AlarmChecks::new(&mut parts.machine);
-        let members = &parts.machine.membership().members;
-        let has_served = members
-            .get(&shared.member_id)
-            .is_some_and(|member| !member.client_urls.is_empty());
         let mut versions =
             VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);
         versions.must_repeat = parts.is_restored;
@@ -174,7 +170,7 @@ impl ApplyStage {
             proposals: InternalProposals::new(shared.ids(shared.fronts), config.request_timeout()),
             commits: CommitSchedule::new(&config, parts.snapshot_index, parts.applied_bytes),
             versions,
-            readiness: Readiness::new(has_served, now),
+            readiness: Readiness::new(now),
             leader_requests: PendingRequests::default(),
             journal: JournalProgress::default(),
             compactor: match config.auto_compaction {

@@ -51,14 +51,12 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// `has_served` is false for a new member. A new member has no data to offer, so it never accepts clients before it
-    /// has caught up.
-    pub(super) fn new(has_served: bool, now: Instant) -> Readiness {
+    pub(super) fn new(now: Instant) -> Readiness {
         Readiness {
             has_caught_up: false,
             publish_at: None,
             ready_by: None,
-            readable_at: has_served.then(|| now + READABLE_AFTER),
+            readable_at: Some(now + READABLE_AFTER),
             progress: (LogIndex::ZERO, now),
         }
     }
@@ -138,7 +136,17 @@ impl ApplyStage {
                 *progress = (self.shared.applied(), self.now);
             }
             let is_stuck = self.now >= progress.1 + STUCK_AFTER;
-            match status.leader() == MemberId::NONE || status.a_disk_is_full() || is_stuck {
+            // A new member has nothing to report, so its first clients wait until it is ready, as they do with etcd.
+            let own = self
+                .replica
+                .machine
+                .membership()
+                .members
+                .get(&self.shared.member_id);
+            let has_served = own.is_some_and(|member| !member.client_urls.is_empty());
+            let is_new = !has_served
+                && (self.shared.journal.is_some() || self.replica.machine.store().revision().0 <= 1);
+            match !is_new && (status.leader() == MemberId::NONE || status.a_disk_is_full() || is_stuck) {
                 true => self.shared.set_readable(self.config.serves_before_ready),
                 false => self.readiness.readable_at = Some(self.now + READABLE_AFTER),
             }

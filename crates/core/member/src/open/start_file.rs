@@ -48,7 +48,8 @@ pub(super) fn open_with_log(
         .metadata(&path)
         .map_err(|error| Error::io(&path, error))?
         .is_some_and(|found| found.len > 0);
-    if !exists && wal::awaits_join(&**disk, &config.member_dir().join("wal")) {
+    let default_wal_dir = config.member_dir().join("wal");
+    if !exists && config.wal_dir() != default_wal_dir && wal::awaits_join(&**disk, &default_wal_dir) {
         return Err(Error::Refused(format!(
             "the data file is missing, and 'mainstay recover --rejoin' has once run without --wal-dir, so {} may have \
              the old member; run it again with that flag",

@@ -26,6 +26,9 @@ pub const SETTINGS: &[&str] = &[
     "max-txn-ops",
 ];
 
+/// The quota of a member without `--quota-backend-bytes`.
+const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
+
 /// The flags in [`Member::switches`].
 pub const SWITCHES: &[&str] = &[
     "force-new-cluster",
@@ -43,6 +46,8 @@ pub struct Cluster {
     pub has_journal: bool,
     /// Whether `members` may be incomplete, because only the running members could be discovered.
     pub may_lack_members: bool,
+    /// Whether no member has shown us the member list, so that we couldn't contact the others.
+    pub lacks_member_list: bool,
     /// The leader's commit index, or `None` if it is unknown. We first collect all statuses, then complete a
     /// linearizable read, and only then read this index. Raft therefore guarantees that no status has a higher index,
     /// unless the leader has lost data.
@@ -109,6 +114,8 @@ pub struct Member {
     pub certificate: Option<Certificate>,
     /// Whether a peer is connected to it, which proves that it is running even if we couldn't get its status.
     pub is_connected: bool,
+    /// Whether it knows read replicas, if its peers have told us. Its metrics say so too.
+    pub knows_replicas: Option<bool>,
     /// The offset of its clock. `None` if it is not known.
     pub clock: Option<ClockOffset>,
     /// The member's machine and settings. `None` for a member that runs etcd, unless we are on its machine.
@@ -193,6 +200,15 @@ pub struct LocalSettings {
     pub emulated: Option<ReleaseLine>,
 }
 
+/// How much of its quota a member uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    /// The bytes that count against the quota.
+    pub used_bytes: u64,
+    /// The quota, or `None` if there is no limit.
+    pub quota_bytes: Option<u64>,
+}
+
 /// The hash of all keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hash {
@@ -242,8 +258,20 @@ impl Member {
         self.status.as_ref().is_some_and(|status| status.leader == 0)
             || self.is_fenced()
             || self.has_gauge("mainstay_disk_full")
+            || self.metric("mainstay_journal_connected") == Some(0.0)
             || self.has_gauge("mainstay_journal_halted")
-            || self.host.as_ref().is_some_and(|host| host.wal_is_stalled)
+            || self.wal_is_stalled()
+    }
+
+    /// Whether a write to its WAL is hanging. Every user may read the metric, but version 1.1.0 lacks it.
+    pub(crate) fn wal_is_stalled(&self) -> bool {
+        self.has_gauge("mainstay_wal_stalled") || self.host.as_ref().is_some_and(|host| host.wal_is_stalled)
+    }
+
+    /// The same for its data file.
+    pub(crate) fn data_file_is_stalled(&self) -> bool {
+        self.has_gauge("mainstay_data_file_stalled")
+            || self.host.as_ref().is_some_and(|host| host.data_file_is_stalled)
     }
 
     /// Whether a linearizable read through it has failed, although members like it should serve such reads.
@@ -252,7 +280,12 @@ impl Member {
     }
 
     fn has_gauge(&self, name: &str) -> bool {
-        self.metrics.as_ref().and_then(|metrics| metrics.now(name)) > Some(0.0)
+        self.metric(name) > Some(0.0)
+    }
+
+    /// The current value of a metric, summed over its labels.
+    pub fn metric(&self, name: &str) -> Option<f64> {
+        self.metrics.as_ref()?.now(name)
     }
 
     /// The value of a flag. `None` if the member does not report it.
@@ -279,6 +312,30 @@ impl Member {
             .next()?
             .parse()
             .ok()
+    }
+
+    /// The space that the member uses. `None` if it does not respond.
+    pub fn usage(&self) -> Option<Usage> {
+        let status = self.status.as_ref()?;
+        // etcd applies the quota to the whole data file, and Mainstay only to the part that is in use.
+        let used = match self.is_mainstay() {
+            Some(true) => status.db_size_in_use,
+            _ => status.db_size,
+        };
+        // Older etcd releases report the quota only as a metric.
+        let of_metrics = self.metric("etcd_server_quota_backend_bytes");
+        let quotas = [status.db_size_quota, of_metrics.unwrap_or(0.0) as i64];
+        let quota = quotas.into_iter().find(|quota| *quota != 0);
+        Some(Usage {
+            used_bytes: used.unsigned_abs(),
+            quota_bytes: u64::try_from(quota.unwrap_or(QUOTA_DEFAULT_BYTES)).ok(),
+        })
+    }
+
+    /// The share of its quota that the member uses. `None` if it has no limit or does not respond.
+    pub fn used_share(&self) -> Option<f64> {
+        let usage = self.usage()?;
+        Some(usage.used_bytes as f64 / usage.quota_bytes? as f64)
     }
 
     /// Whether the member runs Mainstay. `None` if its metrics are not known.
@@ -338,12 +395,6 @@ impl Cluster {
         self.members
             .iter()
             .filter(|member| member.is_mainstay() != Some(true))
-    }
-
-    /// Whether any member reports that the heartbeats of member `id` are arriving in the journal.
-    pub fn has_heartbeat(&self, id: MemberId) -> bool {
-        let journals = self.hosts().filter_map(|(_, host)| host.journal.as_ref());
-        (journals.flat_map(|journal| &journal.members)).any(|member| member.id == id && member.is_up)
     }
 
     /// The members with a vote.

@@ -29,7 +29,7 @@ pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNAVAILABLE_NAME, seco
 pub use clock::ClockOffset;
 pub use facts::{
     Certificate, Cluster, Found, Hash, LocalSettings, Member, Migration, SETTINGS, SWITCHES, Silence,
-    Stranger,
+    Stranger, Usage,
 };
 pub use finding::{Finding, Impact, Severity, Step, split_ctl};
 pub use host::{
@@ -80,11 +80,21 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
         .findings
         .drain(..)
         .partition(|finding| finding.check != checks::UNCHECKED_NAME && cluster.ignores(finding));
-    report.verdict = Verdict::new(cluster, &report.findings, &report.ignored);
+    report.verdict = Verdict::new(cluster, report.in_force());
     report
 }
 
 impl Report {
+    /// The findings behind the verdict and the alerts. Ignoring a check accepts a risk, but doesn't bring a member back,
+    /// so ignored findings count too if they are more than a risk.
+    pub fn in_force(&self) -> impl Iterator<Item = &Finding> {
+        let ignored = self
+            .ignored
+            .iter()
+            .filter(|finding| finding.impact > Impact::Risk);
+        self.findings.iter().chain(ignored)
+    }
+
     /// Whether any member was checked only in part, or not at all.
     ///
     /// Members that run etcd can never be fully checked, so the operator can accept that by ignoring `runs-etcd`.

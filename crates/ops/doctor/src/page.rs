@@ -55,6 +55,8 @@ pub struct PageFacts {
     pub alarms: Vec<(MemberId, i32)>,
     /// Whether the log is in a journal.
     pub has_journal: bool,
+    /// The members whose heartbeats are arriving in the journal.
+    pub heartbeats: Vec<MemberId>,
     /// Whether clients must log in.
     pub needs_login: bool,
     /// Facts about the machine of the member that serves the page. They are only sent to root.

@@ -1,7 +1,7 @@
 //! Sums up a cluster's health. This is the only verdict: `status`, `doctor` and the console all display it.
 //!
 //! The verdict follows from the findings, so there is no unhealthy state that `doctor` can't explain. Each finding has an
-//! [`Impact`], and an error always has one unless it is about a setting that the operator has chosen.
+//! [`Impact`], and an error has one unless it is about a chosen setting or a measurement of the load.
 
 use serde::Serialize;
 
@@ -43,16 +43,9 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Judges a cluster by its findings. Ignoring a check accepts a risk, but doesn't bring a member back, so those that
-    /// were `ignored` count too unless they are only risks.
-    pub(crate) fn new(cluster: &Cluster, findings: &[Finding], ignored: &[Finding]) -> Verdict {
-        let ignored = ignored.iter().filter(|finding| finding.impact > Impact::Risk);
-        let mut causes = Vec::from_iter(
-            findings
-                .iter()
-                .chain(ignored)
-                .filter(|it| it.impact > Impact::None),
-        );
+    /// Judges a cluster by its findings.
+    pub(crate) fn new<'a>(cluster: &Cluster, findings: impl Iterator<Item = &'a Finding>) -> Verdict {
+        let mut causes = Vec::from_iter(findings.filter(|it| it.impact > Impact::None));
         causes.sort_by_key(|finding| std::cmp::Reverse(finding.impact));
         let health = match causes.first().map(|finding| finding.impact) {
             None => Health::Healthy,

@@ -115,6 +115,21 @@ impl Contact {
             && !self.metrics.as_ref().is_some_and(Metrics::is_fenced)
     }
 
+    /// The alarms that etcd lists among the errors of its status, as in `memberID:7 alarm:NOSPACE`. `None` if there are
+    /// none, since a status that we have pieced together from metrics has no errors either.
+    pub(crate) fn alarms_in_status(&self) -> Option<Vec<(MemberId, pb::AlarmType)>> {
+        let parse = |error: &String| {
+            let field = |name| error.split_whitespace().find_map(|word| word.strip_prefix(name));
+            let id = field("memberID:").and_then(|id| id.parse().ok());
+            Some((
+                MemberId(id.unwrap_or(0)),
+                pb::AlarmType::from_str_name(field("alarm:")?)?,
+            ))
+        };
+        let alarms = Vec::from_iter(self.status.as_ref()?.errors.iter().filter_map(parse));
+        (!alarms.is_empty()).then_some(alarms)
+    }
+
     fn position(&self) -> Option<Position<'_>> {
         let host = self.facts.as_ref().and_then(|facts| facts.host.as_ref());
         Some(Position {

@@ -111,6 +111,9 @@ async fn examine(
             compare_data(options, &mut contacts, cluster).await;
         }
     }
+    if cluster.alarms.is_none() {
+        cluster.alarms = contacts.iter().find_map(Contact::alarms_in_status);
+    }
     if let (None, Some(contact)) = (&cluster.alarms, contacts.first()) {
         let config = options.config(vec![contact.url.clone()]);
         cluster.alarms = pages::alarms(&config, limited(patience / 4)).await;
@@ -265,8 +268,15 @@ fn judge_silent_members(cluster: &mut Cluster, contacts: &[Contact], has_quorum:
     let sees_leader = windows
         .iter()
         .any(|window| window.after.leader_commit().is_some());
-    let ids = cluster.members.iter().map(|member| member.id);
-    let beating: Vec<MemberId> = ids.filter(|id| cluster.has_heartbeat(*id)).collect();
+    let pages = || contacts.iter().filter_map(|contact| contact.facts.as_ref());
+    // Version 1.1.0 only reports heartbeats as part of its host.
+    let rows = pages().filter_map(|facts| facts.host.as_ref()?.journal.as_ref());
+    let rows = rows.flat_map(|journal| &journal.members).filter(|row| row.is_up);
+    let beating = BTreeSet::from_iter(
+        pages()
+            .flat_map(|facts| &facts.heartbeats)
+            .chain(rows.map(|row| &row.id)),
+    );
     for member in cluster
         .members
         .iter_mut()
@@ -290,6 +300,8 @@ fn judge_silent_members(cluster: &mut Cluster, contacts: &[Contact], has_quorum:
         // Followers only talk to the leader. If the cluster has a leader but we lack its metrics, we can't expect to
         // see such data, and the open connection has to be enough.
         member.is_connected = beating.contains(&id)
+            // A journal's metrics don't say who is up, so we know nothing against a member that we couldn't look up.
+            || cluster.has_journal && cluster.lacks_member_list
             || is_active && (is_heard || member.silence != Silence::TimedOut || (has_quorum && !sees_leader));
         if member.is_connected && !member.name.is_empty() {
             member.obstacle = Some(format!(

@@ -29,7 +29,7 @@ pub struct Options {
     pub client: client::Config,
     /// How long a member may take to respond. During an outage, a whole survey takes a little over twice this long.
     pub patience: Duration,
-    /// How long a request may take that has more work to do, such as hashing the keys.
+    /// The timeout for slow requests, such as hashing the keys.
     pub timeout: Duration,
 }
 

@@ -173,6 +173,14 @@ impl Sweep {
             }
         }
         cluster.strangers = self.strangers(options, &cluster, &contacts, &foreign);
+        // An endpoint may be another name for a member's address, so a silent one counts for every silent member.
+        if (cluster.strangers.iter()).any(|stranger| matches!(stranger.found, Found::Silent(..))) {
+            let silent = cluster
+                .members
+                .iter_mut()
+                .filter(|member| member.status.is_none());
+            silent.for_each(|member| member.is_endpoint = true);
+        }
         Ok((cluster, contacts))
     }
 
@@ -354,6 +362,7 @@ fn listed(contacts: &[Contact]) -> Cluster {
                 ..Listed::default()
             });
             Cluster {
+                lacks_member_list: true,
                 may_lack_members: metrics().all(|metrics| metrics.known_peers().next().is_none()),
                 obstacles: vec![
                     "No endpoint shows the member list, so members are named by their IDs.".to_owned(),

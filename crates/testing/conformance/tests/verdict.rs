@@ -233,10 +233,13 @@ fn they_agree_on_a_journal() {
     let database = std::cell::RefCell::new(Database::start(1));
     database.borrow().ok("journal create");
     let harness = database.borrow().harness.clone();
+    let sql = |text| drop(database.borrow().postgres.sql(0, text).expect("valid SQL"));
     #[rustfmt::skip]
     agree(Cluster::own(&harness, "verdict-journal", 2), &[
         (&|c| c.start_all(), "healthy", ""),
         (&|c| c.stop(1, Stop::Kill), "degraded", "m1 doesn't respond"),
+        (&|c| { sql("REVOKE INSERT ON mainstay.log FROM mainstay"); c.try_ctl(0, &["put", "a", "b"], ""); }, "unavailable", "m0 can't use the journal"),
+        (&|_| sql("GRANT INSERT ON mainstay.log TO mainstay"), "degraded", "m1 doesn't respond"),
         (&|_| database.borrow_mut().postgres.kill(1).expect("killed"), "unavailable", "m0 can't use the journal"),
         (&|c| {
             database.borrow_mut().postgres.restart(1).expect("started");

@@ -277,6 +277,7 @@ impl Row<'_> {
             }),
             error: why_silent(local.shared(), &local.config().name),
             is_connected: local.shared().active_since(id).is_some(),
+            knows_replicas: local.shared().knows_replicas(id),
             clock: local.clock_of(id),
             metrics: examined.map(|examined| examined.metrics.clone()),
             host: examined.map(|examined| examined.host.clone()),

@@ -1,11 +1,12 @@
 //! Checks of whether the cluster has a leader and all its members, and whether each of them serves its clients.
 
-use super::{Check, names, quoted};
+use super::{Check, names, quoted, url_of};
 use crate::facts::{Cluster, Found, Member, Silence};
 use crate::finding::{Action, Finding, Impact, Severity};
 use crate::host::RosterEntry;
 
 const ON_ITS_MACHINE: &str = "on its machine. Its log should say what went wrong";
+const HARMLESS: &str = "It changes nothing. See docs/runbooks/quorum-loss.md";
 
 pub(super) const NO_LEADER: Check = Check {
     name: "no-leader",
@@ -27,6 +28,7 @@ fn no_leader(cluster: &Cluster) -> Finding {
         up if up >= majority || cluster.may_lack_members => {
             "There is no leader, so reads and writes fail.".to_owned()
         }
+        0 => format!("None of the {voters} voters is up, so reads and writes fail."),
         up => format!(
             "Only {up} of {voters} voters {} up, and a quorum is {majority}, so reads and writes fail.",
             if up == 1 { "is" } else { "are" }
@@ -38,19 +40,16 @@ fn no_leader(cluster: &Cluster) -> Finding {
         .filter(|member| !member.is_up())
         .partition(|member| has_lost_its_data(cluster, member));
     if voters - lost.len() < majority {
-        let survivors = cluster.running().filter(|(member, _)| !member.id.is_replica());
-        let best = survivors.max_by_key(|(_, status)| status.raft_applied_index);
-        let place = best.map_or("a surviving member".to_owned(), |(member, _)| member.label());
-        return finding
-            .advise(format!(
-                "Too few members have this cluster's data to form a quorum, because it is gone from {}. Waiting and \
-                 restarting won't help. If a volume is merely not mounted, mount it.",
-                names(lost)
-            ))
-            .run(
-                "mainstay recover --dry-run",
-                format!("otherwise, on the machine of {place}. It changes nothing. See docs/runbooks/quorum-loss.md"),
-            );
+        let gone = format!(
+            "Too few members have this cluster's data to form a quorum, because it is gone from {}. Waiting and \
+             restarting won't help. If a volume is merely not mounted, mount it.",
+            names(lost.iter().copied())
+        );
+        return with_recovery(
+            finding.advise(gone),
+            cluster,
+            lost.first().filter(|_| lost.len() == voters).copied(),
+        );
     }
     let (stopped, silent): (Vec<&Member>, Vec<&Member>) = absent
         .into_iter()
@@ -75,9 +74,46 @@ fn no_leader(cluster: &Cluster) -> Finding {
         )
         .run(
             "mainstay recover --dry-run",
-            "on a surviving member's machine, only if you can't bring a majority back. It changes nothing. See \
-             docs/runbooks/quorum-loss.md",
+            format!("on the machine of {}, only if you can't bring a majority back. {HARMLESS}", best_voter(cluster)),
         )
+}
+
+/// Says where to recover a cluster that has lost its quorum for good. `blank` is one of the voters if none has any data.
+fn with_recovery(finding: Finding, cluster: &Cluster, blank: Option<&Member>) -> Finding {
+    match blank.zip(most_advanced(cluster, true)) {
+        Some((voter, replica)) => finding
+            .run(
+                format!(
+                    "ETCDCTL_ENDPOINTS={} etcdctl snapshot save replica.db",
+                    url_of(replica)
+                ),
+                format!(
+                    "otherwise, on the machine of {}, because only the replica {} still has the data",
+                    voter.label(),
+                    replica.label()
+                ),
+            )
+            .run(
+                "mainstay recover --snapshot=replica.db --dry-run",
+                format!("also on the machine of {}. {HARMLESS}", voter.label()),
+            ),
+        None => finding.run(
+            "mainstay recover --dry-run",
+            format!("otherwise, on the machine of {}. {HARMLESS}", best_voter(cluster)),
+        ),
+    }
+}
+
+/// The running member with the most data, among either the read replicas or the others.
+fn most_advanced(cluster: &Cluster, is_replica: bool) -> Option<&Member> {
+    let survivors = cluster
+        .running()
+        .filter(|(member, _)| member.id.is_replica() == is_replica);
+    Some(survivors.max_by_key(|(_, status)| status.raft_applied_index)?.0)
+}
+
+fn best_voter(cluster: &Cluster) -> String {
+    most_advanced(cluster, false).map_or("a surviving member".to_owned(), Member::label)
 }
 
 /// Whether the member's server is running, but without this cluster's data.
@@ -151,7 +187,11 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
     let finding = Finding::new(severity, &member.name, text).control(Action::Status, ON_ITS_MACHINE);
     // Membership changes need a leader. And a member with another history may have the only good copy of the data, so we
     // must not suggest replacing it. The `data-lost` and `split` checks tell the operator what to do.
-    if !has_quorum || member.has_met_other_history || cluster.is_rival(&member.name) {
+    if !has_quorum
+        || cluster.lacks_member_list
+        || member.has_met_other_history
+        || cluster.is_rival(&member.name)
+    {
         finding
     } else if member.silence == Silence::Replaced {
         finding.run(
@@ -201,17 +241,21 @@ pub const UNAVAILABLE_NAME: &str = "member-unavailable";
 pub(super) const UNAVAILABLE: Check = Check {
     name: UNAVAILABLE_NAME,
     about: "Reports a warning if the cluster works, but a running member has no leader, can't complete a linearizable \
-            read, or doesn't respond at an endpoint that you have given.",
+            read, or doesn't respond at an endpoint that you have given or that accepts connections.",
     run: |cluster| {
         cluster.running().next()?;
         let members = cluster.members.iter().filter(|_| cluster.has_quorum());
         let findings = members.filter_map(|member| {
             let problem = match &member.status {
-                None if member.is_connected && member.is_endpoint && member.can_read.is_none() => {
+                // A member may just be out of reach from here, but not if it accepts our connections.
+                None if member.is_connected
+                    && (member.is_endpoint || member.silence == Silence::Listening)
+                    && member.can_read.is_none() =>
+                {
                     "is running, but doesn't respond to clients"
                 }
                 // On a journal, `journal-connection` says more.
-                Some(status) if status.leader == 0 && !cluster.has_journal => {
+                _ if !cluster.has_journal && has_lost_the_leader(cluster, member) => {
                     "has lost contact with the leader"
                 }
                 Some(_) if member.fails_to_read() && !member.refuses_writes() => {
@@ -231,6 +275,20 @@ pub(super) const UNAVAILABLE: Check = Check {
         Some(findings.collect())
     },
 };
+
+/// A running member's own word is best, but we may not have it, and a learner never notices that its leader is gone.
+fn has_lost_the_leader(cluster: &Cluster, member: &Member) -> bool {
+    match &member.status {
+        Some(status) if !member.awaits_promotion() || status.leader == 0 => status.leader == 0,
+        _ => {
+            let leader = cluster
+                .leader()
+                .filter(|leader| leader.id != member.id && member.is_up());
+            let of_leader = leader.and_then(|leader| leader.metrics.as_ref());
+            of_leader.is_some_and(|metrics| metrics.after.active_peers().all(|id| id != member.id))
+        }
+    }
+}
 
 pub(super) const MISSING: Check = Check {
     name: "member-missing",

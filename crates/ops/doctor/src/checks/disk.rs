@@ -96,8 +96,12 @@ pub(super) const STALLED: Check = Check {
     about: "Reports an error if a write to the WAL or the data file is hanging. Only works for members that run \
             Mainstay.",
     run: |cluster| {
-        each(cluster.hosts(), |(member, host)| {
-            let (disk, effect) = match host.wal_is_stalled {
+        let known = cluster
+            .members
+            .iter()
+            .filter(|member| member.host.is_some() || member.is_mainstay() == Some(true));
+        each(known, |member| {
+            let (disk, effect) = match member.wal_is_stalled() {
                 true => ("WAL", "can't confirm any writes"),
                 false => ("data", "has to keep new changes in memory"),
             };
@@ -107,7 +111,7 @@ pub(super) const STALLED: Check = Check {
             );
             let summary = format!("A disk of {} doesn't respond.", member.label());
             let finding = Finding::new(Severity::Error, &member.name, text).causes(Impact::Reduced, summary);
-            (host.wal_is_stalled || host.data_file_is_stalled).then(|| {
+            (member.wal_is_stalled() || member.data_file_is_stalled()).then(|| {
                 finding.run(
                     "dmesg --level=err,warn",
                     "on its machine, to look for disk errors",

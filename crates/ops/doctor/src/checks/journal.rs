@@ -107,8 +107,8 @@ fn rescue(finding: Finding, cluster: &Cluster, name: &str, url: &String) -> Find
 
 pub(super) const CONNECTION: Check = Check {
     name: "journal-connection",
-    about: "Reports an error if a member has had no confirmed answer from PostgreSQL for three seconds, for example \
-            because the database is down or has no synchronous standby.",
+    about: "Reports an error if a member has been unable to read from PostgreSQL or write to it for three seconds, \
+            for example because the database is down, is full or has no synchronous standby.",
     run: |cluster| {
         each(cluster.measured(), |(member, metrics)| {
             if metrics.now("mainstay_journal_connected")? > 0.0
@@ -120,8 +120,12 @@ pub(super) const CONNECTION: Check = Check {
             let reason = problem.map_or(String::new(), |it| {
                 format!(" The reason is: {}.", it.trim_end_matches('.'))
             });
+            let requests = match member.status.as_ref().is_some_and(|status| status.leader != 0) {
+                true => "writes",
+                false => "writes and linearizable reads",
+            };
             let text = format!(
-                "{} can't use the journal, so writes and linearizable reads through it are failing.{reason}",
+                "{} can't use the journal, so {requests} through it are failing.{reason}",
                 member.label()
             );
             Some(

@@ -88,10 +88,16 @@ pub(super) const PEER_URL: Check = Check {
                 member.id,
                 super::quoted(&advertised)
             );
+            let finding = Finding::new(Severity::Warning, &member.name, text);
+            let finding = match cluster.has_quorum() {
+                true => finding.run(update, "if the member's address has changed"),
+                false => finding.advise(
+                    "The list can't be changed without a leader. If you can't give the members their old addresses \
+                     back, stop them all, and run 'mainstay recover' on one of them.",
+                ),
+            };
             Some(
-                Finding::new(Severity::Warning, &member.name, text)
-                    .run(update, "if the member's address has changed")
-                    .advise("If the member list is right, correct --initial-advertise-peer-urls instead."),
+                finding.advise("If the member list is right, correct --initial-advertise-peer-urls instead."),
             )
         })
     },

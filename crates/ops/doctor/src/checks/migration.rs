@@ -7,7 +7,6 @@
 
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 
-use super::space::used_share;
 use super::{Check, quoted};
 use crate::facts::{Cluster, LocalSettings, Member};
 use crate::finding::{Action, Finding, Severity};
@@ -121,7 +120,7 @@ pub(super) const NO_SPACE: Check = Check {
             is an error above 75 % of the quota, and a note below. Kubernetes sends no nested transactions.",
     run: |cluster| {
         let nests = !cluster.migration.as_ref()?.is_kubernetes_only;
-        let shares = cluster.members.iter().filter_map(used_share);
+        let shares = cluster.members.iter().filter_map(Member::used_share);
         // Without a quota, no member raises the alarm.
         let Some(share) = shares.max_by(f64::total_cmp) else {
             return Some(Vec::new());

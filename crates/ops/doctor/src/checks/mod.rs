@@ -58,8 +58,8 @@ impl Check {
             check: self.name,
             ..finding
         };
-        let is_chosen = OF_CHOICES.iter().any(|check| check.name == self.name);
-        if finding.impact > Impact::None || finding.severity < Severity::Error || is_chosen {
+        let is_exempt = WITHOUT_IMPACT.iter().any(|check| check.name == self.name);
+        if finding.impact > Impact::None || finding.severity < Severity::Error || is_exempt {
             return finding;
         }
         let summary = match finding.member.as_str() {
@@ -178,7 +178,6 @@ const ONLY_CLUSTER: &[Check] = &[
     members::BEHIND,
     members::LEARNER_READY,
     members::VERSIONS,
-    replicas::UNSUPPORTED,
     replicas::PRESENT,
     settings::DIFFER,
     machine::SAME_HOST,
@@ -187,8 +186,15 @@ const ONLY_CLUSTER: &[Check] = &[
     usage::ONE_SIDED,
 ];
 
-/// The checks of unsafe settings. Their errors don't change the verdict, because the cluster runs as it was told to.
-const OF_CHOICES: &[Check] = &[settings::NO_FSYNC, settings::FORCE_NEW, backup::VOLATILE];
+/// The checks whose errors don't change the verdict. The first three are about unsafe settings, with which the cluster
+/// runs as it was told to. The others measure over a period, which differs between `status`, `doctor` and the console.
+const WITHOUT_IMPACT: &[Check] = &[
+    settings::NO_FSYNC,
+    settings::FORCE_NEW,
+    backup::VOLATILE,
+    usage::FAILED_CALLS,
+    disk::SYNC,
+];
 
 /// The checks that only apply to a journal.
 const ONLY_JOURNAL: &[Check] = &[
@@ -404,6 +410,18 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
         Some(last) if !labels.is_empty() => format!("{} and {last}", labels.join(", ")),
         last => last.unwrap_or_default(),
     }
+}
+
+/// A client URL of the member, quoted for the shell.
+fn url_of(member: &Member) -> String {
+    quoted(
+        member
+            .reached_at
+            .iter()
+            .chain(&member.client_urls)
+            .next()
+            .map_or("", String::as_str),
+    )
 }
 
 fn megabytes(bytes: f64) -> String {

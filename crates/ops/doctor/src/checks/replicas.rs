@@ -10,14 +10,16 @@ pub(super) const UNSUPPORTED: Check = Check {
             stop serving whenever such a member is the leader.",
     run: |cluster| {
         cluster.measured().next()?;
-        let old = cluster
-            .measured()
-            .filter(|(_, metrics)| metrics.now("mainstay_is_replica").is_none());
-        let findings = old.filter_map(|(member, _)| {
+        let is_old = |member: &&Member| match member.metrics {
+            Some(_) => member.metric("mainstay_is_replica").is_none(),
+            None => member.knows_replicas == Some(false),
+        };
+        let findings = cluster.members.iter().filter(is_old).filter_map(|member| {
             replicas(cluster).next()?;
             let program = match member.is_mainstay() {
                 Some(true) => "Mainstay 1.0.0",
-                _ => "etcd",
+                Some(false) => "etcd",
+                None => "etcd or Mainstay 1.0.0",
             };
             let text = format!(
                 "{} runs {program}, which doesn't know read replicas. The replicas stop serving whenever it is the \

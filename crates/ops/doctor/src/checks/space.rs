@@ -1,14 +1,11 @@
 //! Checks of the data file's size: alarms, the quota, fragmentation and missing compactions.
 
-use api::etcdserverpb::{AlarmType, StatusResponse};
+use api::etcdserverpb::AlarmType;
 use types::MemberId;
 
 use super::{Check, each, megabytes};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
-
-/// etcd's default quota, which we assume for a member that doesn't report its own.
-const QUOTA_DEFAULT: f64 = 2.0 * 1024.0 * 1024.0 * 1024.0;
 
 /// Files below this size in bytes aren't worth defragmenting.
 const FRAGMENTED_MIN: i64 = 100 << 20;
@@ -24,7 +21,7 @@ pub(super) const ALARM: Check = Check {
                 .members
                 .iter()
                 .find(|member| member.id == id)
-                .and_then(used_share)
+                .and_then(Member::used_share)
                 .unwrap_or(0.0)
         };
         let (full, others): (Vec<&(MemberId, AlarmType)>, Vec<_>) = cluster
@@ -82,7 +79,7 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
         let text = format!("{name} has raised a NOSPACE alarm{why}. The cluster is refusing writes.");
         Finding::new(Severity::Error, name, text)
     };
-    let share_of = |member: &Member| used_share(member).unwrap_or(0.0);
+    let share_of = |member: &Member| member.used_share().unwrap_or(0.0);
     let (share, subject) = match member.filter(|member| member.status.is_some()) {
         Some(member) => (Some(share_of(member)), "but now"),
         None => {
@@ -166,35 +163,6 @@ fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
     ))
 }
 
-/// The quota of a member in bytes. `None` if it has no limit.
-fn quota(member: &Member, status: &StatusResponse) -> Option<f64> {
-    let reported = match status.db_size_quota {
-        // Older etcd releases report the quota only as a metric.
-        0 => member
-            .metrics
-            .as_ref()
-            .and_then(|metrics| metrics.now("etcd_server_quota_backend_bytes")),
-        quota => Some(quota as f64),
-    };
-    match reported {
-        Some(..0.0) => None,
-        None | Some(0.0) => Some(QUOTA_DEFAULT),
-        quota => quota,
-    }
-}
-
-/// The share of its quota that a member uses. `None` if it has no limit or does not respond.
-pub(super) fn used_share(member: &Member) -> Option<f64> {
-    let status = member.status.as_ref()?;
-    // etcd applies the quota to the size of the data file, while Mainstay applies it to the part of the file that is in
-    // use.
-    let used = match member.is_mainstay() {
-        Some(true) => status.db_size_in_use,
-        _ => status.db_size,
-    };
-    Some(used as f64 / quota(member, status)?)
-}
-
 pub(super) const QUOTA: Check = Check {
     name: "quota",
     about: "Checks how much of --quota-backend-bytes is in use. Reports a note above 65 %, a warning above 75 % and \
@@ -202,7 +170,7 @@ pub(super) const QUOTA: Check = Check {
     run: |cluster| {
         // Only the fullest member matters, because reaching its quota stops writes for the whole cluster. Once writes
         // have stopped, the `alarm` check reports the problem instead.
-        let share_of = |member: &Member| used_share(member).unwrap_or(0.0);
+        let share_of = |member: &Member| member.used_share().unwrap_or(0.0);
         let fullest = cluster
             .running()
             .max_by(|one, other| share_of(one.0).total_cmp(&share_of(other.0)));
@@ -212,13 +180,13 @@ pub(super) const QUOTA: Check = Check {
             .flatten()
             .any(|(_, alarm)| *alarm == AlarmType::Nospace);
         each(fullest.into_iter(), |(member, status)| {
-            let share = used_share(member).filter(|_| !has_alarm)?;
+            let share = member.used_share().filter(|_| !has_alarm)?;
             let severity = Severity::above(share, [0.65, 0.75, 0.85])?;
             let text = format!(
                 "{} uses {:.0} % of its {} quota. At 100 %, the cluster will refuse writes.",
                 member.label(),
                 share * 100.0,
-                megabytes(quota(member, status)?),
+                megabytes(member.usage()?.quota_bytes? as f64),
             );
             let finding = match Finding::new(severity, &member.name, text) {
                 error if severity == Severity::Error => {
@@ -250,7 +218,7 @@ pub fn seconds_until_full(member: &Member) -> Option<f64> {
         member.status.as_ref()?,
         member.host.as_ref()?.growth_bytes_per_second?,
     );
-    let free = quota(member, status)? - status.db_size_in_use as f64;
+    let free = member.usage()?.quota_bytes? as f64 - status.db_size_in_use as f64;
     (growth > 0.0 && free > 0.0).then(|| free / growth)
 }
 

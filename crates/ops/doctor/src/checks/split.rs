@@ -3,7 +3,7 @@
 
 use fence::{Fence, Reason, Rival};
 
-use super::{Check, names, quoted};
+use super::{Check, names, quoted, url_of};
 use crate::facts::{Cluster, Found, Member, Stranger};
 use crate::finding::{Finding, Impact, Severity};
 
@@ -138,6 +138,13 @@ fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
                  cluster that is serving"
             ),
         ),
+        None if matches!(reason, Reason::Replaced(_)) => finding.run(
+            "mainstay recover --rejoin",
+            format!(
+                "on the machine of {name} after you have stopped it, to set its data aside and join the newer cluster. \
+                 If the command doesn't find that cluster, add one of its client URLs"
+            ),
+        ),
         None => finding,
     }
     .run(
@@ -192,15 +199,4 @@ fn positions(member: &Member, fence: &Fence) -> String {
     own.into_iter()
         .chain(fence.rivals.values().map(describe))
         .collect()
-}
-
-fn url_of(member: &Member) -> String {
-    quoted(
-        member
-            .reached_at
-            .iter()
-            .chain(&member.client_urls)
-            .next()
-            .map_or("", String::as_str),
-    )
 }

@@ -1073,6 +1073,17 @@ fn the_verdict_follows_from_the_findings() {
             .iter()
             .for_each(|at| cluster.members[*at].metrics = window(&format!("{name} 1")));
     }
+    fn only_for_peers(cluster: &mut Cluster, at: usize) {
+        (cluster.members[at].status, cluster.members[at].is_connected) = (None, true);
+    }
+    /// Gives the leader a connection to the member with this ID.
+    fn connect(cluster: &mut Cluster, id: u64) {
+        gauge(
+            cluster,
+            &[0],
+            &format!("etcd_network_active_peers{{Remote=\"{id}\"}}"),
+        );
+    }
     fn reads(cluster: &mut Cluster, results: [bool; 3]) {
         (cluster.members.iter_mut().zip(results)).for_each(|(member, result)| member.can_read = Some(result));
     }
@@ -1081,8 +1092,13 @@ fn the_verdict_follows_from_the_findings() {
         (Healthy, "", |_| {}),
         (Healthy, "", |c| set(c, "unsafe-no-fsync", "true")),
         (Healthy, "", |c| status(c, 0).db_size_quota = 625 << 20),
-        (Healthy, "", |c| (c.members[1].status, c.members[1].is_connected) = (None, true)),
-        (Healthy, "", |c| { c.members[2].is_learner = true; reads(c, [true, true, false]) }),
+        (Healthy, "", |c| { only_for_peers(c, 1); connect(c, 2) }),
+        (Healthy, "", |c| { c.members[2].is_learner = true; reads(c, [true, true, false]); connect(c, 3) }),
+        (Healthy, "", |c| c.members[0].metrics = window("grpc_server_handled_total{grpc_code=\"Unavailable\"} 900")),
+        (Degraded, "m2 has lost contact", |c| { only_for_peers(c, 1); connect(c, 3) }),
+        (Degraded, "m3 has lost contact", |c| { c.members[2].is_learner = true; connect(c, 2) }),
+        (Degraded, "m2 is running, but", |c| { only_for_peers(c, 1); connect(c, 2); c.members[1].silence = Silence::Listening }),
+        (Degraded, "disk of m2 doesn't respond", |c| { gauge(c, &[1], "mainstay_wal_stalled 1\nmainstay_build_info"); c.members[1].host = None }),
         (Healthy, "", |c| { status(c, 0).db_size_quota = 550 << 20; c.ignored.push("quota".into()) }),
         (Degraded, "nearly full", |c| status(c, 0).db_size_quota = 550 << 20),
         (Degraded, "certificate reports an error for m1", |c| c.members[0].certificate = Some(Certificate { days: -1 })),
@@ -1235,7 +1251,10 @@ fn states_that_only_resemble_a_problem_have_no_findings() {
         // A deposed leader can lag too. It can't serve a linearizable read, so `leader_commit` is unknown.
         |c| (status(c, 0).raft_applied_index, c.leader_commit) = (999_950, None),
         |c| c.members[1].clock = clock(-0.1, 9.0),
-        |c| (c.members[1].status, c.members[1].is_connected) = (None, true),
+        |c| {
+            (c.members[1].status, c.members[1].is_connected) = (None, true);
+            c.members[0].metrics = window("etcd_network_active_peers{Remote=\"2\"} 1");
+        },
         |c| host(c).file_systems[0].free_bytes = Share::default(),
         |c| host(c).throttled_periods = Some(Share { part: 9, total: 10 }),
         |c| {

@@ -208,7 +208,9 @@ fn obstacle(list: &List, pods: &[Pod]) -> Option<String> {
         ));
     }
     let mut members = clusters().flat_map(|cluster| &cluster.members);
-    if let Some(surplus) = members.find(|member| !list.contains_key(&member.name)) {
+    // Read replicas are never on the list.
+    if let Some(surplus) = members.find(|member| !list.contains_key(&member.name) && !member.id.is_replica())
+    {
         let notes = staying.iter().filter_map(|pod| Some(&pod.report()?.note));
         let note = notes.max().filter(|note| !note.is_empty());
         let note = note.map(|note| format!(" ({note})")).unwrap_or_default();
@@ -347,6 +349,23 @@ mod tests {
             Pod { name, answer }
         };
         numbered().map(pod).collect()
+    }
+
+    #[test]
+    fn a_read_replica_is_not_a_surplus_member() {
+        let mut pods = pods("vvv", 3);
+        let Lookup::Found(Answer::Reply(reply)) = &mut pods[0].answer else {
+            unreachable!()
+        };
+        let State::Running(cluster) = &mut reply.report.state else {
+            unreachable!()
+        };
+        cluster.members.push(Member {
+            id: MemberId(0x4ead_0000_0000_0001),
+            is_learner: true,
+            ..Member::default()
+        });
+        assert_eq!(obstacle(&list(3), &pods), None);
     }
 
     #[test]

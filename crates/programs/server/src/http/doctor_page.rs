@@ -249,6 +249,7 @@ fn examine(common: &Common) -> Examination {
         .filter(|member| member.id != shared.member_id)
     {
         peer.is_connected = shared.active_since(peer.id).is_some();
+        peer.knows_replicas = shared.knows_replicas(peer.id);
         peer.error = console::why_silent(shared, &common.config.name);
         peer.clock = common.metrics.network.clock_of(peer.id);
     }
@@ -333,6 +334,9 @@ fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
             .map(|alarm| (MemberId(alarm.member_id), alarm.alarm))
             .collect(),
         has_journal: common.shared.journal.is_some(),
+        heartbeats: (info.members.iter().map(|member| member.id))
+            .filter(|id| common.shared.journal.is_some() && common.shared.active_since(*id).is_some())
+            .collect(),
         needs_login: state_machine::Shared::of(&common.views.load())
             .is_some_and(|shared| shared.auth.is_enabled()),
         host,

@@ -41,7 +41,7 @@ pub fn collect(common: &Common) -> Option<Journal> {
         log_bytes: status.last.bytes.saturating_sub(status.snapshot_bytes),
         snapshot_after_bytes: settings.snapshot_bytes,
         members: members.collect(),
-        problem: status.problem.clone(),
+        problem: status.problem.clone().or(status.write_problem.clone()),
         halt: status.halt.map(|halt| match halt {
             Halt::Sealed if best.is_none() => JournalHalt::Sealed,
             Halt::Sealed | Halt::LostRows { .. } => JournalHalt::LostWrites {

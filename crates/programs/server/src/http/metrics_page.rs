@@ -82,6 +82,8 @@ fn write_member_state(text: &mut Text, common: &Common) {
     };
     text.gauge("etcd_server_has_leader", "Whether a leader is known.", u8::from(leader != MemberId::NONE));
     text.gauge("mainstay_disk_full", "Whether a disk is full, so that the member refuses writes.", u8::from(raft_status.a_disk_is_full()));
+    text.gauge("mainstay_wal_stalled", "Whether a write to the WAL is hanging.", u8::from(raft_status.wal_is_stalled()));
+    text.gauge("mainstay_data_file_stalled", "Whether a write to the data file is hanging.", u8::from(raft_status.data_file_is_stalled()));
     text.gauge("mainstay_fenced", "Whether the member refuses writes because another cluster may have taken the place of its own.", u8::from(shared.is_fenced()));
     text.gauge("etcd_server_is_leader", "Whether this member is the leader.", u8::from(leader == shared.member_id));
     text.gauge("etcd_server_is_learner", "Whether this member is a learner.", u8::from(raft_status.is_learner()));
@@ -104,8 +106,8 @@ fn write_member_state(text: &mut Text, common: &Common) {
 fn write_journal(text: &mut Text, common: &Common) {
     let Some(journal) = &common.shared.journal else { return };
     let (status, counters) = (journal.status(), &journal.counters);
-    let is_connected = !common.shared.availability().lacks_journal();
-    text.gauge("mainstay_journal_connected", "Whether the journal has confirmed a round in the last three seconds.", u8::from(is_connected));
+    let is_connected = !common.shared.availability().lacks_journal() && status.write_problem.is_none();
+    text.gauge("mainstay_journal_connected", "Whether the journal has confirmed a round in the last three seconds, and accepts writes.", u8::from(is_connected));
     text.gauge("mainstay_journal_halted", "Whether the journal is halted.", u8::from(status.halt.is_some()));
     text.gauge("mainstay_journal_log_bytes", "The size of the log since the journal's newest snapshot.", status.last.bytes.saturating_sub(status.snapshot_bytes));
     text.counter("mainstay_journal_failures_total", "Requests to the journal that failed or timed out.", counters.failures.get());

@@ -54,7 +54,7 @@ impl Findings {
         let last = self.last.borrow();
         for check in Scope::Member.checks(has_journal) {
             for severity in Severity::ALL {
-                let findings = last.iter().flat_map(|last| &last.report.findings);
+                let findings = last.iter().flat_map(|last| last.report.in_force());
                 let count = findings
                     .filter(|found| (found.check, found.severity) == (check.name, severity))
                     .count();

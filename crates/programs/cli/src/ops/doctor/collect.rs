@@ -89,13 +89,18 @@ fn failure(error: Error, member: Option<&Installation>) -> Failure {
             "the member on this machine may have the only copy of the data: run 'mainstay recover --dry-run' here".to_owned()
         }
         _ if has(Silence::Waiting) && !has(Silence::Closed) => {
-            "servers that wait without data are running already, and each says above what it is waiting for".to_owned()
+            "servers that wait without data are running already, and each says above what it is waiting for. If no \
+             member has data any more, run 'mainstay recover --dry-run' on one of them, which looks for backups".to_owned()
         }
         _ if !has(Silence::Closed) => {
             "the members may hang, be out of reach or need other certificates. Their logs should say more".to_owned()
         }
         Some(member) => {
-            format!("first start the stopped members. On this machine: {}", member.start())
+            format!(
+                "first start the stopped members. If the one on this machine stops again, run '{}'. To start it: {}",
+                member.command("recover --dry-run"),
+                member.start()
+            )
         }
         _ => "first start the stopped members, or give the client URLs of all members in --endpoints".to_owned(),
     };

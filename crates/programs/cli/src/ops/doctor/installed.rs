@@ -69,9 +69,6 @@ pub(super) fn has_endpoints(context: &Context) -> bool {
 /// operator gave endpoints, the copy is unchanged.
 pub(super) fn reaching(context: &Context, config: &Config) -> Context {
     let mut context = context.clone();
-    let has_tls_flags = ["cert", "cacert", "insecure-skip-tls-verify"]
-        .iter()
-        .any(|flag| context.parsed.given(flag));
     let Some(scheme) = config
         .advertise_client_urls
         .first()
@@ -100,12 +97,36 @@ pub(super) fn reaching(context: &Context, config: &Config) -> Context {
             context.endpoints.push(url);
         }
     }
-    if scheme.is_tls() && !has_tls_flags {
+    if scheme.is_tls() {
+        borrow_certificates(&mut context, config);
+    }
+    context
+}
+
+/// Adds the installed member's certificates, if `endpoint` is that member and needs them.
+pub(crate) fn with_certificates(context: &Context, endpoint: &str) -> Context {
+    let mut context = context.clone();
+    if let Ok(Installation { config, .. }) = installation::find(&Search::new(&[], doctor_host::default_host))
+        && (config.advertise_client_urls.iter())
+            .any(|url| url.scheme().is_tls() && url.to_string() == endpoint)
+    {
+        borrow_certificates(&mut context, &config);
+    }
+    context
+}
+
+pub(crate) fn has_tls_flags(context: &Context) -> bool {
+    ["cert", "cacert", "insecure-skip-tls-verify"]
+        .iter()
+        .any(|flag| context.parsed.given(flag))
+}
+
+fn borrow_certificates(context: &mut Context, config: &Config) {
+    if !has_tls_flags(context) {
         context.security.info = config.join.tls(&config.client_tls, &config.peer_tls);
         // With `--auto-tls` the certificate is self-signed, so it can't be verified.
         context.security.info.insecure_skip_verify = config.client_auto_tls && config.client_tls.is_empty();
     }
-    context
 }
 
 /// Finds the other members' client URLs, for when the member installed on this machine doesn't respond. We normally

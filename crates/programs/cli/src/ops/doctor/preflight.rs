@@ -444,7 +444,6 @@ async fn try_peer(context: &Context, config: &Config, url: &Url) -> Result<Optio
 /// The settings with which the member connects to a peer URL.
 pub(crate) fn as_peer(context: &Context, config: &Config, url: &str) -> client::Config {
     let mut peer = context.config(vec![url.to_string()]);
-    peer.security.info = config.peer_tls.clone();
-    peer.security.info.insecure_skip_verify = config.peer_auto_tls && config.peer_tls.is_empty();
+    peer.security.info = config.tls_to_peers();
     peer
 }

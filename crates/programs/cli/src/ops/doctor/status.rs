@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::etcdserverpb::StatusResponse;
 use clap::builder::styling::Style;
-use doctor::{Cluster, Health, Impact, Member, Report, Scope, Severity, Verdict};
+use doctor::{Cluster, Health, Impact, Member, Report, Scope, Severity, Usage, Verdict};
 use serde_json::{Value, json};
 use survey::Depth;
 
@@ -53,6 +53,13 @@ pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
             result => result?,
         },
     };
+    if overview.is_blind() {
+        return Err(Failure::new(
+            EXIT_ERROR,
+            "the other members can't be checked without the member list",
+        )
+        .with_tip("log in with --user, or give the client URLs of all members in --endpoints"));
+    }
     match context.printer.format {
         Format::Json => say!("{}", overview.json()),
         _ => overview.print(&context),
@@ -79,32 +86,6 @@ struct Overview {
     report: Report,
 }
 
-fn metric(member: &Member, name: &str) -> Option<f64> {
-    member.metrics.as_ref()?.now(name)
-}
-
-/// The bytes that count against a member's quota, and that quota. Unlike etcd, Mainstay doesn't count free pages.
-fn usage(member: &Member) -> Option<(u64, Option<u64>)> {
-    let status = member.status.as_ref()?;
-    let used = if member.is_mainstay() == Some(true) {
-        status.db_size_in_use
-    } else {
-        status.db_size
-    };
-    let of_metrics = || metric(member, "etcd_server_quota_backend_bytes").map(|quota| quota as i64);
-    let quota = Some(status.db_size_quota)
-        .filter(|quota| *quota != 0)
-        .or_else(of_metrics);
-    Some((
-        used.unsigned_abs(),
-        quota.filter(|quota| *quota > 0).map(i64::unsigned_abs),
-    ))
-}
-
-fn share((used, quota): (u64, Option<u64>)) -> f64 {
-    quota.map_or(0.0, |quota| used as f64 / quota as f64)
-}
-
 fn revision(status: &StatusResponse) -> i64 {
     status.header.map_or(0, |header| header.revision)
 }
@@ -125,33 +106,38 @@ fn version(member: &Member) -> Option<String> {
 }
 
 impl Overview {
+    /// Whether the cluster only looks healthy because we don't know where its other members are.
+    fn is_blind(&self) -> bool {
+        let cluster = &self.cluster;
+        self.report.verdict.health == Health::Healthy
+            && cluster.lacks_member_list
+            && (cluster.may_lack_members || cluster.members.iter().any(|member| member.status.is_none()))
+    }
+
     fn is_only_slow(&self) -> bool {
         let mut problems = self
             .report
             .findings
             .iter()
             .filter(|finding| finding.impact > Impact::None);
-        let statuses = || {
-            self.cluster
-                .members
-                .iter()
-                .filter_map(|member| member.status.as_ref())
-        };
+        let has_leader = |member: &Member| member.status.as_ref().is_none_or(|status| status.leader != 0);
         self.report.verdict.health == Health::Degraded
             && problems.all(|finding| finding.check == doctor::UNAVAILABLE_NAME)
-            && statuses().all(|status| status.leader != 0)
+            && self.cluster.members.iter().all(has_leader)
     }
 
     fn highest(&self, name: &str) -> Option<i64> {
         (self.cluster.members.iter())
-            .filter_map(|member| Some(metric(member, name)? as i64))
+            .filter_map(|member| Some(member.metric(name)? as i64))
             .max()
     }
 
     /// The usage of the member that is closest to its quota.
-    fn space(&self) -> Option<(u64, Option<u64>)> {
-        let usages = self.cluster.members.iter().filter_map(usage);
-        usages.max_by(|one, other| share(*one).total_cmp(&share(*other)).then(one.0.cmp(&other.0)))
+    fn space(&self) -> Option<(Usage, f64)> {
+        let members = self.cluster.members.iter();
+        let usages = members.filter_map(|member| Some((member.usage()?, member.used_share().unwrap_or(0.0))));
+        usages
+            .max_by(|one, other| (one.1.total_cmp(&other.1)).then(one.0.used_bytes.cmp(&other.0.used_bytes)))
     }
 
     fn role(&self, member: &Member) -> Option<&'static str> {
@@ -231,17 +217,20 @@ impl Overview {
             "Leader",
             &self.cluster.leader().map_or(nobody.to_owned(), Member::label),
         );
-        if let Some(space @ (used, quota)) = self.space() {
-            let text = quota.map_or(format!("{}, without a quota", bytes(used)), |quota| {
-                let filled = (share(space).min(1.0) * 20.0).round() as usize;
-                let bar = "█".repeat(filled) + &"░".repeat(20 - filled);
-                format!(
-                    "{bar} {} of {} ({:.0}%)",
-                    bytes(used),
-                    bytes(quota),
-                    share(space) * 100.0
-                )
-            });
+        if let Some((usage, share)) = self.space() {
+            let used = usage.used_bytes;
+            let text = usage
+                .quota_bytes
+                .map_or(format!("{}, without a quota", bytes(used)), |quota| {
+                    let filled = (share.min(1.0) * 20.0).round() as usize;
+                    let bar = "█".repeat(filled) + &"░".repeat(20 - filled);
+                    format!(
+                        "{bar} {} of {} ({:.0}%)",
+                        bytes(used),
+                        bytes(quota),
+                        share * 100.0
+                    )
+                });
             line("Space", &text);
         }
         line("Backup", &self.backup());
@@ -281,7 +270,7 @@ impl Overview {
             .iter()
             .any(|finding| finding.severity == Severity::Error)
         {
-            say!("\nSome settings are unsafe, and 'mainstay doctor' says which.");
+            say!("\n'mainstay doctor' finds errors that leave the cluster working for now.");
         }
     }
 
@@ -308,8 +297,8 @@ impl Overview {
             "health": self.report.verdict.health,
             "problems": self.report.verdict.problems,
             "leader": self.cluster.leader().map(Member::label),
-            "used_bytes": self.space().map(|space| space.0),
-            "quota_bytes": self.space().and_then(|space| space.1),
+            "used_bytes": self.space().map(|space| space.0.used_bytes),
+            "quota_bytes": self.space().and_then(|space| space.0.quota_bytes),
             "last_backup": time("mainstay_backup_last_timestamp_seconds"),
             "last_verified_backup": time("mainstay_backup_last_verified_timestamp_seconds"),
             "log_archive_lag_seconds": self.highest("mainstay_backup_log_lag_seconds"),

@@ -90,7 +90,10 @@ fn formats(peers: &Path) -> Result<(), String> {
             .env("MAINSTAY_BBOLT", peers.join("bbolt"))
             .env("MAINSTAY_GO_WALTOOL", tools.join(":")),
     )?;
-    run_selected(&mut cargo_test(&["--tests", "--", "--ignored"]), &["real_age"])
+    run_selected(
+        &mut cargo_test(&["--tests", "--", "--ignored"]),
+        &["real_age", "root_leaves"],
+    )
 }
 
 /// Runs the long log archive tests. They run concurrently, so the total time is little more than `minutes`.

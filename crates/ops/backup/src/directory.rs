@@ -1,10 +1,12 @@
 //! Implements [`Target`] for a directory. Each file is written under a temporary name, synced, and then renamed. Files
-//! get mode 0600, and new directories 0700.
+//! get mode 0600, and new directories 0700, unless root has to share them with the members' group.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown, lchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
 
 use crate::checksum::copy;
 use crate::name::PART;
@@ -41,7 +43,7 @@ impl Target for Directory {
             .mode(0o600)
             .open(&part)
             .map_err(|error| self.explain(error))?;
-        let _ = fchown(&file, owner(&dir), None);
+        let _ = hand_over(&file, &dir);
         let written = copy(content, &mut PacedFile::new(&file)).and_then(|_| file.sync_all());
         if let Err(error) = written.and_then(|()| fs::rename(&part, &path)) {
             let _ = fs::remove_file(&part);
@@ -96,15 +98,52 @@ pub(crate) fn create_dir(dir: &Path, root: &Path) -> io::Result<()> {
     };
     create_dir(parent, root)?;
     match DirBuilder::new().mode(0o700).create(dir) {
-        Ok(()) => drop(lchown(dir, owner(parent), None)),
+        Ok(()) => drop(open_new_dir(dir).and_then(|new| hand_over(&new, parent))),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }
     File::open(parent)?.sync_all()
 }
 
-/// The directory's owner, to whom we hand new files. Otherwise `sudo mainstay backup now` would leave files that belong
-/// to root, which the member couldn't read. Only root can change a file's owner, so callers ignore failures.
-fn owner(dir: &Path) -> Option<u32> {
-    fs::metadata(dir).ok().map(|found| found.uid())
+fn open_new_dir(dir: &Path) -> io::Result<File> {
+    Ok(rustix::fs::open(dir, OFlags::DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?.into())
+}
+
+/// Hands a new file or directory to the owner of its parent, `dir`. Otherwise `sudo mainstay recover` would leave files
+/// that the members can't read. If `dir` belongs to root, but another group may write to it, then that group must be how
+/// the members get in. Only root can change a file's owner, so callers ignore failures.
+fn hand_over(new: &File, dir: &Path) -> io::Result<()> {
+    let dir = fs::metadata(dir)?;
+    let is_shared = dir.uid() == 0 && dir.gid() != 0 && dir.mode() & 0o020 != 0;
+    fchown(new, Some(dir.uid()), is_shared.then(|| dir.gid()))?;
+    if is_shared {
+        let own = new.metadata()?.mode() & 0o700;
+        new.set_permissions(Permissions::from_mode(own | own >> 3))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn root_leaves_files_that_the_members_can_read() {
+        for ((uid, gid, mode), expected) in [
+            ((990, 990, 0o700), (990, 0, 0o600)),
+            ((0, 990, 0o770), (0, 990, 0o660)),
+            ((0, 990, 0o750), (0, 0, 0o600)),
+            ((0, 0, 0o1777), (0, 0, 0o600)),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            std::os::unix::fs::chown(root.path(), Some(uid), Some(gid)).unwrap();
+            fs::set_permissions(root.path(), Permissions::from_mode(mode)).unwrap();
+            Directory(root.path().to_owned())
+                .write("folder/file", &mut io::empty())
+                .unwrap();
+            let file = fs::metadata(root.path().join("folder/file")).unwrap();
+            assert_eq!((file.uid(), file.gid(), file.mode() & 0o777), expected);
+        }
+    }
 }

@@ -30,6 +30,8 @@ pub(super) struct Succession {
     /// The successors that we have read, and the records that we have warned of.
     examined: BTreeSet<u64>,
     unclear: Vec<String>,
+    /// Whether the last look has failed.
+    is_blind: bool,
 }
 
 impl Succession {
@@ -45,6 +47,7 @@ impl Succession {
             published: BTreeMap::new(),
             examined: BTreeSet::new(),
             unclear: Vec::new(),
+            is_blind: false,
         };
         // A journal's database decides which cluster is the current one.
         if common.source.shared.journal.is_none() {
@@ -92,11 +95,18 @@ impl Succession {
                                 copy or a replacement; make sure that clients use only one of them";
                     self.log.warn(text).text("record", url).emit();
                 }
-                self.unclear = unclear;
+                (self.unclear, self.is_blind) = (unclear, false);
                 self.published = standing.replaces;
                 self.examined = examined;
             }
-            Input::Done(_, Err(error)) => self.fencing.note_unreadable_target(error.to_string()),
+            Input::Done(_, Err(error)) => {
+                if !std::mem::replace(&mut self.is_blind, true) {
+                    let text =
+                        "cannot read from the backup target whether another cluster has replaced this one";
+                    self.log.warn(text).error(&error).emit();
+                }
+                self.fencing.note_unreadable_target(error.to_string());
+            }
             _ => {}
         }
         (self.is_idle, self.first_look) = (true, None);

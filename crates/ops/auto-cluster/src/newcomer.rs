@@ -415,7 +415,7 @@ impl Newcomer {
                 caller: Some(caller), ..
             }) => Err(format!(
                 "{caller} has data, but it is not in the list of members or can't be reached from {name}; if it is all \
-                 that is left of the cluster, save a snapshot from it before you stop it"
+                 that is left of the cluster, run 'mainstay doctor' on its machine, and don't delete its data"
             )),
             Some(empty) if empty.must_join => Err(format!(
                 "{name} has set aside the data of an earlier member, and waits to rejoin that cluster; if the cluster \

@@ -18,6 +18,8 @@ use types::{MemberId, Revision};
 
 /// The path at which members with `--auto-cluster` question each other. etcd responds to it with 404.
 pub const AUTO_CLUSTER_PATH: &str = "/mainstay/auto-cluster";
+/// The size limit for those questions and their replies.
+pub const AUTO_CLUSTER_BYTES_MAX: usize = 256 << 10;
 
 /// The path of a request to the leader.
 pub fn leader_request_path(request: LeaderRequest) -> String {

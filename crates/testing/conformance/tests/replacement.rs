@@ -179,6 +179,13 @@ fn a_joiner_waits_for_one_cluster_and_never_starts_its_own() {
     cluster.spawn(1, &[&join, &alone[1], "--auto-promote=false"]);
     wait_for_log(&mut cluster, 1, "no member responds");
     assert!(!cluster.members[1].data().join("member/wal").exists());
+    eventually("status sees that it waits", || {
+        let (_, text) = conformance::run(
+            &harness.mainstay,
+            &["status", "--endpoints", &cluster.endpoint(1)],
+        );
+        text.contains("needs a leader behind --join").then_some(())
+    });
     for at in [0, 2] {
         cluster.spawn(at, &[&alone[at]]);
         cluster.wait(at);

@@ -1,14 +1,11 @@
 //! Where a server without data waits until its [`Newcomer`] lets it start.
 //!
-//! No member exists yet, so a small HTTP server stands in on all listeners. It replies to the other members' questions,
-//! and tells probes and people why the server isn't ready.
+//! No member exists yet, so a [`StandIn`] replies to the other members' questions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -17,27 +14,17 @@ use auto_cluster::{Action, Empty, Newcomer, Start, Target};
 use client::page::WAITING;
 use config::AutoCluster;
 use disk::{Disk, Lock, Open};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Bytes, Incoming};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
-use listener::{Listener, ListenerKind, ListenerSocket, Protocol, handshake};
+use listener::Listener;
 use logging::Log;
 use member::Join;
 use mutex::lock;
 use rafthttp::{Dialer, HttpResponse};
 use recovery::state_file;
-use tokio::io::AsyncWriteExt;
-use tokio::sync::{Semaphore, oneshot};
-use tokio::task::{LocalSet, spawn_local};
 use types::{Lookup, MemberId};
 
 use super::record::Record;
 use super::{ListWatcher, Reasons, directories, restore, wire};
-use crate::bootstrap::{self, StartError};
-use crate::peer_codec::AUTO_CLUSTER_PATH;
+use crate::bootstrap::{self, StandIn, StartError, Waiter};
 
 /// The pause between two rounds of questions.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -47,25 +34,6 @@ const TARGET_PAUSE: Duration = Duration::from_secs(1);
 const RESTORE_PAUSE: Duration = Duration::from_secs(15);
 /// How far systemd's start timeout is extended after each round.
 const START_EXTENSION: Duration = Duration::from_secs(120);
-
-/// How long a connection to the stand-in server may last, and how many each listener may have.
-const CONNECTION_MAX: Duration = Duration::from_secs(5);
-const CONNECTIONS_MAX: usize = 128;
-const HEAD_BYTES_MAX: usize = 16 << 10;
-
-/// The gauges of a waiting server, with their help texts and values.
-const GAUGES: [(&str, &str, u8); 2] = [
-    (
-        "etcd_server_has_leader",
-        "Whether this member knows of a leader.",
-        0,
-    ),
-    (
-        "mainstay_auto_cluster_waiting",
-        "1 while a member without data waits for its cluster.",
-        1,
-    ),
-];
 
 /// The parts of a starting server that the wait needs.
 pub struct Lobby<'a> {
@@ -85,9 +53,20 @@ struct Waiting {
     since: Instant,
 }
 
-impl Waiting {
+impl Waiter for Waiting {
     fn reason(&self) -> String {
-        format!("{WAITING}: {}", lock(&self.newcomer).note())
+        lock(&self.newcomer).note().to_owned()
+    }
+
+    fn reply(&self, question: &[u8]) -> Option<HttpResponse> {
+        Some(wire::respond(question, |asker| {
+            lock(&self.newcomer).reply(asker, self.since.elapsed())
+        }))
+    }
+
+    fn handle_raft_request(&self, peer_urls: &[u8]) {
+        let name = format!("the member at {}", peer_urls.escape_ascii());
+        lock(&self.newcomer).handle_raft_request(name, self.since.elapsed());
     }
 }
 
@@ -144,11 +123,9 @@ impl Lobby<'_> {
         self.log
             .info("this member has no data, and is asking the other members whether they have any")
             .emit();
-        let (stop, stopped) = oneshot::channel();
-        let stand_in = self.start_stand_in(&waiting, stopped)?;
+        let stand_in = StandIn::start(self.listeners, waiting.clone(), self.log)?;
         let start = self.wait(&waiting, config);
-        drop(stop);
-        let _ = stand_in.join();
+        drop(stand_in);
         let id = lock(&waiting.newcomer).ticket();
         config.assigned_id = Some(id);
         match start? {
@@ -325,122 +302,4 @@ impl Lobby<'_> {
             members: members.iter().map(stored).collect(),
         });
     }
-
-    /// Starts the stand-in server, which runs until the sender of `stopped` is dropped.
-    fn start_stand_in(
-        &self,
-        waiting: &Arc<Waiting>,
-        stopped: oneshot::Receiver<()>,
-    ) -> io::Result<thread::JoinHandle<()>> {
-        let listeners: Vec<Listener> = self.listeners.iter().map(duplicate).collect::<io::Result<_>>()?;
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
-        let (waiting, log) = (waiting.clone(), self.log.clone());
-        thread::Builder::new().name("lobby".into()).spawn(move || {
-            LocalSet::new().block_on(&runtime, async {
-                for listener in listeners {
-                    spawn_local(accept(listener, waiting.clone(), log.clone()));
-                }
-                let _ = stopped.await;
-            });
-            runtime.shutdown_background();
-        })
-    }
-}
-
-fn duplicate(listener: &Listener) -> io::Result<Listener> {
-    Ok(Listener {
-        kind: listener.kind,
-        address: listener.address.clone(),
-        tls: listener.tls.clone(),
-        limit: listener.limit.clone(),
-        socket: match &listener.socket {
-            ListenerSocket::Tcp(socket) => ListenerSocket::Tcp(socket.try_clone()?),
-            ListenerSocket::Unix(socket) => ListenerSocket::Unix(socket.try_clone()?),
-        },
-    })
-}
-
-/// Serves one HTTP/1 request on each connection. A gRPC client is disconnected at once, so it tries another member.
-async fn accept(listener: Listener, waiting: Arc<Waiting>, log: Log) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    listener::accept_all(&log, listener, |incoming, acceptor| {
-        let Ok(permit) = room.clone().try_acquire_owned() else {
-            return;
-        };
-        let (waiting, log, kind, tls) = (waiting.clone(), log.clone(), acceptor.kind, acceptor.tls.clone());
-        spawn_local(tokio::time::timeout(CONNECTION_MAX, async move {
-            let _permit = permit;
-            let mut socket = handshake::admit(&log, incoming.register().ok()?, tls.as_deref()).await?;
-            if let Protocol::Http2 = socket.detect_protocol().await.ok()? {
-                socket.write_all(&go_away(&waiting.reason())).await.ok()?;
-                socket.shutdown().await.ok()?;
-                // Closing a socket with unread input would reset the connection, and the reason could get lost.
-                return tokio::io::copy(&mut socket, &mut tokio::io::sink())
-                    .await
-                    .ok()
-                    .map(drop);
-            }
-            let handler =
-                service_fn(async |request| Ok::<_, Infallible>(respond(&waiting, kind, request).await));
-            let mut server = http1::Builder::new();
-            server.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
-            server.serve_connection(TokioIo::new(socket), handler).await.ok()
-        }));
-    })
-    .await;
-}
-
-/// An HTTP/2 GOAWAY frame with the error code REFUSED_STREAM and `reason` as its debug data (RFC 9113, section 6.8).
-fn go_away(reason: &str) -> Vec<u8> {
-    let reason = &reason.as_bytes()[..reason.len().min(HEAD_BYTES_MAX / 2)];
-    let length = (8 + reason.len() as u32).to_be_bytes();
-    [&length[1..], &[7, 0], &[0; 8], &7u32.to_be_bytes(), reason].concat()
-}
-
-async fn respond(waiting: &Waiting, kind: ListenerKind, request: Request<Incoming>) -> Response<Full<Bytes>> {
-    let reason = waiting.reason();
-    let answer = match (kind, request.uri().path()) {
-        (ListenerKind::Peer, AUTO_CLUSTER_PATH) => {
-            let body = Limited::new(request.into_body(), wire::REPORT_BYTES_MAX)
-                .collect()
-                .await;
-            let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-            wire::respond(&body, |asker| {
-                lock(&waiting.newcomer).reply(asker, waiting.since.elapsed())
-            })
-        }
-        (ListenerKind::Peer, path) => {
-            // Members send their peer URLs with each Raft request (etcd: rafthttp/util.go, setPeerURLsHeader).
-            if let Some(urls) = request
-                .headers()
-                .get("x-peerurls")
-                .filter(|_| path.starts_with("/raft"))
-            {
-                let name = format!("the member at {}", urls.as_bytes().escape_ascii());
-                lock(&waiting.newcomer).handle_raft_request(name, waiting.since.elapsed());
-            }
-            HttpResponse::error(503, &reason)
-        }
-        // Restarting the process wouldn't end the wait, so a liveness probe must succeed.
-        (_, "/livez") => HttpResponse::error(200, "ok"),
-        (_, "/metrics") => {
-            let gauge =
-                |(name, help, value)| format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
-            HttpResponse::error(200, &GAUGES.map(gauge).join("\n"))
-        }
-        (_, "/health") => HttpResponse::error(
-            503,
-            &serde_json::json!({"health": "false", "reason": reason}).to_string(),
-        ),
-        _ => HttpResponse::error(503, &reason),
-    };
-    let mut response = Response::builder().status(answer.status);
-    for (name, value) in answer.headers {
-        response = response.header(name, value);
-    }
-    response
-        .body(Full::new(answer.body))
-        .expect("the status and the headers are constants")
 }

@@ -7,10 +7,7 @@ use auto_cluster::{Answer, Reply, Report};
 use rafthttp::{Call, Dialer, HttpResponse};
 
 use crate::bootstrap;
-use crate::peer_codec::AUTO_CLUSTER_PATH;
-
-/// The size limit for a report, which is far above that of the longest list.
-pub const REPORT_BYTES_MAX: usize = 256 << 10;
+use crate::peer_codec::{AUTO_CLUSTER_BYTES_MAX, AUTO_CLUSTER_PATH};
 
 /// How long a peer may take to answer.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,5 +67,5 @@ fn answer(response: Result<HttpResponse, String>) -> Answer {
 }
 
 fn parse<T: serde::de::DeserializeOwned>(body: &[u8]) -> Option<T> {
-    (body.len() <= REPORT_BYTES_MAX).then(|| serde_json::from_slice(body).ok())?
+    (body.len() <= AUTO_CLUSTER_BYTES_MAX).then(|| serde_json::from_slice(body).ok())?
 }

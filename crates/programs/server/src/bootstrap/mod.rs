@@ -4,7 +4,7 @@
 //! and checks them with the peers (`join`), finds them through `discovery`, or adds itself to a running cluster with
 //! `--join` (`self_join`). Two optional steps follow once the files are open: `bump` raises the revision after
 //! `--force-new-cluster`, and `initial_check` compares the store with the peers' stores. All of this blocks the
-//! starting thread, because the member isn't running yet.
+//! starting thread, because the member isn't running yet. During a long wait, `stand_in` tells clients so.
 //!
 //! etcd: server/etcdserver/bootstrap.go, bootstrapCluster; embed/etcd.go, StartEtcd.
 
@@ -15,6 +15,7 @@ mod join;
 mod once;
 mod same_urls;
 mod self_join;
+mod stand_in;
 
 use api::url;
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
@@ -34,6 +35,7 @@ use join::FirstStart;
 pub use once::Once;
 use same_urls::{Resolver, System, same_urls};
 pub use self_join::{SelfJoin, start_auto_promotion};
+pub use stand_in::{StandIn, Waiter};
 
 /// Why a server did not start.
 #[derive(Debug, thiserror::Error)]

@@ -23,7 +23,7 @@ use membership::{Error, Observation, PAUSE};
 use rafthttp::{Call, Dialer};
 
 use super::join::FirstStart;
-use super::{Once, StartError, adopt_release_line, send};
+use super::{Once, StandIn, StartError, Waiter, adopt_release_line, send};
 pub use promotion::start_auto_promotion;
 use session::Session;
 
@@ -42,6 +42,15 @@ pub struct SelfJoin<'a> {
     /// The server's listeners. They are already bound, but nothing else accepts connections on them yet.
     pub listeners: &'a [Listener],
     pub log: &'a Log,
+}
+
+struct Joining;
+
+impl Waiter for Joining {
+    /// The details would quote the other waiting members, and soon themselves.
+    fn reason(&self) -> String {
+        "it needs a leader behind --join to add it, and its log has the details".to_owned()
+    }
 }
 
 impl SelfJoin<'_> {
@@ -89,9 +98,14 @@ impl SelfJoin<'_> {
             .emit();
         let mut session = Session::new(self.given, endpoints.clone(), self.log)?;
         let once = Once::new(self.log);
-        let mut replaces = self.given.join.replaces.clone();
+        let (mut replaces, mut stand_in) = (self.given.join.replaces.clone(), None);
         loop {
-            match self.step(&mut session, config, &mut replaces, &once) {
+            let step = session.observe(None).and_then(|cluster| {
+                // `own_urls` needs the listeners for itself.
+                stand_in = None;
+                self.step(&mut session, &cluster, config, &mut replaces, &once)
+            });
+            match step {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(Error::Temporary(reason)) => {
@@ -100,6 +114,9 @@ impl SelfJoin<'_> {
                         Some(START_EXTENSION),
                     );
                     session.report("waiting to join the cluster", reason);
+                    if stand_in.is_none() {
+                        stand_in = Some(StandIn::start(self.listeners, Arc::new(Joining), self.log)?);
+                    }
                     thread::sleep(PAUSE);
                 }
                 Err(error) => {
@@ -136,12 +153,12 @@ impl SelfJoin<'_> {
     fn step(
         &self,
         session: &mut Session,
+        cluster: &Observation,
         config: &mut Config,
         replaces: &mut String,
         once: &Once<'_>,
     ) -> Result<bool, Error> {
         let verified_urls = own_urls::verify(&self.given.initial_advertise_peer_urls, self.listeners);
-        let cluster = session.observe(None)?;
         let joiner = Joiner {
             name: &config.name,
             peer_urls: &config.advertise_peer_urls,
@@ -149,12 +166,12 @@ impl SelfJoin<'_> {
             replaces,
             as_replica: self.given.join.as_replica,
         };
-        match joiner.next(&cluster) {
+        match joiner.next(cluster) {
             Step::Wait(reason) => Err(Error::Temporary(reason)),
             Step::Refuse(reason) => Err(Error::Settings(reason)),
             Step::Change(change) => {
-                self.version(session, &cluster, config, once)?;
-                session.apply(&change, &cluster)?;
+                self.version(session, cluster, config, once)?;
+                session.apply(&change, cluster)?;
                 // Ignore `--join-replaces` after the first membership change, so that a join removes at most one
                 // member. For example, we may just have removed the old member with our own peer URL, while the flag is
                 // a leftover from an earlier join and names someone else.
@@ -162,7 +179,7 @@ impl SelfJoin<'_> {
                 Ok(false)
             }
             Step::Done(_) => {
-                let version = self.version(session, &cluster, config, once)?;
+                let version = self.version(session, cluster, config, once)?;
                 adopt_release_line(config, self.given, version);
                 if verified_urls.is_empty() {
                     self.log

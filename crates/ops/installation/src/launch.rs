@@ -47,6 +47,8 @@ pub struct Owner {
 pub(crate) struct Launch {
     pub origin: String,
     pub kind: Kind,
+    /// Whether we have seen that the program is Mainstay.
+    pub is_mainstay: bool,
     pub args: Vec<String>,
     pub env: Env,
     /// The working directory, as the member sees it.
@@ -95,6 +97,7 @@ impl Launch {
         Launch {
             origin,
             kind,
+            is_mainstay: false,
             args: Vec::new(),
             env: Env::new(),
             dir: "/".into(),
@@ -253,6 +256,12 @@ impl Launch {
             let others = [&mut backup.target, &mut backup.encrypt_to];
             files.extend(others.into_iter().filter(|text| text.starts_with('/')));
         }
+        files.extend(
+            config
+                .auto_cluster
+                .as_mut()
+                .map(|settings| &mut settings.restore_key_file),
+        );
         for file in files.into_iter().filter(|file| !file.is_empty()) {
             if let Some(path) = translate(file) {
                 *file = path;
@@ -266,6 +275,11 @@ impl Installation {
     /// The member's configuration file, if it has one.
     pub fn config_file(&self) -> Option<&Path> {
         self.config_file.as_deref()
+    }
+
+    /// Whether the program may be etcd. Mainstay is often installed under that name, so we can't always tell.
+    pub fn may_run_etcd(&self) -> bool {
+        !self.launch.is_mainstay && !matches!(self.launch.view, View::Given) && self.config.backup.is_none()
     }
 
     /// Lists the settings that are written where etcd silently ignores names it doesn't know. Those are the keys of the
@@ -336,13 +350,15 @@ impl Installation {
         let append =
             |line: String, file: &Path| format!("printf '\\n%s\\n' {} >> {}", quote(&line), kind::path(file));
         let is_plain = quote(value) == value;
+        // JSON is YAML too, but a line after its closing brace would be ignored.
+        let is_json = |file| fs::read_to_string(file).is_ok_and(|text| text.trim_end().ends_with('}'));
         match (&self.launch.place, &self.config_file) {
             (Place::Rancher(file), _) => {
                 Step::Do(format!("add {flag}={value} to etcd-arg in {}", file.display()))
             }
             // Delete any existing line for this setting first, because the server refuses a configuration file with a
             // duplicate key.
-            (_, Some(file)) if is_plain => Step::Run(format!(
+            (_, Some(file)) if is_plain && !is_json(file) => Step::Run(format!(
                 "sed -i '/^{flag}:/d' {} && {}",
                 kind::path(file),
                 append(format!("{flag}: {value}"), file)

@@ -115,6 +115,7 @@ fn read_manifest(machine: Machine<'_>, path: &Path, is_active: bool) -> Result<O
         .collect();
     launch.args =
         words::unwrap_server(&words, &mut launch.env).map_err(|reason| launch.unsupported(reason))?;
+    launch.is_mainstay = scalar(&container["image"]).contains("mainstay");
     launch.view = View::Pod(mounts(spec, container));
     launch.dir = container["workingDir"].as_str().unwrap_or("/").into();
     if text

@@ -41,6 +41,10 @@ fn read_process(dir: &Path, pid: u32, args: &[String]) -> io::Result<Launch> {
     };
     let user = dir.metadata()?;
     Ok(Launch {
+        is_mainstay: dir
+            .join("exe")
+            .read_link()
+            .is_ok_and(|path| file_name(&path).starts_with("mainstay")),
         args: args.to_vec(),
         env: environment(dir)?,
         dir: dir.join("cwd").read_link()?,

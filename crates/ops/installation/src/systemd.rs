@@ -156,6 +156,11 @@ fn read_service(
             None => expanded.push(words::expand(&word, ['{', '}'], &value)),
         }
     }
+    let is_ours = |word: &String| {
+        let name = machine.path(word).canonicalize().map(|path| file_name(&path));
+        word.starts_with('/') && name.as_deref().unwrap_or(word).ends_with("mainstay")
+    };
+    launch.is_mainstay = expanded.iter().any(is_ours);
     launch.args =
         words::unwrap_server(&expanded, &mut launch.env).map_err(|reason| launch.unsupported(reason))?;
     if let Some(dir) = unit.all("WorkingDirectory").pop() {

@@ -80,6 +80,8 @@ pub enum Error {
     Preamble(PathBuf, usize),
     #[error("{} is empty", .0.display())]
     EmptyFile(PathBuf),
+    #[error("{} has changed since the plan was shown", .0.display())]
+    FileChanged(PathBuf),
     #[error("{} is not a snapshot", .0.display())]
     NotASnapshot(PathBuf),
     #[error("{} is not a snapshot, or it is damaged: {}", .0.display(), .1)]

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use api::etcdserverpb::{InternalRaftRequest, Metadata};
+use api::mvccpb::KeyValue;
 use bbolt::Db;
 use mvcc::schema;
 use prost::Message;
@@ -164,6 +165,24 @@ impl Local {
             .as_ref()
             .and_then(|db| schema::consistent_index(&db.snapshot()).ok());
         end.map_or(LogIndex::ZERO, |(index, _)| index)
+    }
+
+    /// The newest put in the data file.
+    pub(crate) fn last_write(&self) -> Option<KeyValue> {
+        let mut cursor = self
+            .db
+            .as_ref()?
+            .snapshot()
+            .cursor(schema::KEY.as_bytes(), bbolt::Wait::Block)
+            .ok()?;
+        let mut row = cursor.last().ok()??;
+        loop {
+            // A deletion is stored as a bare key.
+            match KeyValue::decode(row.1).ok()? {
+                put if put.version > 0 => return Some(put),
+                _ => row = cursor.prev().ok()??,
+            }
+        }
     }
 
     /// Whether the member may have changed keys after the given index and revision. A write that is only in the WAL

@@ -18,7 +18,7 @@ pub enum Refusal {
         "the running members have lost data: their leader is at entry {leader}, and this member has committed entry {local}"
     )]
     DataLost { local: LogIndex, leader: LogIndex },
-    #[error("the running members have lost data: this member has stopped because they have another history")]
+    #[error("the running members have lost data: they have another history than this member")]
     OtherHistory,
     #[error("a quorum of the members runs, although it has no leader")]
     HasQuorum,
@@ -28,7 +28,7 @@ pub enum Refusal {
     InUse,
     #[error("a process listens at {0}, and it may be a member")]
     Unclear(String),
-    #[error("another cluster responds at {0}, so a recovery may have been made already")]
+    #[error("another cluster responds at {0}")]
     OtherCluster(String),
     #[error("this member is the only voter of its cluster, and its files are intact")]
     OnlyVoter,

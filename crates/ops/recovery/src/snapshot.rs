@@ -5,8 +5,9 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use bbolt::{Db, Options};
 use disk::RealDisk;
@@ -53,6 +54,16 @@ pub struct SnapshotFile {
     pub path: PathBuf,
     /// The unpacked copy, which is deleted when this value is dropped.
     _copy: Option<NamedTempFile>,
+    /// The state of `path` when we opened it.
+    opened: Version,
+}
+
+/// A file's inode, size and modification time.
+type Version = Option<(u64, u64, SystemTime)>;
+
+fn version(path: &Path) -> Version {
+    let file = path.metadata().ok()?;
+    Some((file.ino(), file.len(), file.modified().ok()?))
 }
 
 impl SnapshotFile {
@@ -96,10 +107,20 @@ impl SnapshotFile {
         if let Some(offset @ 1..) = start.windows(META_START_BYTES).position(bbolt::is_meta_page) {
             return Err(Error::Preamble(source.to_owned(), offset));
         }
+        let path = copy.as_ref().map_or(source, NamedTempFile::path).to_owned();
         Ok(SnapshotFile {
-            path: copy.as_ref().map_or(source, NamedTempFile::path).to_owned(),
+            opened: version(&path),
+            path,
             _copy: copy,
         })
+    }
+
+    /// Fails if the file has been replaced or written to since it was opened, for example by a cron job.
+    pub(crate) fn check_unchanged(&self) -> Result<(), Error> {
+        match version(&self.path) == self.opened {
+            true => Ok(()),
+            false => Err(Error::FileChanged(self.path.clone())),
+        }
     }
 }
 

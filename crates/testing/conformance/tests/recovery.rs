@@ -901,33 +901,78 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     assert_eq!(all_keys(&cluster, 0)["kvs"][0]["value"], old["kvs"][0]["value"]);
 }
 
-#[test]
-fn a_survivor_behind_an_emptied_cluster_stops_and_can_be_recovered() {
-    let harness = Harness::find();
-    let mut cluster = Cluster::own(&harness, "other-history", 3);
-    cluster.start_all();
-    cluster.put(0, "old");
-    let old = all_keys(&cluster, 0);
+/// Stops m0 with the key `old`, and lets the other two form an empty cluster that overtakes it.
+fn outrun_m0(cluster: &mut Cluster) {
     cluster.stop(0, Stop::Term);
-    kill(&mut cluster, &[1, 2]);
+    kill(cluster, &[1, 2]);
     for at in [1, 2] {
         fs::remove_dir_all(cluster.members[at].data()).expect("removed");
         cluster.spawn(at, &[]);
     }
     cluster.wait(1);
     (0..20).for_each(|_| cluster.put(1, "new"));
+}
+
+/// Checks that `recover` on m0 knows of the loss, and then brings the key `old` back.
+fn recover_old_key(mut cluster: Cluster) {
+    for line in ["", "--rejoin"] {
+        eventually("recover reports the loss", || {
+            let text = recover(&cluster, 0, line, "nothing was changed");
+            text.contains("have lost data").then_some(())
+        });
+    }
+    kill(&mut cluster, &[1, 2]);
+    recover(&cluster, 0, "", READY);
+    start(&mut cluster, 0);
+    assert_eq!(
+        cluster.ctl(0, &["get", "", "--prefix", "--keys-only"]).trim(),
+        "old"
+    );
+}
+
+#[test]
+fn a_survivor_behind_an_emptied_cluster_stops_and_wins_over_that_clusters_backups() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "other-history", 3);
+    let target = format!(
+        "--backup-target={}",
+        cluster.members[0].dir.join("target").display()
+    );
+    cluster
+        .flags
+        .extend([target.clone(), "--backup-log-interval=1s".to_owned()]);
+    let wait_for = |text: &str| {
+        let list = || run(&harness.mainstay, &["backup", "list", &target]).1;
+        eventually(text, || list().contains(text).then_some(()))
+    };
+    cluster.start_all();
+    (0..5).for_each(|_| cluster.put(0, "old"));
+    wait_for("(revision 6)");
+    outrun_m0(&mut cluster);
+    wait_for("(revision 21)");
     cluster.spawn(0, &[]);
     let marker = cluster.members[0].data().join("member/other-history");
     eventually("the survivor stops", || marker.exists().then_some(()));
     kill(&mut cluster, &[0]);
-    eventually("recover reports the loss", || {
-        let text = recover(&cluster, 0, "", "nothing was changed");
-        text.contains("have lost data").then_some(())
-    });
-    kill(&mut cluster, &[1, 2]);
-    recover(&cluster, 0, "", READY);
-    start(&mut cluster, 0);
-    assert_eq!(all_keys(&cluster, 0)["kvs"][0]["key"], old["kvs"][0]["key"]);
+    recover_old_key(cluster);
+}
+
+#[test]
+fn a_damaged_survivor_is_not_sent_to_join_an_emptied_cluster() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "damaged-last-copy", 3);
+    cluster.start_all();
+    cluster.put(0, "old");
+    outrun_m0(&mut cluster);
+    let segment = cluster.members[0]
+        .data()
+        .join("member/wal/0000000000000000-0000000000000000.wal");
+    let segment = fs::File::options()
+        .write(true)
+        .open(segment)
+        .expect("the first segment");
+    segment.set_len(600).expect("cut short");
+    recover_old_key(cluster);
 }
 
 /// The word in `text` that begins with `start`.

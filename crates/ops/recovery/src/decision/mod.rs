@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{LogIndex, MemberId, Term};
+use types::{LogIndex, MemberId, Revision, Term};
 
 use crate::local::{Files, Local};
 use crate::members::{Members, label};
@@ -32,6 +32,8 @@ pub struct Situation {
     /// The commit index of the leader that was found at one of [`Situation::urls_with_leader`], read after a
     /// linearizable read.
     pub leader_commit: Option<LogIndex>,
+    /// Whether the running members have turned out to lack the last write in the local data file.
+    pub leader_lacks_write: bool,
     /// URLs that, according to the operator, now belong to some other program.
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
@@ -83,6 +85,8 @@ pub enum Response {
         member_id: Option<MemberId>,
         /// Whether the member has a leader.
         has_leader: bool,
+        /// The revision of its store, which only a client URL reports.
+        revision: Option<Revision>,
     },
 }
 
@@ -90,6 +94,14 @@ impl Response {
     /// Whether it comes from a member with a leader.
     pub fn has_leader(&self) -> bool {
         matches!(self, Response::Member { has_leader: true, .. })
+    }
+
+    /// The revision of the member's store, if it has said so.
+    pub(crate) fn revision(&self) -> Option<Revision> {
+        match self {
+            Response::Member { revision, .. } => *revision,
+            Response::None(_) | Response::Unclear(_) => None,
+        }
     }
 
     /// Completes a sentence that begins with the URL.
@@ -212,6 +224,7 @@ impl Situation {
                 local: survivor.commit,
                 leader,
             }),
+            _ if self.leader_lacks_write => Err(Refusal::OtherHistory),
             (Some(survivor), _) if survivor.met_other_history && self.urls_with_leader().next().is_some() => {
                 Err(Refusal::OtherHistory)
             }
@@ -276,7 +289,8 @@ impl Situation {
         let is_damaged = matches!(self.local.files, Files::Damaged(_));
         let source = match (self.local.survivor(), self.backup) {
             (_, Some(_)) if self.backup_is_selected => Source::Backup,
-            _ if self.local.files == Files::InUse => Source::Survivor,
+            // A server that waits without data has locked an empty data file, and has no cluster ID.
+            _ if self.local.files == Files::InUse && self.local.cluster_id.is_some() => Source::Survivor,
             (None, _) if is_damaged && !self.wal_continues_backup => return Err(Refusal::Damaged),
             (Some(survivor), backup) if backup.is_none_or(|(index, term)| survivor.has(index, term)) => {
                 Source::Survivor

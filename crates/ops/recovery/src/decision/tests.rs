@@ -169,6 +169,7 @@ impl World {
                 false => Response::None(String::new()),
                 true if other.has_bad_certificate => Response::Unclear(String::new()),
                 true => Response::Member {
+                    revision: None,
                     cluster_id: other.cluster,
                     member_id: None,
                     has_leader: other.cluster != Some(OLD) || self.old_cluster_writes(),
@@ -296,6 +297,7 @@ fn wrong_answers_overrule_no_observation() {
 fn the_url_of_an_old_member_cannot_be_declared_unrelated() {
     for (cluster_id, expected) in [(OLD, Err(Refusal::HasLeader)), (OLD + 1, Ok(()))] {
         let response = Response::Member {
+            revision: None,
             cluster_id: Some(cluster_id),
             member_id: None,
             has_leader: true,
@@ -329,6 +331,7 @@ fn only_running_voters_make_a_quorum() {
             });
         }
         let response = Response::Member {
+            revision: None,
             cluster_id: None,
             member_id: None,
             has_leader: false,
@@ -383,6 +386,7 @@ fn with_running_peer(cluster_id: u64, member_id: MemberId) -> Situation {
             member: "2".into(),
             url: url.into(),
             response: Response::Member {
+                revision: None,
                 cluster_id,
                 member_id,
                 has_leader: true,
@@ -425,6 +429,12 @@ fn a_running_survivor_allows_a_preview_and_nothing_else() {
     seen.local.files = Files::InUse;
     assert_eq!(seen.plan(), Err(Refusal::InUse));
     seen.is_preview = true;
+    assert_eq!(
+        seen.plan(),
+        Err(Refusal::NoData),
+        "a server that waits has no data"
+    );
+    seen.local.cluster_id = Some(OLD);
     assert_eq!(seen.plan().unwrap().source, Source::Survivor);
 }
 

@@ -1,10 +1,14 @@
 //! What the operator should do after a refusal, and after a success. People paste these commands, so they must be as
 //! safe as the ones that we run ourselves.
 
+use std::collections::BTreeSet;
+
 use bbolt::Db;
 use mvcc::{Store, StoreOptions};
+use types::{MemberId, Revision};
 
 use super::{Goal, Recovery};
+use crate::decision::{Probe, Response};
 use crate::error::{Error, IMPOSSIBLE_REVISION};
 use crate::local::Files;
 use crate::refusal::Refusal;
@@ -62,6 +66,7 @@ impl Recovery<'_> {
             .command(&format!("recover --rejoin --confirm={id:x}"));
         let needs_data =
             matches!(self.seen.local.files, Files::Damaged(_) | Files::Empty) || self.seen.is_removed();
+        let keep = self.how_to_keep_data();
         match refusal {
             Refusal::HasLeader if matches!(self.options.goal, Goal::Rejoin(_)) => format!(
                 "this member's cluster runs, and --rejoin names another one. To repair this member, give the client URLs of its own \
@@ -91,17 +96,22 @@ impl Recovery<'_> {
             Refusal::HasLeader => "if a member is stopped, start it. If it has lost its data, or stops again because its files \
                  are out of date, run 'mainstay recover --rejoin' on its machine"
                 .to_owned(),
-            Refusal::DataLost { .. } | Refusal::OtherHistory => "do not start or replace this member: it may have the only copy. Stop the others, and run 'mainstay recover' \
-                 here without --rejoin. If you have given them older data on purpose, move this member's files away, and use --rejoin".to_owned(),
+            Refusal::DataLost { .. } | Refusal::OtherHistory => format!(
+                "do not start or replace this member: it may have the only copy. {}To keep its data, {keep}. Only if the \
+                 others have all the data that you need, give up this member's writes with '{}'",
+                self.compare_revisions(self.highest_revision_of(true)),
+                self.installation.command(&format!(
+                    "recover --rejoin --confirm={id:x} --gone={}",
+                    installation::quote(&self.config().name)
+                ))
+            ),
             Refusal::HasQuorum => {
-                let clients = self
-                    .seen
-                    .members
-                    .iter()
-                    .flat_map(|member| member.client_urls.first().cloned());
+                let own = self.config().advertise_client_urls.iter().map(ToString::to_string);
+                let listed = self.seen.members.iter().flat_map(|member| member.client_urls.first().cloned());
                 format!(
-                    "no data is lost. Check the peer URLs above, and certificates, clocks and disks: {}",
-                    self.client_command(clients.collect(), "doctor")
+                    "no data is lost. If the members' addresses have changed, stop all members, and run this command again. \
+                     Otherwise, check the peer URLs above, and certificates, clocks and disks: {}",
+                    self.client_command(BTreeSet::from_iter(own.chain(listed)).into_iter().collect(), "doctor")
                 )
             }
             Refusal::Running(_) => {
@@ -111,16 +121,22 @@ impl Recovery<'_> {
             Refusal::Unclear(url) => format!(
                 "check certificates and clocks, or stop that member. If it is another program, add --unrelated={url}"
             ),
-            Refusal::OtherCluster(url) => {
-                format!(
-                    "if it serves other clients, add --unrelated={url}. To join it, run: {join}"
-                )
-            }
+            Refusal::OtherCluster(url) => format!(
+                "if it only serves other clients, add --unrelated={url}. {}",
+                self.about_other_cluster(url, &join, &confirmed_join)
+            ),
+            Refusal::OnlyVoter if self.seen.local.survivor().is_some_and(|own| own.met_other_history) => format!(
+                "it has stopped because it met the leader of a larger cluster with the same ID, so it has probably started \
+                 afresh on an empty disk, and has reached revision {} since. Check that the other members have your data. \
+                 If so, give the client URL of one of them: {}. Otherwise, stop them all before you start this member",
+                self.local_revision().unwrap_or_default(),
+                self.installation.command(&format!("recover --rejoin URL --confirm={id:x}"))
+            ),
             Refusal::OnlyVoter => format!("start it: {}", self.installation.start()),
-            Refusal::Replica => "if the cluster has lost its quorum, run this command on a voter's machine. To repair only this \
-                 replica, empty its data directory and start it again. If it has the last copy of the data, see \
-                 docs/guides/read-replicas.md"
-                .to_owned(),
+            Refusal::Replica => format!(
+                "if the cluster has lost its quorum, run this command on a voter's machine. If no voter has any data, {keep}. \
+                 To repair only this replica, empty its data directory and start it again"
+            ),
             Refusal::Damaged | Refusal::InvalidData(_) | Refusal::InvalidCopy => self.other_sources(),
             Refusal::Forked => "if the cluster was restored with its old token, or another member was started with \
                  --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, \
@@ -202,6 +218,85 @@ impl Recovery<'_> {
         }
     }
 
+    /// How to make a new cluster from this member's data, as a clause.
+    fn how_to_keep_data(&self) -> String {
+        match self.seen.local.member_id.is_some_and(MemberId::is_replica) {
+            true => format!(
+                "stop all members, copy {} to a voter's machine as replica.db, and there run 'mainstay recover \
+                 --snapshot=replica.db'",
+                self.dirs.data_file().display()
+            ),
+            false => format!(
+                "stop all members, and run '{}' here",
+                self.installation.command("recover")
+            ),
+        }
+    }
+
+    /// Helps to choose between this member and the other cluster at `url`, with the likelier choice first.
+    fn about_other_cluster(&self, url: &str, join: &str, confirmed_join: &str) -> String {
+        let theirs = self.highest_revision_of(false);
+        let has_leader =
+            (self.seen.probes.iter()).any(|probe| probe.url == url && probe.response.has_leader());
+        let has_data = !matches!(self.seen.local.files, Files::Empty) || self.seen.backup_is_selected;
+        let replaced = self.stored_fence().unwrap_or_default().standing.replaces;
+        let is_replaced = |probe: &Probe| matches!(probe.response, Response::Member { cluster_id: Some(id), .. } if replaced.contains_key(&id));
+        if self
+            .seen
+            .probes
+            .iter()
+            .any(|probe| probe.url == url && is_replaced(probe))
+        {
+            return format!(
+                "This member was recovered from that cluster, which should have stayed down. Stop its members now, and on \
+                 each of their machines, run: mainstay recover --rejoin {}",
+                self.own_client_url()
+            );
+        } else if !has_leader {
+            return "It has no leader, so it can't be joined. If it can't get its quorum back, stop all members, including \
+                    that one, and run this command on the machine with the best data".to_owned();
+        } else if !has_data || self.may_be_recovered(theirs) {
+            return format!("A recovery may have been made already. To join it, run: {join}");
+        }
+        let joining = format!(
+            "If that cluster has your data, set this member's aside and join it with '{confirmed_join}'"
+        );
+        let is_alone = self
+            .seen
+            .members
+            .iter()
+            .filter(|member| !member.is_learner)
+            .count()
+            <= 1;
+        let keep = match is_alone {
+            true => format!(
+                "stop them, and run 'mainstay recover --rejoin {}' on their machines",
+                self.own_client_url()
+            ),
+            false => self.how_to_keep_data(),
+        };
+        let keeping =
+            format!("If its members have started on empty disks, this may be the last copy, so {keep}");
+        let facts = self.compare_revisions(theirs);
+        match is_alone && self.seen.local.member_id.is_some()
+            || theirs
+                .zip(self.own_revision())
+                .is_some_and(|(theirs, own)| theirs >= own)
+        {
+            true => format!("{facts}{joining}. {keeping}"),
+            false => format!("{facts}{keeping}. {joining}"),
+        }
+    }
+
+    /// A sentence with a trailing space, if both revisions are known.
+    fn compare_revisions(&self, theirs: Option<Revision>) -> String {
+        theirs
+            .zip(self.own_revision())
+            .map_or(String::new(), |(theirs, own)| {
+                format!("The running cluster is at revision {theirs}, and this member at {own}. ")
+            })
+    }
+
     fn accept_loss_command(&self) -> String {
         self.sources.archive.as_ref().map_or_else(String::new, |archive| {
             format!(
@@ -216,6 +311,10 @@ impl Recovery<'_> {
     fn offer_no_backup(&self, first: &str) -> String {
         let own = self.seen.local.survivor().map(|survivor| survivor.last().0);
         let offer = match (self.sources.newest, own) {
+            // The indexes of two histories can't be compared.
+            _ if !self.sources.lost.is_empty() => {
+                "the target may have writes that this member lacks. To use this member's data all the same, add --no-backup".to_owned()
+            }
             (Some(newest), Some(own)) if newest.index > own => format!(
                 "the target has newer data; if you cannot correct this, add --no-backup, which gives up the entries {} to {}",
                 own + 1,
@@ -240,13 +339,19 @@ impl Recovery<'_> {
         text
     }
 
-    pub(super) fn steps_for_new_cluster(&self, cluster_id: u64, advice: &[&str]) -> Vec<String> {
-        let url = self
+    /// The member's client URL, preferably one that other machines can reach.
+    fn own_client_url(&self) -> String {
+        let urls = self
             .config()
             .advertise_client_urls
-            .first()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+            .iter()
+            .map(ToString::to_string);
+        urls.min_by_key(|url| membership::plan::is_loopback(std::slice::from_ref(url)))
+            .unwrap_or_default()
+    }
+
+    pub(super) fn steps_for_new_cluster(&self, cluster_id: u64, advice: &[&str]) -> Vec<String> {
+        let url = self.own_client_url();
         let mut steps = vec![
             format!("The new cluster {cluster_id:x} is ready."),
             format!(
@@ -276,7 +381,7 @@ impl Recovery<'_> {
         if self.config().auto_cluster.is_some() {
             return vec![self.start_step()];
         }
-        match self.installation.start_with("join", urls) {
+        let mut steps = match self.installation.start_with("join", urls) {
             Some(start) => vec![format!("Start this member:  {start}")],
             None if self.config().join.endpoints.join(",") == urls => vec![self.start_step()],
             None => vec![
@@ -286,7 +391,38 @@ impl Recovery<'_> {
                 ),
                 self.start_step(),
             ],
+        };
+        if self.installation.may_run_etcd() {
+            steps.extend(self.steps_for_etcd(urls));
         }
+        steps
+    }
+
+    fn steps_for_etcd(&self, urls: &str) -> [String; 3] {
+        let dirs = [self.dirs.data.join("member")]
+            .into_iter()
+            .chain(self.dirs.wal.clone());
+        let dirs = Vec::from_iter(dirs.map(|dir| installation::quote(&dir.to_string_lossy())));
+        let (name, peer_urls) = (
+            installation::quote(&self.config().name),
+            self.seen.peer_urls.join(","),
+        );
+        let is_listed = !self.is_unlisted && self.seen.urls_with_leader().next().is_some();
+        let (verb, flag) = if is_listed {
+            ("replace", "")
+        } else {
+            ("add", " --learner")
+        };
+        let words = format!(
+            "member {verb} {name} --peer-urls={}{flag}",
+            installation::quote(&peer_urls)
+        );
+        [
+            "etcd can't join by itself. If this member runs etcd, use these commands instead, and start it with the settings \
+             that they print. 'mainstay doctor' then shows any remaining step.".to_owned(),
+            format!("  rm -r {}", dirs.join(" ")),
+            format!("  {}", self.client_command(urls.split(',').map(str::to_owned).collect(), &words)),
+        ]
     }
 
     pub(super) fn steps_after_rebuild(&self) -> Vec<String> {

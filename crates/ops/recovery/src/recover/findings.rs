@@ -104,6 +104,21 @@ impl Recovery<'_> {
                 );
             }
         }
+        let survivors = seen
+            .probes
+            .iter()
+            .filter(|probe| seen.is_old_member(&probe.response) && !probe.response.has_leader());
+        let best = survivors
+            .filter_map(|probe| Some((probe.response.revision()?, &probe.member)))
+            .max();
+        if let Some(((revision, name), own)) = best.zip(self.own_revision())
+            && revision > own
+        {
+            self.show(
+                "Warning",
+                format!("{name} is at revision {revision}, and this member only at {own}. Recover there to keep those writes."),
+            );
+        }
         if let Some(archive) = &sources.archive {
             let end = sources.newest.as_ref().map_or(
                 "has no backup of this cluster, or is not mounted".to_owned(),
@@ -154,6 +169,9 @@ impl Recovery<'_> {
             }
         };
         let lost = match (plan.source, remains) {
+            (Source::Survivor, None) if self.has_lost_history() => {
+                "writes that this member has not received, including all that were made after the cluster lost its data".to_owned()
+            }
             (Source::Survivor, None) => "writes that this member has not received".to_owned(),
             (Source::Backup, None) => "all later writes, if there were any".to_owned(),
             (_, Some(remains)) if plan.others.is_empty() => self.loss(remains),

@@ -42,12 +42,13 @@ impl Recovery<'_> {
                 true => inventory.flag_for(loss.end),
                 false => format!("--cluster-id={:x} --at=latest", loss.cluster_id),
             };
+            let remedy = match self.continues(&loss) {
+                true => "This member still has that data, and perhaps more.".to_owned(),
+                false => format!("{flags} restores that state."),
+            };
             self.show(
                 "Warning",
-                format!(
-                    "The cluster has lost data after {}. {flags} restores that state.",
-                    loss.end
-                ),
+                format!("The cluster has lost data after {}. {remedy}", loss.end),
             );
             self.sources.lost.push(Lost { loss, flags });
         }
@@ -99,6 +100,16 @@ impl Recovery<'_> {
             !self.has_entry(&end) && !local.has_writes_after(end.index, end.revision.saturating_sub(1));
         local.cluster_id != Some(loss.cluster_id)
             || !survivor.met_other_history && (is_behind || self.has_other_entry(end) == Some(true))
+    }
+
+    /// Whether this member is the rest of a lost history. The newer backups then come from the members that lost it.
+    pub(super) fn has_lost_history(&self) -> bool {
+        self.sources.lost.iter().any(|lost| self.continues(&lost.loss))
+    }
+
+    fn continues(&self, loss: &Loss) -> bool {
+        let has_end = self.has_entry(&loss.end) || self.has_other_entry(loss.end) == Some(false);
+        self.seen.local.cluster_id == Some(loss.cluster_id) && has_end
     }
 
     /// Whether the WAL has another entry at the index of `point`, or `None` if we can't find out.

@@ -39,6 +39,7 @@ use crate::error::Error;
 use crate::exchange::Directories;
 use crate::local::{CANNOT_FOLLOW, Files, Local};
 use crate::refusal::Refusal;
+use crate::restore::Unfinished;
 use crate::state_file;
 
 /// One run of the command. Call [`Recovery::plan`], show the result to the operator, and pass it to
@@ -71,6 +72,9 @@ pub struct Options {
     pub is_dry_run: bool,
     /// The ID of the old cluster, with which the operator confirms that intact files or WAL entries are given up.
     pub confirmed_id: Option<u64>,
+    /// The members whose data the operator has given up. If this member is among them, it may rejoin a cluster that
+    /// lacks some of its writes.
+    pub gone: Vec<String>,
     /// Whether the new cluster is a copy or a replacement, if the operator has said so.
     pub is_copy: Option<bool>,
     /// URLs of old members where another program answers now.
@@ -203,7 +207,7 @@ impl<'a> Recovery<'a> {
         }
         self.show("Settings", format!("from {}", self.installation.origin));
         self.lock()?;
-        if self.dirs.is_committed()? {
+        if !Unfinished::is_in(&self.dirs.data) && self.dirs.is_committed()? {
             return match self.options.is_dry_run {
                 true => Err(Refusal::Interrupted.into()),
                 false => Ok(Action::Resume),
@@ -410,6 +414,13 @@ impl<'a> Recovery<'a> {
     }
 
     fn read_local(&mut self) -> Result<(), Error> {
+        if Unfinished::is_in(&self.dirs.data) {
+            self.show(
+                "Here",
+                "A 'snapshot restore' into this directory was interrupted. You can also run that again.",
+            );
+            return Ok(());
+        }
         let (observer, step) = (self.observer, "checking");
         let total = self.dirs.data_file().metadata().map_or(0, |file| file.len());
         let mut progress = |bytes| observer(Event::Progress { step, bytes, total });
@@ -426,7 +437,7 @@ impl<'a> Recovery<'a> {
         // A server that was waiting to join its cluster leaves a data file without any data.
         let is_blank = local.db.is_some()
             && local.applied() == types::LogIndex::ZERO
-            && self.config().auto_cluster.is_some();
+            && (self.config().auto_cluster.is_some() || !self.config().join.endpoints.is_empty());
         if local.files != Files::InUse && self.dirs.data_file().exists() && !is_blank && !wal_dir.exists() {
             return Err(Refusal::NoWalDir(wal_dir));
         }

@@ -3,15 +3,22 @@
 
 use std::collections::BTreeMap;
 
+use api::error::FUTURE_REV;
+use api::etcdserverpb as pb;
+use api::mvccpb::KeyValue;
+use client::Client;
 use client::page::{self, Page};
 use futures_util::future::join_all;
+use prost::Message;
 use state_machine::Member;
 use survey::{Silence, pages};
 use tokio::time::timeout;
+use types::Revision;
 
 use super::Recovery;
 use crate::decision::{Probe, Response};
 use crate::members::label;
+use crate::new_cluster::REVISION_STEP;
 
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 64;
@@ -100,6 +107,57 @@ impl Recovery<'_> {
                 .runtime
                 .block_on(pages::leader_commit(members, self.options.timeout));
         }
+        // A member that can start compares the histories by itself, and leaves a marker.
+        let url = self
+            .seen
+            .urls_with_leader()
+            .next()
+            .filter(|_| self.seen.local.salvage.is_some());
+        if let Some((url, write)) = url.zip(self.seen.local.last_write()) {
+            let asked = async { timeout(self.options.timeout, self.has_write(url, write)).await };
+            self.seen.leader_lacks_write = self.runtime.block_on(asked) == Ok(Some(false));
+        }
+    }
+
+    /// Whether the cluster at `url` has ever made this write. `None` if it has been compacted, or we may not read it.
+    async fn has_write(&self, url: &str, write: KeyValue) -> Option<bool> {
+        let request = pb::RangeRequest {
+            key: write.key.clone(),
+            revision: write.mod_revision,
+            ..pb::RangeRequest::default()
+        };
+        let client = Client::connect(&self.as_client(url), None).await.ok()?;
+        match client.unary("/etcdserverpb.KV/Range", &request).await {
+            Ok(response) => Some(pb::RangeResponse::decode(response).ok()?.kvs == [write]),
+            Err(status) => (status == FUTURE_REV).then_some(false),
+        }
+    }
+
+    /// The highest revision among the old members that respond, or among the other servers.
+    pub(super) fn highest_revision_of(&self, old_members: bool) -> Option<Revision> {
+        let responses = self.seen.probes.iter().map(|probe| &probe.response);
+        responses
+            .filter(|found| self.seen.is_old_member(found) == old_members)
+            .filter_map(Response::revision)
+            .max()
+    }
+
+    /// The revision of this member, whether it is running or not.
+    pub(super) fn own_revision(&self) -> Option<Revision> {
+        let is_own = |found: &&Response| matches!(found, Response::Member { member_id, .. } if member_id.is_some() && *member_id == self.seen.local.member_id);
+        let responses = self.seen.probes.iter().map(|probe| &probe.response);
+        self.local_revision()
+            .or(responses.filter(is_own).filter_map(Response::revision).max())
+    }
+
+    /// Whether a cluster at this revision may have been recovered from ours. Members that start with empty disks also
+    /// form another cluster at the old addresses, but without the leap in the revision that every recovery makes.
+    pub(super) fn may_be_recovered(&self, revision: Option<Revision>) -> bool {
+        let least = self
+            .own_revision()
+            .unwrap_or_default()
+            .saturating_add(REVISION_STEP / 2);
+        revision.is_some_and(|revision| revision > least)
     }
 
     /// All URLs worth probing, from member lists, settings and the backup target, each with a label for its origin.
@@ -140,8 +198,7 @@ impl Recovery<'_> {
     /// Probes a peer URL. Returns the result and that peer's member list.
     async fn ask_peer(&self, url: &str) -> Result<(Response, Vec<Member>), Response> {
         let (mut config, own) = (self.connection_to(url), self.config());
-        config.security.info = own.peer_tls.clone();
-        config.security.info.insecure_skip_verify = own.peer_auto_tls && own.peer_tls.is_empty();
+        config.security.info = own.tls_to_peers();
         let Page { cluster_id, body, .. } = self.fetch(&config, "/members").await?;
         cluster_id.ok_or_else(not_a_member)?;
         let list: Vec<serde_json::Value> = serde_json::from_str(&body).unwrap_or_default();
@@ -157,6 +214,7 @@ impl Recovery<'_> {
                 cluster_id,
                 member_id: None,
                 has_leader: matches!(read, Ok(Ok(_))),
+                revision: None,
             },
             members.collect(),
         ))
@@ -203,6 +261,7 @@ impl Recovery<'_> {
                 cluster_id: None,
                 member_id: metrics.member_id(),
                 has_leader: status.leader != 0,
+                revision: status.header.map(|header| Revision(header.revision)),
             })
     }
 

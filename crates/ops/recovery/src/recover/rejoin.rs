@@ -34,7 +34,8 @@ impl Recovery<'_> {
         // A fenced member is known to have another history. What matters then is that the other cluster is serving.
         if self.stored_fence().is_none_or(|fence| fence.reason().is_none()) {
             self.probe();
-            if let Err(refusal) = self.seen.check_leader() {
+            let is_given_up = self.is_confirmed() && self.options.gone.contains(&self.config().name);
+            if let Some(refusal) = self.seen.check_leader().err().filter(|_| !is_given_up) {
                 self.show_observations();
                 return Err(refusal);
             }
@@ -103,7 +104,7 @@ impl Recovery<'_> {
     fn check_old_cluster(&self, joined: &Response) -> Result<(), Refusal> {
         let seen = &self.seen;
         let id = seen.cluster_id.unwrap_or_default();
-        let needs_confirmation = matches!(seen.local.files, Files::Intact(_)) && !self.is_confirmed();
+        let needs_confirmation = seen.local.survivor().is_some() && !self.is_confirmed();
         if !seen.is_old_member(joined) {
             let mut responses = seen.probes.iter().map(|probe| &probe.response);
             if responses.any(|found| seen.is_old_member(found) && found.has_leader()) {
@@ -111,7 +112,7 @@ impl Recovery<'_> {
                 return Err(Refusal::HasLeader);
             }
             let is_successor = matches!(joined, Response::Member { member_id: Some(id), .. } if self.successor_members.contains(id));
-            if needs_confirmation && !is_successor {
+            if needs_confirmation && !(is_successor && self.may_be_recovered(joined.revision())) {
                 self.show_observations();
                 return Err(Refusal::LastFiles(id));
             }
@@ -120,7 +121,7 @@ impl Recovery<'_> {
         // The member is rejoining its own cluster. Files that look intact can still hold wrong data, as after a CORRUPT
         // alarm, so we allow replacing them if the operator confirms it. A member that was removed from the cluster
         // needs no confirmation, because its files can never be used again.
-        if needs_confirmation && !seen.is_removed() {
+        if needs_confirmation && matches!(seen.local.files, Files::Intact(_)) && !seen.is_removed() {
             self.show_observations();
             return Err(Refusal::LooksIntact(id));
         }

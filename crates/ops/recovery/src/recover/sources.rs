@@ -32,6 +32,8 @@ pub(super) struct Sources {
     pub lost: Vec<super::losses::Lost>,
     /// The restored backup. `None` with `--snapshot`.
     pub snapshot: Option<Snapshot>,
+    /// The file from `--snapshot`.
+    pub file: Option<SnapshotFile>,
     /// The entries in a damaged member's WAL that come after the end of the restored backup.
     pub remains: Option<Remains>,
     /// A description of the backup or snapshot file, shown in the plan.
@@ -59,6 +61,13 @@ impl Recovery<'_> {
             let file = SnapshotFile::open(path, &std::env::temp_dir())?;
             let db = Db::open(&self.dirs.disk, &file.path, options)?;
             self.note_backup(&db.snapshot(), &path.to_string_lossy())?;
+            let revision = new_cluster::revision_of(&db.snapshot())?;
+            if let Some(end) = self.sources.newest.filter(|end| end.revision > revision) {
+                self.warn(format!(
+                    "The backup target has newer data than this file, up to {end}. To use it, leave out --snapshot."
+                ));
+            }
+            self.sources.file = Some(file);
         }
         if self.seen.backup_is_selected && self.seen.backup.is_none() {
             return Err(Refusal::NoTarget.into());
@@ -134,7 +143,8 @@ impl Recovery<'_> {
             .sources
             .newest
             .as_ref()
-            .is_some_and(|newest| self.seen.needs_backup(newest.index) && !self.has_entry(newest));
+            .is_some_and(|newest| self.seen.needs_backup(newest.index) && !self.has_entry(newest))
+            && !self.has_lost_history();
         let mut restored = Ok(());
         if (may_be_ahead || self.seen.backup_is_selected) && !self.has_snapshot_file() {
             restored = self

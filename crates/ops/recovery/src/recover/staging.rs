@@ -12,10 +12,11 @@ use bbolt::Db;
 use fence::Fence;
 use types::{MemberId, Revision};
 
-use super::{Goal, Recovery};
+use super::Recovery;
 use crate::decision::{Plan, Source};
 use crate::error::Error;
 use crate::refusal::Refusal;
+use crate::restore::Unfinished;
 use crate::snapshot::{SnapshotFile, copy_verified, has_digest};
 use crate::{new_cluster, state_file};
 
@@ -47,6 +48,9 @@ impl Recovery<'_> {
         if let (Some(archive), Some(id)) = (&self.sources.archive, self.seen.local.abandoned_id) {
             let _ = archive.remove_successor(id);
         }
+        if Unfinished::is_in(&self.dirs.data) {
+            Unfinished::discard(&self.dirs.data).map_err(Error::at(&self.dirs.data))?;
+        }
         self.dirs.prepare()?;
         self.set_owner(&self.dirs.data.join("member"))?;
         self.set_owner(&self.dirs.wal_dir())?;
@@ -73,10 +77,11 @@ impl Recovery<'_> {
                     self.replay(&remains.entries, &path)?;
                 }
             }
-            _ => match &self.options.goal {
-                Goal::Snapshot(file) => self.copy(file, &path)?,
-                _ => return Err(Refusal::NoData.into()),
-            },
+            _ => {
+                let file = self.sources.file.as_ref().ok_or(Refusal::NoData)?;
+                self.copy(&file.path, &path)?;
+                file.check_unchanged()?;
+            }
         }
         let db = Db::open(&self.dirs.disk, &path, bbolt::Options::default())?;
         if let Some(violation) = db.check().first() {
@@ -183,7 +188,10 @@ impl Recovery<'_> {
         //
         // This check isn't needed if the local WAL continues the backup. Both then have the same history, and the plan
         // has already told the operator which entries are lost.
-        if staged < highest && !self.seen.backup_is_selected && !self.seen.wal_continues_backup {
+        // Nor is it needed if we know that the higher revision belongs to members that went on without our data.
+        let is_explained =
+            self.seen.backup_is_selected || self.seen.wal_continues_backup || self.has_lost_history();
+        if staged < highest && !is_explained {
             return Err(Refusal::DifferentHistories { staged, highest }.into());
         }
         Ok(highest)

@@ -33,8 +33,10 @@ enum Peer {
     Deposed,
     /// It leads the old cluster, and has committed this many entries.
     Leads(u64),
-    /// It leads another cluster.
+    /// It leads another cluster, which has started empty.
     Foreign,
+    /// It leads a cluster that was recovered from ours.
+    Recovered,
 }
 
 impl Peer {
@@ -43,15 +45,16 @@ impl Peer {
         if self == Peer::Stopped {
             return format!("http://127.0.0.1:{id}");
         }
-        let (cluster_id, id) = if self == Peer::Foreign {
+        let (cluster_id, id) = if matches!(self, Peer::Foreign | Peer::Recovered) {
             (0xf0, 0xf1)
         } else {
             (cluster_id, id)
         };
         let leads = u8::from(self != Peer::Leaderless);
         let commit = if let Peer::Leads(commit) = self { commit } else { 0 };
+        let revision = if self == Peer::Recovered { 1_000_000_010 } else { 1 };
         let metrics = format!(
-            "etcd_server_id{{server_id=\"{id:x}\"}} 1\netcd_server_version{{server_version=\"3.7.0\"}} 1\n\
+            "etcd_debugging_mvcc_current_revision {revision}\netcd_server_id{{server_id=\"{id:x}\"}} 1\netcd_server_version{{server_version=\"3.7.0\"}} 1\n\
              etcd_server_has_leader {leads}\netcd_server_is_leader {leads}\netcd_server_proposals_committed_total {commit}\n"
         );
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -164,6 +167,7 @@ impl Rig {
                 goal: Goal::Newest,
                 is_dry_run: false,
                 confirmed_id: None,
+                gone: Vec::new(),
                 is_copy: None,
                 unrelated_urls: Vec::new(),
                 backup_target: None,
@@ -418,7 +422,7 @@ macro_rules! check_all {
 #[test]
 fn every_refusal_has_its_cause_and_its_advice() {
     use Peer::*;
-    use Refusal::*;
+    use Refusal::{Recovered, *};
     let latest = || Goal::Moment(Moment::Latest);
     check_all! {
         HasLeader, "if a member is stopped" => Rig::member(&[Leads(3), Stopped]).run();
@@ -432,7 +436,7 @@ fn every_refusal_has_its_cause_and_its_advice() {
             rig.run()
         };
         Unclear(_), "--unrelated=http" => Rig::member(&[Stranger, Stopped]).run();
-        OtherCluster(_), "To join it" => Rig::member(&[Foreign, Stopped]).run();
+        OtherCluster(_), "stop all members" => Rig::member(&[Foreign, Stopped]).run();
         OnlyVoter, "start it" => Rig::member(&[]).run();
         Replica, "a voter's machine" => Rig::empty(&[]).with(|rig| {
             rig.own_id = MemberId(0x4ead_0000_0000_0001);
@@ -554,4 +558,51 @@ fn a_loss_is_named_and_holds_up_only_a_member_that_started_empty() {
     rig.options.is_dry_run = true;
     let told = rig.run();
     assert!(told.findings.contains("restores that state"), "{told:?}");
+}
+
+#[test]
+fn another_cluster_at_the_old_addresses_is_only_trusted_if_it_looks_recovered() {
+    for (peer, is_trusted) in [(Peer::Recovered, true), (Peer::Foreign, false)] {
+        let rig = Rig::member(&[peer, Peer::Stopped]);
+        let told = rig.run();
+        assert_eq!(
+            told.advice.contains("may be the last copy"),
+            !is_trusted,
+            "{told:?}"
+        );
+        let told = rig.rejoin().run();
+        assert_eq!(told.result.is_ok(), is_trusted, "{told:?}");
+        assert!(
+            is_trusted || matches!(told.refusal(), Some(Refusal::LastFiles(_))),
+            "{told:?}"
+        );
+    }
+}
+
+#[test]
+fn a_snapshot_that_is_replaced_at_the_prompt_is_not_restored() {
+    let told = Rig::survivor().snapshot().run_with(|rig, _| {
+        rig.write_data_file(&rig.path("other"), 9, 30);
+        fs::rename(rig.path("other"), rig.path("snapshot")).unwrap();
+    });
+    assert!(matches!(told.result, Err(Error::FileChanged(_))), "{told:?}");
+}
+
+#[test]
+fn a_directory_with_an_interrupted_restore_counts_as_empty() {
+    let rig = Rig::empty(&[Peer::Stopped; 2]).snapshot().touch("member");
+    rig.run().result.unwrap();
+    assert!(rig.data_file().exists());
+}
+
+#[test]
+fn writes_that_the_cluster_lacks_are_only_given_up_by_name() {
+    let mut rig = Rig::member(&[Peer::Leads(2), Peer::Stopped]).rejoin();
+    let advice = rig.run().advice;
+    let (_, rest) = advice.split_once("--rejoin --confirm=").unwrap();
+    let (id, name) = rest.split_once(" --gone=").unwrap();
+    rig.options.confirmed_id = u64::from_str_radix(id, 16).ok();
+    assert!(matches!(rig.run().refusal(), Some(Refusal::DataLost { .. })));
+    rig.options.gone = vec![name.split(' ').next().unwrap().to_owned()];
+    rig.run().result.unwrap();
 }

@@ -53,6 +53,13 @@ impl Unfinished {
             && wal::check(&RealDisk, wal_dir).is_ok_and(|wal| wal.hard_state.term == Term(1))
     }
 
+    /// Removes what a killed restore has left in `data_dir`. None of it is the last copy of anything.
+    pub(crate) fn discard(data_dir: &Path) -> io::Result<()> {
+        let this = Unfinished::claim(data_dir)?;
+        RealDisk.remove_dir_all(&this.staged)?;
+        RealDisk.remove_file(&this.member)
+    }
+
     /// Claims a directory that is empty or holds a killed restore.
     pub(super) fn claim(data_dir: &Path) -> io::Result<Unfinished> {
         let (member, staged) = (data_dir.join("member"), data_dir.join(RESTORE_STAGING));

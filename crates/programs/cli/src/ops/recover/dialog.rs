@@ -20,6 +20,10 @@ pub(super) struct Dialog<'a> {
 
 impl Dialog<'_> {
     pub(super) fn show(&self, text: impl Display) {
+        // We only put line breaks at the ends. Any others come from the names in a file, and could forge a plan.
+        let text = text.to_string();
+        let inner = text.trim_matches('\n');
+        let text = text.replacen(inner, &crate::screen::one_line(inner), 1);
         match self.context.printer.format {
             Format::Json => note!("{text}"),
             _ => say!("{text}"),
@@ -160,6 +164,10 @@ impl Dialog<'_> {
         if recovery.situation().local.files == Files::InUse {
             self.show("This member is running, so its files can only be checked, and compared with the backup, once it has stopped.");
             self.show(format!("Stop this member:  {}", self.installation.kind.stop()));
+            let command = self.installation.command("recover");
+            if command != "mainstay recover" {
+                self.show(format!("The command then needs its settings:  {command}"));
+            }
         }
         self.show(
             "To carry out the plan, stop all other members, and run the same command without --dry-run.",

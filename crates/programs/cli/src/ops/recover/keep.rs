@@ -6,6 +6,7 @@ use crate::Failure;
 use crate::context::Context;
 use crate::context::print::Format;
 use crate::ops::backup::failed;
+use crate::ops::doctor::installed;
 
 pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     let mut others = super::RECOVER.flags.iter().filter(|flag| flag.name != "keep");
@@ -19,9 +20,10 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
         return Err(Failure::bad_args("--keep needs exactly one endpoint")
             .with_tip("give the client URL of one member of the cluster that you want to keep"));
     };
+    let context = &installed::with_certificates(context, endpoint);
     let Some(page) = context.call_extension(endpoint, doctor::KEEP_METHOD, &[]).await else {
         return Err(failed(format!(
-            "{endpoint} doesn't respond, or runs etcd or an older Mainstay"
+            "{endpoint} doesn't respond, needs other certificates, or runs etcd or an older Mainstay"
         ))
         .with_tip("check the connection with 'mainstay status'"));
     };

@@ -120,10 +120,12 @@ fn options(context: &Context, installation: &Installation) -> Result<Options, Fa
         _ => setting(context, TARGET.name),
     };
     let endpoints = parsed.given("endpoints").then(|| context.endpoints.clone());
+    let auto_cluster = installation.config.auto_cluster.as_ref();
     Ok(Options {
         goal: goal(parsed)?,
         is_dry_run: parsed.is("dry-run"),
         confirmed_id: u64::from_str_radix(parsed.text("confirm").trim(), 16).ok(),
+        gone: parsed.list("gone"),
         is_copy: match parsed.text("as") {
             _ if !parsed.given("as") => None,
             "copy" => Some(true),
@@ -135,11 +137,12 @@ fn options(context: &Context, installation: &Installation) -> Result<Options, Fa
         backup_cluster: parsed
             .given(CLUSTER_ID.name)
             .then(|| parsed.text(CLUSTER_ID.name).to_owned()),
-        key_file: Some(parsed.text(KEY_FILE.name).to_owned()).filter(|path| !path.is_empty()),
+        key_file: [setting(context, KEY_FILE.name)]
+            .into_iter()
+            .chain(auto_cluster.map(|settings| settings.restore_key_file.clone()))
+            .find(|path| !path.is_empty()),
         client: context.config(endpoints.unwrap_or_default()),
-        has_client_tls: ["cert", "cacert", "insecure-skip-tls-verify"]
-            .iter()
-            .any(|flag| parsed.given(flag)),
+        has_client_tls: super::doctor::installed::has_tls_flags(context),
         timeout: context.timeout(),
     })
 }

@@ -81,7 +81,7 @@ fn seal(engine: &mut dyn Engine, replay: &mut Replay, host: &dyn Host) -> Result
     Ok(has_caught_up && journal.halt.is_some() && journal.last == replay.position)
 }
 
-fn describe(engine: &mut dyn Engine, cluster_id: u64) -> Result<Description, Error> {
+pub(crate) fn describe(engine: &mut dyn Engine, cluster_id: u64) -> Result<Description, Error> {
     let journal = engine.describe()?;
     match journal.cluster_id == cluster_id {
         true => Ok(journal),

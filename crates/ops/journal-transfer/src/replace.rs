@@ -116,7 +116,11 @@ impl Replacement<'_> {
             host.note(&format!("Warning: {warning}."));
         }
         confirm()?;
-        let now = engine.describe()?;
+        // Somebody else may have replaced the journal while we were asking, and we must not seal theirs.
+        let now = export::describe(engine, journal.cluster_id).map_err(|error| match error {
+            Error::Replaced => Error::Overtaken,
+            error => error,
+        })?;
         let is_in_use = now.last != journal.last || (now.halt.is_none() && !now.members.is_empty());
         let Some(mut old) = old.filter(|_| saves) else {
             return Ok(false);

@@ -623,6 +623,30 @@ fn going_back_to_a_backup_saves_the_very_last_write_or_fails() {
     assert_eq!(secure(&mut busy, &backup, false).unwrap().unwrap(), "abc");
 }
 
+#[test]
+fn a_journal_that_is_replaced_at_the_prompt_is_not_sealed() {
+    let (mut tables, has_asked) = (journal_with(&["a"]), std::cell::Cell::new(false));
+    let dir = tempfile::tempdir().unwrap();
+    let replacement = Replacement {
+        data: &data_of(&mut journal_with(&["a"]), 1000),
+        may_discard: true,
+        save_to: dir.path().join("old.db"),
+    };
+    let mut engine = Hooked(&mut tables, |_: &str, tables: &mut Tables| {
+        if has_asked.take() {
+            *tables = journal_with(&["b", "c"]);
+        }
+        Ok(())
+    });
+    let mut confirm = || {
+        has_asked.set(true);
+        Ok(())
+    };
+    let result = replacement.secure(&mut engine, &mut confirm, &Quiet);
+    assert!(matches!(result, Err(Failure::Overtaken)), "{result:?}");
+    assert_eq!(tables.describe().unwrap().halt, None);
+}
+
 /// Answers as kine does. Its keys are sorted.
 #[derive(Clone, Default)]
 struct FakeKine {

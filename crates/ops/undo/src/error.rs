@@ -30,6 +30,9 @@ pub enum Error {
         /// How long we waited.
         timeout: Duration,
     },
+    /// The member at this address isn't in the cluster that the preview was about.
+    #[error("{0} leads to another cluster than during the preview")]
+    OtherCluster(String),
     /// A response, or a key in a backup, is malformed.
     #[error("the answer cannot be decoded: {0}")]
     Malformed(#[from] prost::DecodeError),
@@ -117,6 +120,7 @@ impl Error {
             | Error::SearchEnded(_)
             | Error::NotRecorded(..)
             | Error::NoDeletionOf(..) => return None,
+            Error::OtherCluster(_) => "nothing was changed. Check where that address leads, and run the command again".into(),
             Error::SearchHangs => "give --at or --revision".into(),
             Error::FutureRevision(_) => "'mainstay status' shows the current revision".into(),
             Error::UnknownTime(_) => "a member only knows the times at which it was running and up to date, and etcd \

@@ -52,7 +52,7 @@ pub(crate) struct History<'a> {
     /// How far back the last search for a deletion went.
     pub(crate) searched: Searched,
     host: &'a dyn Host,
-    cluster_id: u64,
+    pub cluster_id: u64,
     backups: Option<Box<dyn Backups + 'a>>,
     /// The state that was last loaded from the backups, which often has nearby revisions too.
     snapshot: Option<Snapshot>,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::error::PERMISSION_DENIED;
 use api::etcdserverpb as pb;
 use api::mvccpb::KeyValue;
 use backup::{Change, KeyRange, Moment, Restored, Snapshot};
@@ -114,6 +115,48 @@ impl Connection<'_> {
                 None => return Ok(request.revision),
             }
         }
+    }
+
+    /// Passes those of the sorted `names` to `see` that exist.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub fn look_up(&self, names: &[&[u8]], mut see: impl FnMut(KeyValue)) -> Result<(), Error> {
+        let Some((first, last)) = names.first().zip(names.last()) else {
+            return Ok(());
+        };
+        let span = pb::RangeRequest {
+            range_end: keys::after(last),
+            ..keys::only(first, 0)
+        };
+        let mut see = |kv: KeyValue| {
+            if names.binary_search(&&kv.key[..]).is_ok() {
+                see(kv);
+            }
+        };
+        match self.scan(span, &mut see) {
+            // The user may have the right to these keys, but not to the ones between them.
+            Err(Error::Status(status)) if status == PERMISSION_DENIED => names.iter().try_for_each(|name| {
+                self.range(&keys::only(name, 0))?
+                    .kvs
+                    .into_iter()
+                    .for_each(&mut see);
+                Ok(())
+            }),
+            result => result.map(drop),
+        }
+    }
+
+    /// Asks for the member's cluster ID. The user must be allowed to read `key`.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub fn cluster_id(&self, key: &[u8]) -> Result<u64, Error> {
+        let request = pb::RangeRequest {
+            count_only: true,
+            ..keys::only(key, 0)
+        };
+        Ok(self.range(&request)?.header.unwrap_or_default().cluster_id)
     }
 
     /// Returns all keys of a range, in order.

@@ -68,11 +68,11 @@ pub(crate) fn revive(
     present: &BTreeMap<Bytes, KeyValue>,
 ) -> Result<Vec<KeyValue>, Error> {
     let mut has_namespace = false;
-    for kv in past.iter_mut().filter(|kv| !present.contains_key(&kv.key)) {
+    for kv in past.iter_mut().filter(|kv| present.get(&kv.key) != Some(kv)) {
         let Some(path) = kubernetes_path(&kv.key) else {
             continue;
         };
-        has_namespace |= path.starts_with(b"namespaces/");
+        has_namespace |= path.starts_with(b"namespaces/") && !present.contains_key(&kv.key);
         // If there is no such version, the rules will skip the object.
         if is_terminating(&decode(kv))
             && let Some((earlier, _)) =

@@ -38,10 +38,12 @@ pub fn plan(host: &dyn Host, options: &Options) -> Result<Undo, Error> {
     let mut history = History::open(host, options)?;
     let moment = options.moment.as_ref();
     let revision = moment.map(|moment| resolve(&mut history, moment)).transpose()?;
-    match &options.namespace {
-        Some(name) => kubernetes::plan(&mut history, name, revision),
-        None => prefix::plan(&mut history, revision),
-    }
+    let mut undo = match &options.namespace {
+        Some(name) => kubernetes::plan(&mut history, name, revision)?,
+        None => prefix::plan(&mut history, revision)?,
+    };
+    undo.plan.cluster_id = Some(history.cluster_id);
+    Ok(undo)
 }
 
 /// The revision that a moment stands for.

@@ -36,6 +36,8 @@ pub struct Plan {
     pub notes: Vec<String>,
     /// Set if others are expected to create some of the keys while we work, so that this is no reason to fail.
     pub expects_conflicts: bool,
+    /// The cluster that the preview is about, if the plan will be written through another connection.
+    pub cluster_id: Option<u64>,
 }
 
 /// The change to one key.
@@ -101,6 +103,12 @@ impl Plan {
     /// If a request fails for a reason that isn't particular to one key. It began with the first step that is still
     /// [`Outcome::Planned`].
     pub fn write(&mut self, member: &Connection<'_>) -> Result<(), Error> {
+        // A tunnel or a DNS name may lead elsewhere by now, and a missing key is missing in every cluster.
+        if let Some((expected, first)) = self.cluster_id.zip(self.steps.first())
+            && member.cluster_id(&first.wanted.key)? != expected
+        {
+            return Err(Error::OtherCluster(member.client.authority().to_owned()));
+        }
         let mut progress = (member.progress)("writing", self.steps.len() as u64);
         let mut batches = VecDeque::from([&mut self.steps[..]]);
         while let Some(steps) = batches.pop_front().filter(|steps| !steps.is_empty()) {

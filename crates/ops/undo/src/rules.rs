@@ -55,16 +55,14 @@ pub fn obstacle(old: &KeyValue, now: Option<&KeyValue>) -> Option<Skip> {
         _ if is_locked(old, now) => Some(Skip::Lock),
         // Many libraries use a single key as a lock, which has the lease of its current holder.
         Some(now) if old.lease != 0 && ![0, old.lease].contains(&now.lease) => Some(Skip::OtherLease),
-        None if kubernetes_path(&old.key).is_some() && is_terminating(&decode(old)) => {
-            Some(Skip::Terminating)
-        }
+        _ if is_doomed(old) && !now.is_some_and(is_doomed) => Some(Skip::Terminating),
         _ => None,
     }
 }
 
 /// Whether writing `wanted` would meddle with a lock or an election, given the key as it is `now`.
 pub fn is_locked(wanted: &KeyValue, now: Option<&KeyValue>) -> bool {
-    is_lock(&wanted.key, wanted.lease) || now.is_some_and(is_held)
+    is_held(wanted) || now.is_some_and(is_held)
 }
 
 /// Whether two versions of a key have the same value, and either both expire or neither does. The lease IDs may differ,
@@ -85,6 +83,11 @@ pub(crate) fn decode(kv: &KeyValue) -> serde_json::Value {
     Value::revealed(&kv.key, &kv.value).document().unwrap_or_default()
 }
 
+/// Whether this is a Kubernetes object that has been marked for deletion.
+pub(crate) fn is_doomed(kv: &KeyValue) -> bool {
+    kubernetes_path(&kv.key).is_some() && is_terminating(&decode(kv))
+}
+
 pub(crate) fn is_terminating(fields: &serde_json::Value) -> bool {
     !fields["metadata"]["deletionTimestamp"].is_null()
 }
@@ -102,7 +105,7 @@ pub(crate) fn is_lock(key: &[u8], lease: i64) -> bool {
                 .any(|id| id.as_bytes() == name)
 }
 
-/// Like [`is_lock`], for a key that exists. Its value also gives away a Lease under another `--etcd-prefix`, and the
+/// Like [`is_lock`], for a key with its value, which also gives away a Lease under another `--etcd-prefix`, and the
 /// objects in which older Kubernetes controllers record their leader.
 fn is_held(kv: &KeyValue) -> bool {
     let resource = kv.key.rsplit(|byte| *byte == b'/').nth(2);
@@ -139,6 +142,7 @@ mod tests {
             ("job/1a", ("", 0), None, None),
             ("job/1a", ("", 0), Some(("leader", 26)), Some(Skip::Lock)),
             ("/registry/leases/shop/a", (held, 0), None, Some(Skip::Lock)),
+            ("/other/leases/shop/a", (held, 0), None, Some(Skip::Lock)),
             (
                 "/other/leases/shop/a",
                 ("{}", 0),
@@ -149,6 +153,12 @@ mod tests {
                 "/registry/secrets/shop/a",
                 (doomed, 0),
                 None,
+                Some(Skip::Terminating),
+            ),
+            (
+                "/registry/secrets/shop/a",
+                (doomed, 0),
+                Some(("{}", 0)),
                 Some(Skip::Terminating),
             ),
             ("app/a", (doomed, 0), None, None),

@@ -632,6 +632,14 @@ fn locks_show_their_queues_and_changes_keep_the_lease() {
         let saved = tab.ok("save", json!({"key": key, "expected": old, "text": "x"}));
         assert_eq!(stored(tab, key)["lease"], lease);
         tab.ok("delete", json!({"key": key, "expected": saved["revision"]}));
+        let preview = tab.ok(
+            "compare",
+            json!({"key": key, "from": saved["revision"].as_i64().unwrap() + 1, "to": old}),
+        );
+        assert!(
+            preview["warnings"].to_string().contains("expires with its lease"),
+            "{preview}"
+        );
         assert_eq!(put_back(key, &none, &old), status, "{key}");
         assert_eq!(stored(tab, key)["lease"] == lease, status == 200, "{key}");
     }

@@ -108,6 +108,19 @@ fn a_key_that_changes_after_the_preview_is_left_alone() {
 }
 
 #[test]
+fn nothing_is_written_if_the_address_leads_to_another_cluster_after_the_preview() {
+    let (shell, server, member) = alone("undo-tunnel", &[]);
+    shell.put("app/a=1");
+    shell.ok("del app/a");
+    let terminal = shell.in_terminal("undo app/").asks();
+    server.stop(Stop::Kill);
+    std::fs::remove_dir_all(member.data()).expect("removed");
+    let _other = member.start(&Harness::find(), OURS, &["--initial-cluster-token=other"]);
+    assert!(terminal.finish("y", 1).contains("another cluster"));
+    assert_eq!(shell.pairs("app/"), "");
+}
+
+#[test]
 fn locks_and_keys_of_ended_leases_are_skipped_and_do_not_hide_a_deletion() {
     let (shell, _server, _member) = alone("undo-leases", &[]);
     let grant = || {
@@ -234,6 +247,7 @@ fn backup_get_puts_back_missing_keys_but_no_lock() {
         ["created", "exists", "skipped"]
     );
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=newer");
+    shell.expect("backup get / --prefix --put --yes", 1, &["--allow-empty"]);
 }
 
 /// Waits for the next second to begin, and returns it as `--at` takes it.
@@ -410,6 +424,11 @@ fn a_user_can_undo_within_their_own_prefix() {
     );
     shell.expect("undo app/ --yes --user=app:secret", 0, &["1 created"]);
 
+    // The user may write both keys, but not read the range between them.
+    shell.ok("role grant-permission app readwrite z --user=root:secret");
+    shell.write("two.yaml", "keys: [{key: app/b, value: x}, {key: z, value: x}]");
+    shell.expect("import two.yaml --yes --user=app:secret", 0, &["2 created"]);
+
     shell.ok("role grant-permission app read '' --prefix --user=root:secret");
     shell.ok("put a 1 --user=root:secret");
     shell.ok("del a b --user=root:secret");
@@ -448,9 +467,14 @@ fn a_kubernetes_object_comes_back_without_its_deletion_timestamp() {
     let (shell, _server, _member) = alone("undo-finalizer", &[]);
     let claim = r#"/registry/persistentvolumeclaims/shop/data={"metadata":{"name":"data"}}"#;
     shell.put(claim);
-    shell.put(&claim.replace("name", "deletionTimestamp"));
+    let marked = shell.put(&claim.replace("name", "deletionTimestamp"));
     shell.ok("del /registry/ --prefix");
     shell.ok("undo /registry/ --yes");
+    shell.expect(
+        &format!("undo /registry/ --revision={marked} --yes"),
+        0,
+        &["1 unchanged"],
+    );
     assert_eq!(shell.pairs("/"), claim);
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use console_values::Format;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
-use types::Revision;
+use types::{LeaseId, Revision};
 
 use super::parts;
 use super::store::{Change, Store};
@@ -68,18 +68,15 @@ pub(crate) fn history(context: &Context<'_>, request: HistoryRequest) -> Result<
 pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<Json, Error> {
     let store = Store::new(context);
     let key = &request.key.0;
-    let value_at = |revision| -> Result<_, Error> {
-        let put = store.change(key, revision)?.filter(Change::is_put);
-        Ok(put.map_or_else(|| store.decode(b"", b""), |put| store.value(&put)))
-    };
-    let mut old = value_at(Some(request.from))?;
+    let value = |put: Option<&Change>| put.map_or_else(|| store.decode(b"", b""), |put| store.value(put));
+    let base = store.change(key, Some(request.from))?.filter(Change::is_put);
+    let mut old = value(base.as_ref());
     let mut warnings = Vec::new();
     let new = if let Some(text) = &request.text {
         let source = old
             .editable()
             .map_err(|why| Error::new(Kind::Invalid, why))?
             .to_owned();
-        let base = store.change(key, Some(request.from))?.filter(Change::is_put);
         if let Err(refusal) = store.complete(key, base.as_ref(), text) {
             warnings.push(refusal.message);
         } else if console_values::count_placeholders(text) < console_values::count_placeholders(&source) {
@@ -107,7 +104,23 @@ pub(crate) fn compare(context: &Context<'_>, request: CompareRequest) -> Result<
         }
         new
     } else {
-        value_at(request.to)?
+        let put = store.change(key, request.to)?.filter(Change::is_put);
+        let expires = |put: &Change| put.lease != LeaseId::NONE;
+        if let Some(put) = put
+            .as_ref()
+            .filter(|put| expires(put) != base.as_ref().is_some_and(expires))
+        {
+            let fate = if expires(put) {
+                "expires with its lease"
+            } else {
+                "no longer expires"
+            };
+            warnings.push(format!(
+                "With the value of revision {}, the key {fate}.",
+                put.revision
+            ));
+        }
+        value(put.as_ref())
     };
     let mut response = json!(console_values::compare(&old, &new));
     response["warnings"] = json!(warnings);

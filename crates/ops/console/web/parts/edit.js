@@ -191,16 +191,11 @@ export function DeleteDialog({ entry, onClose }) {
     <//>`;
 }
 
-/** An old value comes back with the lease that it had, so a key that has a lease now may lose it. */
-const leaseNote = (entry) =>
-  entry.lease && html`<p class="muted">If the old value had no lease, the key will no longer expire.</p>`;
-
 /** Writes the value that the key of `entry` had at `revision`. */
 export const PutBackDialog = ({ entry, revision, onClose }) => html`
   <${Confirmation} name="put-back" verb="Put back revision ${revision}" entry=${entry} revision=${revision} onClose=${onClose}>
     <p>This saves an exact copy of the old value of <code>${entry.key.text}</code> as a new revision.</p>
     <${Comparison} request=${{ key: entry.key, from: entry.latest || entry.store_revision, to: revision }} />
-    ${leaseNote(entry)}
   <//>`;
 
 /**
@@ -219,8 +214,7 @@ export function UndoDialog({ entry, change: { kind, revision, older }, onClose }
           ? html`<p>Revision ${revision} created ${name}, so undoing it deletes the key.</p>`
           : html`
         <p>This gives ${name} the value that it had before revision ${revision} ${kind === "delete" ? "deleted" : "changed"} it.</p>
-        <${Comparison} request=${{ key: entry.key, from: revision, to: older }} />
-        ${leaseNote(entry)}`
+        <${Comparison} request=${{ key: entry.key, from: revision, to: older }} />`
       }
       <p class="muted">If another client changes the key in the meantime, nothing is written.</p>
     <//>`;

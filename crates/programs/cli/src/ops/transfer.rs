@@ -88,7 +88,10 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
             std::fs::read(path).is_ok_and(|old| Document::parse(&old).is_ok_and(|old| !old.pairs.is_empty()))
         };
         let written = match file_to_replace(path) {
-            None => open_stream(path).and_then(|mut stream| write(&mut stream)),
+            None => open_stream(path).and_then(|mut stream| match stream.is_terminal() {
+                true => screen::write_safely(&mut stream, write),
+                false => write(&mut stream),
+            }),
             // After a deletion, the earlier export may be the last copy.
             Some(_) if document.pairs.is_empty() && !context.parsed.is(ALLOW_EMPTY.name) && has_keys() => {
                 let text = format!(
@@ -160,24 +163,14 @@ pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure
         }
         prefix = Some(new.to_owned());
     }
-    let request = match (&prefix, pairs.first().zip(pairs.last())) {
-        (Some(prefix), _) if parsed.is("prune") => Some(keys::under(prefix.as_bytes(), 0)),
-        (None, _) if parsed.is("prune") => {
-            return Err(invalid("--prune needs a file that names its prefix".to_owned()));
-        }
-        (_, ends) => ends.map(|((first, _), (last, _))| api::etcdserverpb::RangeRequest {
-            range_end: keys::after(last),
-            ..keys::only(first, 0)
-        }),
-    };
+    if parsed.is("prune") && prefix.is_none() {
+        return Err(invalid("--prune needs a file that names its prefix".to_owned()));
+    }
     let (member, mut present) = (plan::connect(context, runtime)?, BTreeMap::new());
-    if let Some(request) = request {
-        let is_listed = |key: &[u8]| pairs.binary_search_by(|pair| pair.0.as_slice().cmp(key)).is_ok();
-        member.scan(request, |kv| {
-            if parsed.is("prune") || is_listed(&kv.key) {
-                present.insert(kv.key.clone(), kv);
-            }
-        })?;
+    let see = |kv: KeyValue| drop(present.insert(kv.key.clone(), kv));
+    match prefix.as_ref().filter(|_| parsed.is("prune")) {
+        Some(prefix) => drop(member.scan(keys::under(prefix.as_bytes(), 0), see)?),
+        None => member.look_up(&Vec::from_iter(pairs.iter().map(|pair| &pair.0[..])), see)?,
     }
     let mut plan = Plan::default();
     let heading = format!("Importing {} from {file}.", count(pairs.len(), "key"));
@@ -216,6 +209,9 @@ pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure
             }
             _ => plan.delete(kv),
         }
+    }
+    if let Some(first) = plan.steps.first() {
+        plan.cluster_id = Some(member.cluster_id(&first.wanted.key)?);
     }
     let context = context.pinned_to(&member.client);
     drop(member);

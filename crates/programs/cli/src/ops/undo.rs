@@ -23,7 +23,7 @@ pub(crate) const UNDO: Command = command(
     text_flag("namespace", "Restore this deleted Kubernetes namespace").short('n'),
     switch(
         "overwrite",
-        "Also put back values that have changed since. Implied by a time or a revision",
+        "Also put back values that have changed since. Implied by a time or a revision, except with --namespace",
     ),
     switch(
         "deleted-only",

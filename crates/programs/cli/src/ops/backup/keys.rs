@@ -177,10 +177,10 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
     if parsed.is("yes") && !parsed.is("put") {
         return Err(Failure::bad_args("--yes needs --put"));
     }
-    if key.is_empty() {
+    if plan::is_root(key) && (key.is_empty() || parsed.is("prefix")) {
         check_empty(
             context,
-            "the key is empty, so this could bring back keys anywhere in the cluster",
+            "the key is empty or only a slash, so this could bring back keys anywhere in the cluster",
         )?;
     }
     let (start, end) = key_range(parsed, key)?;
@@ -302,18 +302,14 @@ pub(super) fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) ->
 }
 
 fn put_missing(context: &Context, runtime: &Runtime, kvs: &[KeyValue]) -> Result<(), Failure> {
-    let Some((first, last)) = kvs.first().zip(kvs.last()) else {
+    if kvs.is_empty() {
         return Err(failed("there was no such key at this revision")
             .with_tip("'mainstay backup find KEY --deleted' shows the value for --rev"));
-    };
+    }
     let (member, writes) = (plan::connect(context, runtime)?, context.parsed.is("yes"));
-    let names = pb::RangeRequest {
-        range_end: undo::keys::after(&last.key),
-        keys_only: true,
-        ..undo::keys::only(&first.key, 0)
-    };
     let (mut plan, mut present) = (Plan::default(), BTreeSet::new());
-    member.scan(names, |kv| present.extend([kv.key]))?;
+    let names = Vec::from_iter(kvs.iter().map(|kv| &kv.key[..]));
+    member.look_up(&names, |kv| present.extend([kv.key]))?;
     for kv in kvs.iter().filter(|kv| !present.contains(&kv.key)) {
         match undo::obstacle(kv, None) {
             Some(skip) => plan.skipped.push((kv.key.clone(), skip)),

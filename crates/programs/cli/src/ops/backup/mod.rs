@@ -155,7 +155,7 @@ impl Backups<'_> {
             context,
             archive,
             inventory,
-            identities: match context.parsed.text(KEY_FILE.name) {
+            identities: match setting(context, KEY_FILE.name).as_str() {
                 "" => Vec::new(),
                 path => Identity::read_file(path)?,
             },

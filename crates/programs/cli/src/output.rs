@@ -1,7 +1,8 @@
 //! The file that a command writes, which only appears under its final name once it is complete.
 
 use std::fs::{File, OpenOptions, TryLockError};
-use std::os::fd::AsFd;
+use std::io::IsTerminal;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -44,6 +45,12 @@ impl Output {
             let text = format!("could not open {name} (open {name}: {})", of_system(&error));
             Failure::new(EXIT_INTERRUPTED, text)
         })?;
+        if file.is_terminal() {
+            let text = format!("{name} is a terminal, which would garble the snapshot");
+            return Err(Failure::new(EXIT_INTERRUPTED, text).with_tip(
+                "redirect the output to a file, and leave out -t if you use ssh, docker or kubectl",
+            ));
+        }
         Ok(Output {
             file,
             path,
@@ -145,6 +152,9 @@ pub(crate) fn open_stream(path: &Path) -> std::io::Result<File> {
             .metadata()
             .is_ok_and(|found| (found.dev(), found.ino()) == (wanted.dev(), wanted.ino()))
         {
+            if standard.as_raw_fd() == std::io::stdout().as_raw_fd() {
+                crate::screen::give_up_stdout();
+            }
             return Ok(file);
         }
     }

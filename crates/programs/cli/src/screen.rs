@@ -29,6 +29,9 @@ static MARK: LazyLock<String> = LazyLock::new(|| format!("<{:016x}>", RandomStat
 /// Whether standard output is written byte for byte.
 static IS_EXACT: AtomicBool = AtomicBool::new(false);
 
+/// Whether the command is writing a file to standard output, where any other text would become part of it.
+static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+
 #[derive(Clone, Copy)]
 pub(crate) enum Stream {
     Out,
@@ -53,6 +56,11 @@ pub(crate) fn width() -> Option<usize> {
 /// Under the names of etcd's tools, it isn't escaped there either.
 pub(crate) fn print_data(imitates_etcd: bool) {
     IS_EXACT.store(imitates_etcd || !Stream::Out.is_terminal(), Ordering::Relaxed);
+}
+
+/// Sends everything that is meant for standard output to standard error from now on.
+pub(crate) fn give_up_stdout() {
+    IS_TAKEN.store(true, Ordering::Relaxed);
 }
 
 fn is_exact() -> bool {
@@ -101,14 +109,25 @@ pub(crate) fn safe(text: &[u8]) -> String {
     escape(text, &['\n', '\t']).replace(&*MARK, "\x1b")
 }
 
+/// Escapes whatever `write` writes, and passes it on to `out`.
+pub(crate) fn write_safely(
+    out: &mut dyn Write,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut text = Vec::new();
+    write(&mut text)?;
+    out.write_all(safe(&text).as_bytes())
+}
+
 /// Prints whatever `write` writes to standard output, and exits the program if that fails. If the reader has closed the
 /// pipe, it exits without an error message.
 pub(crate) fn write_out(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) {
     progress::clear();
-    let (mut stdout, mut text) = (io::stdout().lock(), Vec::new());
+    let mut stdout = io::stdout().lock();
     let written = match is_exact() {
+        _ if IS_TAKEN.load(Ordering::Relaxed) => write_safely(&mut io::stderr(), write),
         true => write(&mut stdout),
-        false => write(&mut text).and_then(|()| stdout.write_all(safe(&text).as_bytes())),
+        false => write_safely(&mut stdout, write),
     };
     match written.and_then(|()| stdout.flush()) {
         Ok(()) => {}

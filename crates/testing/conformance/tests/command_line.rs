@@ -228,6 +228,18 @@ fn hostile_text_is_escaped_for_people_and_exact_for_scripts() {
     );
     assert_eq!(shell.ok("get k --prefix"), format!("k{HOSTILE}\nv{HOSTILE}\n"));
     assert_eq!(shell.ok("user list"), format!("u{HOSTILE}\n"));
+    assert!(!shell.ok("alarm list -w protobuf").contains("\\u00"));
+    let screen = shell.in_terminal("export k /dev/stdout").finish("", 0);
+    assert!(
+        screen.contains(r"\u202e") && !screen.contains('\u{202e}'),
+        "{screen:?}"
+    );
+    assert!(
+        shell
+            .in_terminal("snapshot save /dev/stdout")
+            .finish("", 5)
+            .contains("is a terminal")
+    );
     for line in ["status", "status -w json", "doctor", "ls", "ls -w json", "tree"] {
         let (_, out, errors) = shell.attempt(line);
         assert!(

@@ -87,8 +87,9 @@ impl Document {
                     return Err("the key is empty".to_owned());
                 } else if !key.starts_with(prefix.as_bytes()) {
                     return Err(format!(
-                        "the key {} doesn't begin with the file's prefix, {prefix}",
-                        shown(&key)
+                        "the key {} doesn't begin with the file's prefix, {}",
+                        shown(&key),
+                        shown(prefix.as_bytes())
                     ));
                 }
                 Ok((key, either("value", item.value, item.value_base64)?))

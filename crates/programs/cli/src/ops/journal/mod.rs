@@ -289,7 +289,6 @@ fn export(context: &Context, file: &str) -> Result<(), Failure> {
         }
         None => Output::open(Path::new(file))?,
     };
-    let is_stream = output.is_stream();
     let exported = transfer::export(&mut engine, seals, &Operator)?;
     let saved = exported.scratch.save(&mut output);
     let saved = saved.and_then(|size| Ok(output.finish().map(|()| size).map_err(HostError::from)?));
@@ -306,11 +305,7 @@ fn export(context: &Context, file: &str) -> Result<(), Failure> {
         text += " The journal is sealed, and accepts no more writes.";
     }
     let result = json!({"cluster_id": cluster_id, "revision": revision, "bytes": size, "sealed": seals});
-    match is_stream {
-        // The snapshot may have gone to standard output, where further text would become part of it.
-        true => note!("{text}"),
-        false => print(context, &result, &text),
-    }
+    print(context, &result, &text);
     Ok(())
 }
 

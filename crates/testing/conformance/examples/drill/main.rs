@@ -51,9 +51,9 @@ struct Options {
     /// The number of random steps in a story
     #[arg(long, default_value_t = 6)]
     steps: usize,
-    /// End each random story with a repair by an operator who follows our advice
+    /// Don't end the random stories with a repair by an operator who follows our advice
     #[arg(long)]
-    repair: bool,
+    no_repair: bool,
     /// Only run seeds whose set-up has this word
     #[arg(long, value_parser = SETUP_WORDS)]
     only: Option<String>,
@@ -193,7 +193,7 @@ impl Drill {
         let stories = (options.seed.unwrap_or_else(|| fastrand::u64(..1_000_000_000))..)
             .map(|seed| {
                 let mut story = Story::random(seed, options.steps);
-                if options.repair {
+                if !options.no_repair {
                     story.push("repair", Vec::new());
                 }
                 (format!("seed {seed}, "), story)

@@ -10,6 +10,9 @@ use crate::world::{World, count};
 /// The drill also runs on version 1.1.0, so its own commands use the old spellings of `--dry-run` and `--rejoin`.
 pub const PREVIEW: &str = " --plan";
 
+/// The snapshot that the operator has saved.
+pub const SNAPSHOT: &str = "$TMPDIR/snapshot.db";
+
 const COMMANDS_MAX: usize = 8;
 
 /// How the commands that we run begin. Others, such as `rm` or `sysctl`, could affect the real machine.
@@ -82,6 +85,15 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     let (is_done, output) = paste(world, at, &confirmed(world, at, line));
     if is_done && let Some((_, rest)) = output.split_once("ETCD_JOIN=") {
         world.machines[at].join = rest.split([' ', '\n', '\'', '"', '\\']).next().map(str::to_owned);
+    }
+    if let Some((_, steps)) = output
+        .split_once("If this member runs etcd")
+        .filter(|_| world.is_etcd(at))
+    {
+        // `member replace` would wait for the member, which only starts below.
+        for step in steps.lines().skip(1) {
+            world.run(at, &format!("timeout 8 env {step}"));
+        }
     }
     world.start(at);
     (!is_done).then_some(output)

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::checks::{passed_members, refusing};
-use crate::operator::{self, commands_in, complaints, paste};
+use crate::operator::{self, SNAPSHOT, commands_in, complaints, paste};
 use crate::world::{World, count};
 
 /// How long the operator gives the cluster to heal by itself before each step, in rounds of two seconds.
@@ -117,7 +117,7 @@ impl Operator<'_> {
             .lines()
             .find_map(|line| serde_json::from_str::<Value>(line).ok())
         else {
-            return here(at, &output);
+            return self.here(at, &output);
         };
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -125,7 +125,7 @@ impl Operator<'_> {
         for finding in list(&report["findings"]) {
             for step in list(&finding["steps"])
                 .iter()
-                .filter(|_| finding["impact"] != "none")
+                .filter(|_| finding["impact"] != "none" || finding["check"] == "learner-ready")
             {
                 let (command, words) = (text(&step["command"]), text(&step["text"]));
                 let named = words
@@ -148,10 +148,10 @@ impl Operator<'_> {
                         self.world
                             .named(&text(&finding["member"]))
                             .into_iter()
-                            .flat_map(|at| here(at, &words)),
+                            .flat_map(|at| self.here(at, &words)),
                     );
                 } else {
-                    advice.extend(here(place, &format!("$ {command}\n{words}")));
+                    advice.extend(self.here(place, &format!("$ {command}\n{words}")));
                 }
             }
         }
@@ -159,7 +159,7 @@ impl Operator<'_> {
     }
 
     fn read_log(&self, at: usize) -> Vec<Advice> {
-        here(at, &complaints(self.world, at))
+        self.here(at, &complaints(self.world, at))
     }
 
     /// Runs a command, and then the first new one that its output suggests. `depth` counts those.
@@ -178,11 +178,18 @@ impl Operator<'_> {
         };
         let output = output.unwrap_or_default();
         let tip = output.split_once("tip: ").map_or(&output[..], |(_, tip)| tip);
-        let with_flag = tip
-            .split_once("add --")
-            .and_then(|(_, rest)| rest.split([' ', '.', ',', '\n']).next());
+        let before_choice = output.split_once(" selects that data").map(|(before, _)| before);
+        let with_flag = before_choice
+            .and_then(|before| before.rsplit("--").next())
+            .or_else(|| {
+                let (_, rest) = tip.split_once("add --")?;
+                rest.split([' ', '.', ',', '\n'])
+                    .next()
+                    .filter(|flag| !flag.starts_with("unrelated"))
+            });
         let with_flag = with_flag.map(|flag| (at, format!("{line} --{flag}")));
-        let next = here(at, tip)
+        let next = self
+            .here(at, tip)
             .into_iter()
             .chain(with_flag)
             .find(|next| next.1 != line);
@@ -203,10 +210,22 @@ impl Operator<'_> {
             return operator::recover(self.world, at, &line);
         }
         let (_, plan) = self.world.run(at, &format!("{line} --dry-run"));
-        if !plan.contains("A script confirms this") && !plan.contains("stop all") {
+        // Of two choices, the operator takes the first. The drill never changes an address for good.
+        let before_stop = plan.split_once("stop all").map(|(before, _)| before);
+        let must_stop =
+            before_stop.is_some_and(|it| !it.contains("--rejoin") && !it.ends_with("have changed, "));
+        if !plan.contains("A script confirms this") && !must_stop {
             return Some(plan);
         }
         self.members.iter().for_each(|at| self.world.machines[*at].kill());
+        let (at, line) = match plan.split_once(" to a voter's machine as replica.db") {
+            Some((before, _)) => {
+                let file = before.rsplit(' ').next().unwrap_or_default();
+                self.world.run(0, &format!("cp {file} replica.db"));
+                (0, "mainstay recover --snapshot=replica.db".to_owned())
+            }
+            None => (at, line),
+        };
         let refusal = operator::recover(self.world, at, &line);
         self.world.wait(2);
         let join = format!("mainstay recover --rejoin {}", self.world.machines[at].endpoint());
@@ -236,18 +255,27 @@ impl Operator<'_> {
         self.world.start(lost);
         join.is_none().then_some(output)
     }
-}
 
-/// The commands in `text` that could change something, as advice for one machine.
-fn here(at: usize, text: &str) -> Vec<Advice> {
-    let is_step = |command: &String| {
-        !command.starts_with("systemctl") && !command.contains(" doctor") && !command.contains(" status")
-    };
-    let setting = text.contains(AUTO_RESTORE).then(|| AUTO_RESTORE.to_owned());
-    commands_in(text)
-        .into_iter()
-        .filter(is_step)
-        .chain(setting)
-        .map(|command| (at, command))
-        .collect()
+    /// The commands in `text` that could change something. They are meant for machine `at`, unless another is named.
+    fn here(&self, at: usize, text: &str) -> Vec<Advice> {
+        let is_step = |command: &String| {
+            !command.starts_with("systemctl") && !command.contains(" doctor") && !command.contains(" status")
+        };
+        let place = |command: &str| {
+            let (_, rest) = text.split_once(&format!("{command}' on "))?;
+            self.world.named(rest.get(..2)?)
+        };
+        let setting = text.contains(AUTO_RESTORE).then(|| AUTO_RESTORE.to_owned());
+        let file = text
+            .contains("--snapshot names a backup")
+            .then(|| format!("mainstay recover --snapshot={SNAPSHOT}"));
+        let commands = commands_in(text)
+            .into_iter()
+            .filter(is_step)
+            .chain(setting)
+            .chain(file);
+        commands
+            .map(|command| (place(&command).unwrap_or(at), command))
+            .collect()
+    }
 }

@@ -3,11 +3,10 @@
 use local_postgres::OldPrimary;
 
 use crate::client::writes_in;
+use crate::operator::SNAPSHOT;
 use crate::story::Step;
 use crate::world::{World, count};
 use crate::{operator, repair};
-
-const SNAPSHOT: &str = "$TMPDIR/snapshot.db";
 
 pub fn take(world: &mut World, step: &Step) {
     let chosen = Vec::from_iter(step.args.iter().filter_map(|name| world.find(name)));

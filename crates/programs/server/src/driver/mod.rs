@@ -165,7 +165,8 @@ impl Driver {
             replica_downloads: Default::default(),
             options,
             fronts: mailboxes,
-            apply_wake: timer::Alarm::off(),
+            // With nothing to replay and no leader, no message would ever start the stage's timers.
+            apply_wake: timer::Alarm::due(),
             wal_wake: timer::Alarm::off(),
             timer_wake: AtomicU64::new(0),
             timer: OnceLock::new(),

@@ -20,6 +20,10 @@ impl Alarm {
         Alarm(AtomicU64::new(u64::MAX))
     }
 
+    pub(super) fn due() -> Alarm {
+        Alarm(AtomicU64::new(0))
+    }
+
     /// Sets or clears the alarm, and returns its time in nanoseconds.
     pub(super) fn set(&self, at: Option<Instant>) -> u64 {
         let at = at.map_or(u64::MAX, nanos);

@@ -25,6 +25,9 @@ use crate::router::Router;
 /// How long to wait after a failed attempt to publish this member's attributes (its name and client URLs).
 const PUBLISH_RETRY: Duration = Duration::from_millis(500);
 
+/// How long we leave our attributes overwritten. The other process may be doing the same as we do.
+const REPUBLISH_AFTER: Duration = Duration::from_secs(5);
+
 /// How long a cluster's first leader waits for the cluster and storage versions to be set before it serves anyway.
 const VERSIONS_PATIENCE: Duration = Duration::from_secs(1);
 
@@ -119,6 +122,19 @@ impl ApplyStage {
     pub(super) fn retry_attributes(&mut self, router: &dyn Router) {
         if self.readiness.publish_at.take_if(|at| *at <= self.now).is_some() {
             self.publish_attributes(router);
+        } else if self.readiness.has_caught_up && self.readiness.publish_at.is_none() {
+            // A copy of our data directory may have run elsewhere under our ID, and published its own attributes.
+            let own = self
+                .replica
+                .machine
+                .membership()
+                .members
+                .get(&self.shared.member_id);
+            if own.is_some_and(|own| {
+                own.name != self.config.name || own.client_urls != self.config.advertise_client_urls
+            }) {
+                self.readiness.publish_at = Some(self.now + REPUBLISH_AFTER);
+            }
         }
     }
 
@@ -136,16 +152,16 @@ impl ApplyStage {
                 *progress = (self.shared.applied(), self.now);
             }
             let is_stuck = self.now >= progress.1 + STUCK_AFTER;
-            // A new member has nothing to report, so its first clients wait until it is ready, as they do with etcd.
-            let own = self
-                .replica
-                .machine
-                .membership()
-                .members
-                .get(&self.shared.member_id);
-            let has_served = own.is_some_and(|member| !member.client_urls.is_empty());
-            let is_new = !has_served
-                && (self.shared.journal.is_some() || self.replica.machine.store().revision().0 <= 1);
+            // A new member may be halfway through the log, so its clients wait until it is ready, as they do with etcd.
+            let (own_id, revision) = (self.shared.member_id, self.replica.machine.store().revision());
+            let members = &self.replica.machine.membership().members;
+            let has_served = members
+                .get(&own_id)
+                .is_some_and(|own| !own.client_urls.is_empty());
+            let is_restored = revision.0 > 1
+                && members.contains_key(&own_id)
+                && members.values().all(|member| member.client_urls.is_empty());
+            let is_new = !has_served && !is_restored;
             match !is_new && (status.leader() == MemberId::NONE || status.a_disk_is_full() || is_stuck) {
                 true => self.shared.set_readable(self.config.serves_before_ready),
                 false => self.readiness.readable_at = Some(self.now + READABLE_AFTER),

@@ -140,6 +140,10 @@ impl Admin {
             cluster_id,
             leader: MemberId(leader.leader),
             members,
+            used_bytes: leader
+                .errors
+                .is_empty()
+                .then_some(leader.db_size_in_use.unsigned_abs()),
             program: self.program(),
         })
     }

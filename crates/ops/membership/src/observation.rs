@@ -17,6 +17,8 @@ pub struct Observation {
     pub leader: MemberId,
     /// The members, from a linearizable read.
     pub members: Vec<Member>,
+    /// The space that the leader's data takes. `None` if the cluster has an alarm, and so may be over its own quota.
+    pub used_bytes: Option<u64>,
     /// The start of a shell command that connects to this cluster. See [`crate::program_for`].
     pub program: String,
 }

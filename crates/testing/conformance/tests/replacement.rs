@@ -195,6 +195,12 @@ fn a_joiner_waits_for_one_cluster_and_never_starts_its_own() {
     let other = add_machine(&mut cluster, "join-waits-other", JOINER);
     let both = format!("{join},{}", cluster.endpoint(2));
     run_until(&mut cluster, other, &[&both], "belong to different clusters");
+    run_until(
+        &mut cluster,
+        other,
+        &[&join, "--quota-backend-bytes=1000"],
+        "the same quota as the others",
+    );
     run_until(&mut cluster, other, &[&join], "another learner must be promoted");
     assert!(!cluster.server(1).log().contains("promotion"));
 

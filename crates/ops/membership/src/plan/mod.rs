@@ -151,6 +151,15 @@ impl Joiner<'_> {
         if let Some(refusal) = self.refuse_role(cluster, listed) {
             return refusal;
         }
+        // A founder or a restored member has its name before it starts, and may merely be late.
+        if !listed.has_started()
+            && ![self.name, ""].contains(&listed.name.as_str())
+            && !listed.has_any_of(self.verified_urls)
+        {
+            return Step::Refuse(format!(
+                "{listed} has the peer URL {urls}, which does not lead to this server; correct --initial-advertise-peer-urls"
+            ));
+        }
         if !listed.has_started() {
             return match listed.has_exactly(self.peer_urls) {
                 true => Step::Done(listed.id),

@@ -43,6 +43,7 @@ fn cluster(text: &str) -> Observation {
     });
     Observation {
         cluster_id: 1,
+        used_bytes: None,
         leader: MemberId(1),
         members: members.collect(),
         program: String::new(),

@@ -158,7 +158,19 @@ impl SelfJoin<'_> {
         replaces: &mut String,
         once: &Once<'_>,
     ) -> Result<bool, Error> {
-        let verified_urls = own_urls::verify(&self.given.initial_advertise_peer_urls, self.listeners);
+        // Debian resolves a machine's own name to a loopback address, so we accept that in place of our namesake.
+        let is_namesake = |member: &membership::Member| {
+            member.name == config.name && member.peer_urls == config.advertise_peer_urls
+        };
+        let trusts_loopback = cluster.members.iter().any(is_namesake)
+            || cluster
+                .member(cluster.leader)
+                .is_some_and(|leader| is_loopback(&leader.peer_urls));
+        let verified_urls = own_urls::verify(
+            &self.given.initial_advertise_peer_urls,
+            self.listeners,
+            trusts_loopback,
+        );
         let joiner = Joiner {
             name: &config.name,
             peer_urls: &config.advertise_peer_urls,
@@ -166,6 +178,16 @@ impl SelfJoin<'_> {
             replaces,
             as_replica: self.given.join.as_replica,
         };
+        // The member would raise NOSPACE, which stops all writes to the cluster. Read replicas have no quota.
+        let quota = state_machine::Quota::from_config(config.quota_backend_bytes).bytes_max();
+        if let Some((used, quota)) = cluster.used_bytes.zip(quota)
+            && used > quota
+            && !joiner.as_replica
+        {
+            return Err(Error::Settings(format!(
+                "its data takes {used} bytes, but --quota-backend-bytes is {quota}; give this member the same quota as the others"
+            )));
+        }
         match joiner.next(cluster) {
             Step::Wait(reason) => Err(Error::Temporary(reason)),
             Step::Refuse(reason) => Err(Error::Settings(reason)),

@@ -20,7 +20,9 @@ const SILENT_MAX: usize = 64;
 
 /// Returns the URLs that lead to a peer listener of this process. As a side effect, this closes any connections waiting
 /// in the listeners' backlog. Other members opened those connections to reach the previous owner of the URL.
-pub fn verify(urls: &[Url], listeners: &[Listener]) -> Vec<String> {
+///
+/// A loopback address leads to every machine's own listener, so it proves nothing unless `trusts_loopback` is set.
+pub fn verify(urls: &[Url], listeners: &[Listener], trusts_loopback: bool) -> Vec<String> {
     let peers: Vec<&Listener> = listeners
         .iter()
         .filter(|listener| listener.kind == ListenerKind::Peer)
@@ -28,7 +30,8 @@ pub fn verify(urls: &[Url], listeners: &[Listener]) -> Vec<String> {
     let is_own = |url: &&Url| match url.scheme() {
         Scheme::Http | Scheme::Https => {
             let mut addresses = url.address().to_socket_addrs().into_iter().flatten();
-            addresses.any(|address| arrives(address, &peers))
+            addresses
+                .any(|address| (trusts_loopback || !address.ip().is_loopback()) && arrives(address, &peers))
         }
         _ => peers.iter().any(|listener| listener.address == url.address()),
     };

@@ -87,6 +87,11 @@ pub fn has_met_other_history(data_dir: &Path) -> bool {
     data_dir.join(OTHER_HISTORY).exists()
 }
 
+/// Whether the member has stopped for that reason, or because its own files didn't fit the leader's.
+pub fn has_stopped_for_a_leader(data_dir: &Path) -> bool {
+    has_met_other_history(data_dir) || data_dir.join(CANNOT_FOLLOW).exists()
+}
+
 /// Whether the directory is the cache of a journal's member, which marks it with a file.
 pub fn is_journal_cache(data_dir: &Path) -> bool {
     data_dir.join("member/journal").exists()

@@ -116,6 +116,8 @@ pub enum Refusal {
     NoQuorumToJoin(String),
     #[error("--rejoin names another cluster, and these may be the last intact files of {0:x}")]
     LastFiles(u64),
+    #[error("the data file is intact, and we can't tell whether the running cluster has its writes")]
+    Unverified(u64),
     #[error("the cluster has a leader")]
     LooksIntact(u64),
 }

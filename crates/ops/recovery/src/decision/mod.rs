@@ -32,8 +32,8 @@ pub struct Situation {
     /// The commit index of the leader that was found at one of [`Situation::urls_with_leader`], read after a
     /// linearizable read.
     pub leader_commit: Option<LogIndex>,
-    /// Whether the running members have turned out to lack the last write in the local data file.
-    pub leader_lacks_write: bool,
+    /// Whether the running members have made the last write in the local data file. `None` if we couldn't find out.
+    pub leader_has_write: Option<bool>,
     /// URLs that, according to the operator, now belong to some other program.
     pub unrelated_urls: Vec<String>,
     /// The index and the term of the last entry in the restored backup.
@@ -224,7 +224,7 @@ impl Situation {
                 local: survivor.commit,
                 leader,
             }),
-            _ if self.leader_lacks_write => Err(Refusal::OtherHistory),
+            _ if self.leader_has_write == Some(false) => Err(Refusal::OtherHistory),
             (Some(survivor), _) if survivor.met_other_history && self.urls_with_leader().next().is_some() => {
                 Err(Refusal::OtherHistory)
             }

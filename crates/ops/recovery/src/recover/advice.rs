@@ -10,7 +10,7 @@ use types::{MemberId, Revision};
 use super::{Goal, Recovery};
 use crate::decision::{Probe, Response};
 use crate::error::{Error, IMPOSSIBLE_REVISION};
-use crate::local::Files;
+use crate::local::{CANNOT_FOLLOW, Files, OTHER_HISTORY};
 use crate::refusal::Refusal;
 
 const OTHER_CLUSTER: &str =
@@ -67,6 +67,10 @@ impl Recovery<'_> {
         let needs_data =
             matches!(self.seen.local.files, Files::Damaged(_) | Files::Empty) || self.seen.is_removed();
         let keep = self.how_to_keep_data();
+        let given = match &self.options.goal {
+            Goal::Rejoin(urls) => urls.join(","),
+            _ => String::new(),
+        };
         match refusal {
             Refusal::HasLeader if matches!(self.options.goal, Goal::Rejoin(_)) => format!(
                 "this member's cluster runs, and --rejoin names another one. To repair this member, give the client URLs of its own \
@@ -83,8 +87,9 @@ impl Recovery<'_> {
                 format!("the other members are running. To move the files here aside and copy the data from them, run: {join}")
             }
             Refusal::HasLeader if self.is_unlisted => format!(
-                "the cluster no longer lists this member, so it cannot start with these files. To move them aside and \
-                 join again, run: {confirmed_join}"
+                "the cluster no longer lists this member, so it cannot start with these files. If --force-new-cluster has \
+                 removed it, they may have writes that the cluster lacks. Once you have checked that, move them aside and join \
+                 again: {confirmed_join}"
             ),
             // The cluster remembers entries from this member that its files lack. Usually the files were rolled back, but
             // they may also be the last of a history that the cluster has since lost, and we can't tell which.
@@ -101,7 +106,8 @@ impl Recovery<'_> {
                  others have all the data that you need, give up this member's writes with '{}'",
                 self.compare_revisions(self.highest_revision_of(true)),
                 self.installation.command(&format!(
-                    "recover --rejoin --confirm={id:x} --gone={}",
+                    "{} --confirm={id:x} --gone={}",
+                    format!("recover --rejoin {given}").trim_end(),
                     installation::quote(&self.config().name)
                 ))
             ),
@@ -123,14 +129,15 @@ impl Recovery<'_> {
             ),
             Refusal::OtherCluster(url) => format!(
                 "if it only serves other clients, add --unrelated={url}. {}",
-                self.about_other_cluster(url, &join, &confirmed_join)
+                self.about_other_cluster(url)
             ),
-            Refusal::OnlyVoter if self.seen.local.survivor().is_some_and(|own| own.met_other_history) => format!(
+            Refusal::OnlyVoter if crate::check::has_stopped_for_a_leader(&self.dirs.data) => format!(
                 "it has stopped because it met the leader of a larger cluster with the same ID, so it has probably started \
                  afresh on an empty disk, and has reached revision {} since. Check that the other members have your data. \
-                 If so, give the client URL of one of them: {}. Otherwise, stop them all before you start this member",
+                 If so, put the client URL of one of them into '{}'. Otherwise, stop them all, delete the file {}, and start this member",
                 self.local_revision().unwrap_or_default(),
-                self.installation.command(&format!("recover --rejoin URL --confirm={id:x}"))
+                self.installation.command(&format!("recover --rejoin URL --confirm={id:x}")),
+                self.dirs.data.join(if self.seen.local.cannot_follow { CANNOT_FOLLOW } else { OTHER_HISTORY }).display()
             ),
             Refusal::OnlyVoter => format!("start it: {}", self.installation.start()),
             Refusal::Replica => format!(
@@ -211,6 +218,10 @@ impl Recovery<'_> {
             Refusal::LastFiles(id) => {
                 format!("check the URL. If that cluster was recovered from this one, add --confirm={id:x}")
             }
+            Refusal::Unverified(id) => format!(
+                "if the other members have started on empty disks, this may be the last copy. Check that the running cluster \
+                 has your data, and then add --confirm={id:x}"
+            ),
             Refusal::LooksIntact(id) => format!(
                 "--rejoin names this member's own cluster, and its files look intact. To replace them nevertheless, add \
                  --confirm={id:x}. If you have recovered a new cluster, stop all old members now, because both accept writes"
@@ -218,13 +229,30 @@ impl Recovery<'_> {
         }
     }
 
-    /// How to make a new cluster from this member's data, as a clause.
+    /// Whether this member has data, and is the only voter that it knows. A running member's list may be unknown.
+    fn is_only_voter(&self) -> bool {
+        let mut voters = self.seen.members.iter().filter(|member| !member.is_learner);
+        self.seen
+            .local
+            .member_id
+            .is_some_and(|own| voters.all(|voter| voter.id == own))
+    }
+
+    /// How to continue with this member's data, as a clause.
     fn how_to_keep_data(&self) -> String {
         match self.seen.local.member_id.is_some_and(MemberId::is_replica) {
             true => format!(
-                "stop all members, copy {} to a voter's machine as replica.db, and there run 'mainstay recover \
-                 --snapshot=replica.db'",
-                self.dirs.data_file().display()
+                "stop all members, save this replica's data with 'mainstay utl inspect {}{} --save=replica.db', copy that \
+                 file to a voter's machine, and there run 'mainstay recover --snapshot=replica.db'",
+                self.dirs.data.display(),
+                self.dirs
+                    .wal
+                    .as_ref()
+                    .map_or(String::new(), |dir| format!(" --wal-dir={}", dir.display()))
+            ),
+            false if self.is_only_voter() => format!(
+                "stop the other members, and on each of their machines run 'mainstay recover --rejoin {}'",
+                self.own_client_url()
             ),
             false => format!(
                 "stop all members, and run '{}' here",
@@ -234,7 +262,14 @@ impl Recovery<'_> {
     }
 
     /// Helps to choose between this member and the other cluster at `url`, with the likelier choice first.
-    fn about_other_cluster(&self, url: &str, join: &str, confirmed_join: &str) -> String {
+    fn about_other_cluster(&self, url: &str) -> String {
+        // Name that cluster, because the settings may lead to several.
+        let listed = self.listed_urls.get(url).into_iter().flatten();
+        let urls = Vec::from_iter(listed.filter(|url| **url != self.own_client_url()).cloned()).join(",");
+        let words = format!("recover --rejoin {urls}").trim_end().to_owned();
+        let id = self.seen.cluster_id.unwrap_or_default();
+        let join = self.installation.command(&words);
+        let confirmed_join = self.installation.command(&format!("{words} --confirm={id:x}"));
         let theirs = self.highest_revision_of(false);
         let has_leader =
             (self.seen.probes.iter()).any(|probe| probe.url == url && probe.response.has_leader());
@@ -261,24 +296,11 @@ impl Recovery<'_> {
         let joining = format!(
             "If that cluster has your data, set this member's aside and join it with '{confirmed_join}'"
         );
-        let is_alone = self
-            .seen
-            .members
-            .iter()
-            .filter(|member| !member.is_learner)
-            .count()
-            <= 1;
-        let keep = match is_alone {
-            true => format!(
-                "stop them, and run 'mainstay recover --rejoin {}' on their machines",
-                self.own_client_url()
-            ),
-            false => self.how_to_keep_data(),
-        };
+        let (is_alone, keep) = (self.is_only_voter(), self.how_to_keep_data());
         let keeping =
             format!("If its members have started on empty disks, this may be the last copy, so {keep}");
         let facts = self.compare_revisions(theirs);
-        match is_alone && self.seen.local.member_id.is_some()
+        match is_alone
             || theirs
                 .zip(self.own_revision())
                 .is_some_and(|(theirs, own)| theirs >= own)
@@ -398,7 +420,7 @@ impl Recovery<'_> {
         steps
     }
 
-    fn steps_for_etcd(&self, urls: &str) -> [String; 3] {
+    fn steps_for_etcd(&self, urls: &str) -> [String; 4] {
         let dirs = [self.dirs.data.join("member")]
             .into_iter()
             .chain(self.dirs.wal.clone());
@@ -407,7 +429,11 @@ impl Recovery<'_> {
             installation::quote(&self.config().name),
             self.seen.peer_urls.join(","),
         );
-        let is_listed = !self.is_unlisted && self.seen.urls_with_leader().next().is_some();
+        let is_listed = self
+            .listed_urls
+            .values()
+            .flatten()
+            .any(|url| *url == self.own_client_url());
         let (verb, flag) = if is_listed {
             ("replace", "")
         } else {
@@ -418,10 +444,12 @@ impl Recovery<'_> {
             installation::quote(&peer_urls)
         );
         [
-            "etcd can't join by itself. If this member runs etcd, use these commands instead, and start it with the settings \
-             that they print. 'mainstay doctor' then shows any remaining step.".to_owned(),
-            format!("  rm -r {}", dirs.join(" ")),
+            "etcd can't join by itself. If this member runs etcd, use these steps instead, start it with the settings that \
+             the second one prints, and run 'mainstay doctor' for any remaining step.".to_owned(),
+            // Otherwise it could start a cluster of its own as soon as the directory is gone.
+            format!("  {}", self.installation.set("initial-cluster-state", "existing")),
             format!("  {}", self.client_command(urls.split(',').map(str::to_owned).collect(), &words)),
+            format!("  rm -r {}", dirs.join(" ")),
         ]
     }
 

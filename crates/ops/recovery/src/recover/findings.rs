@@ -168,7 +168,7 @@ impl Recovery<'_> {
                 )
             }
         };
-        let lost = match (plan.source, remains) {
+        let mut lost = match (plan.source, remains) {
             (Source::Survivor, None) if self.has_lost_history() => {
                 "writes that this member has not received, including all that were made after the cluster lost its data".to_owned()
             }
@@ -180,6 +180,17 @@ impl Recovery<'_> {
                 self.loss(remains)
             ),
         };
+        let heirs = self
+            .sources
+            .heirs_data
+            .iter()
+            .filter(|(id, _)| Some(*id) != self.seen.local.cluster_id);
+        for (id, end) in heirs.filter(|_| !plan.is_copy) {
+            lost += &format!(
+                ". ALSO LOST: all writes to the cluster {id:x} from an earlier recovery. Its backups end at {end}, and \
+                 --cluster-id={id:x} --at=latest restores those instead"
+            );
+        }
         let own = self
             .config()
             .advertise_client_urls

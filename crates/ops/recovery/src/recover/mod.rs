@@ -18,6 +18,7 @@ mod staging;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
@@ -37,7 +38,7 @@ use self::sources::Sources;
 use crate::decision::{Answers, Plan, Situation};
 use crate::error::Error;
 use crate::exchange::Directories;
-use crate::local::{CANNOT_FOLLOW, Files, Local};
+use crate::local::{CANNOT_FOLLOW, Files, Local, OTHER_HISTORY};
 use crate::refusal::Refusal;
 use crate::restore::Unfinished;
 use crate::state_file;
@@ -57,8 +58,8 @@ pub struct Recovery<'a> {
     /// The member IDs of clusters that have replaced the old cluster. A cluster counts as a replacement if it answers
     /// at the old cluster's URLs, or if the backup target records that it was recovered from the old cluster.
     successor_members: Vec<MemberId>,
-    /// The client URLs in the member lists of all peers that respond.
-    listed_urls: Vec<String>,
+    /// The client URLs in the member list of each peer that has a leader, by its peer URL.
+    listed_urls: BTreeMap<String, Vec<String>>,
     /// Whether this member's cluster is running but no longer lists it.
     is_unlisted: bool,
     sources: Sources,
@@ -188,7 +189,7 @@ impl<'a> Recovery<'a> {
                 ..Situation::default()
             },
             successor_members: Vec::new(),
-            listed_urls: Vec::new(),
+            listed_urls: BTreeMap::new(),
             is_unlisted: false,
             sources: Sources::default(),
         }
@@ -392,8 +393,10 @@ impl<'a> Recovery<'a> {
             .dirs
             .finish()
             .map_err(|error| Error::Finish(Box::new(error)))?;
-        // The marker was about the old files. If it stays, the member removes it later.
-        let _ = self.dirs.disk.remove_file(&self.dirs.data.join(CANNOT_FOLLOW));
+        // The markers were about the old files.
+        for marker in [CANNOT_FOLLOW, OTHER_HISTORY] {
+            let _ = self.dirs.disk.remove_file(&self.dirs.data.join(marker));
+        }
         Ok(old)
     }
 
@@ -437,7 +440,9 @@ impl<'a> Recovery<'a> {
         // A server that was waiting to join its cluster leaves a data file without any data.
         let is_blank = local.db.is_some()
             && local.applied() == types::LogIndex::ZERO
-            && (self.config().auto_cluster.is_some() || !self.config().join.endpoints.is_empty());
+            && (self.config().auto_cluster.is_some()
+                || !self.config().join.endpoints.is_empty()
+                || matches!(self.options.goal, Goal::Rejoin(_)));
         if local.files != Files::InUse && self.dirs.data_file().exists() && !is_blank && !wal_dir.exists() {
             return Err(Refusal::NoWalDir(wal_dir));
         }

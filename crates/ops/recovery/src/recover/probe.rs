@@ -59,8 +59,8 @@ impl Recovery<'_> {
             });
             for (probe, members) in self.runtime.block_on(join_all(asked)) {
                 if probe.response.has_leader() && !self.seen.unrelated_urls.contains(&probe.url) {
-                    self.listed_urls
-                        .extend(members.iter().flat_map(|member| member.client_urls.clone()));
+                    let urls = members.iter().flat_map(|member| member.client_urls.clone());
+                    self.listed_urls.insert(probe.url.clone(), urls.collect());
                 }
                 if self.seen.is_old_member(&probe.response) {
                     let lacks = |id| !members.is_empty() && members.iter().all(|member| member.id != id);
@@ -107,16 +107,19 @@ impl Recovery<'_> {
                 .runtime
                 .block_on(pages::leader_commit(members, self.options.timeout));
         }
-        // A member that can start compares the histories by itself, and leaves a marker.
+        // A running member compares the histories by itself, but this one may be damaged, or have been removed.
         let url = self
             .seen
             .urls_with_leader()
             .next()
-            .filter(|_| self.seen.local.salvage.is_some());
-        if let Some((url, write)) = url.zip(self.seen.local.last_write()) {
-            let asked = async { timeout(self.options.timeout, self.has_write(url, write)).await };
-            self.seen.leader_lacks_write = self.runtime.block_on(asked) == Ok(Some(false));
-        }
+            .filter(|_| self.seen.local.survivor().is_some());
+        self.seen.leader_has_write = url.and_then(|url| match self.seen.local.last_write() {
+            Some(write) => {
+                let asked = async { timeout(self.options.timeout, self.has_write(url, write)).await };
+                self.runtime.block_on(asked).ok()?
+            }
+            None => Some(true),
+        });
     }
 
     /// Whether the cluster at `url` has ever made this write. `None` if it has been compacted, or we may not read it.
@@ -128,7 +131,11 @@ impl Recovery<'_> {
         };
         let client = Client::connect(&self.as_client(url), None).await.ok()?;
         match client.unary("/etcdserverpb.KV/Range", &request).await {
-            Ok(response) => Some(pb::RangeResponse::decode(response).ok()?.kvs == [write]),
+            Ok(response) => match pb::RangeResponse::decode(response).ok()?.kvs.pop() {
+                // If only the value differs, one of the two may be damaged.
+                Some(found) if found.mod_revision == write.mod_revision => (found == write).then_some(true),
+                _ => Some(false),
+            },
             Err(status) => (status == FUTURE_REV).then_some(false),
         }
     }

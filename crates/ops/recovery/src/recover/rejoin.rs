@@ -1,6 +1,7 @@
 //! Moves a member's old files aside, so that it receives the data of a running cluster. The files may be the last copy
 //! of the data, so we first make sure that the cluster is the right one, and that it works without this member.
 
+use fence::Reason;
 use futures_util::future::join_all;
 
 use super::{Goal, Recovery};
@@ -31,9 +32,8 @@ impl Recovery<'_> {
                 response: response.describe(),
             });
         }
-        // A fenced member is known to have another history. What matters then is that the other cluster is serving.
-        if self.stored_fence().is_none_or(|fence| fence.reason().is_none()) {
-            self.probe();
+        self.probe();
+        if !self.is_fenced_by(response) {
             let is_given_up = self.is_confirmed() && self.options.gone.contains(&self.config().name);
             if let Some(refusal) = self.seen.check_leader().err().filter(|_| !is_given_up) {
                 self.show_observations();
@@ -50,6 +50,20 @@ impl Recovery<'_> {
             return Err(Refusal::NoQuorumToJoin(url.clone()));
         }
         Ok(url.clone())
+    }
+
+    /// Whether this member already refuses writes in favour of the cluster that it is about to join. The rightful cluster
+    /// may have lost its disks since, so another one at its address doesn't count.
+    fn is_fenced_by(&self, joined: &Response) -> bool {
+        let leads = |id| {
+            let mut responses = self.seen.probes.iter().map(|probe| &probe.response);
+            responses.any(|found| matches!(found, Response::Member { cluster_id, has_leader: true, .. } if *cluster_id == Some(id)))
+        };
+        match self.stored_fence().and_then(|fence| fence.reason()) {
+            Some(Reason::Replaced(id)) => leads(id) || self.may_be_recovered(joined.revision()),
+            Some(Reason::Split) => true,
+            Some(Reason::Unconfirmed(_)) | None => false,
+        }
     }
 
     /// The client URLs of the cluster to join. They come from `--rejoin`, or failing that from the member's
@@ -74,11 +88,10 @@ impl Recovery<'_> {
             .flat_map(|member| &member.client_urls);
         // Prefer the URLs that running members have listed. The member list in our own files may date from before a
         // recovery.
-        let mut urls = if self.listed_urls.is_empty() {
-            known.cloned().collect()
-        } else {
-            self.listed_urls.clone()
-        };
+        let mut urls = Vec::from_iter(self.listed_urls.values().flatten().cloned());
+        if urls.is_empty() {
+            urls.extend(known.cloned());
+        }
         let has_tls = urls.iter().any(|url| url.starts_with("https://"));
         urls.retain(|url| !own.contains(url) && url.starts_with("https://") == has_tls);
         urls.sort_unstable();
@@ -121,10 +134,13 @@ impl Recovery<'_> {
         // The member is rejoining its own cluster. Files that look intact can still hold wrong data, as after a CORRUPT
         // alarm, so we allow replacing them if the operator confirms it. A member that was removed from the cluster
         // needs no confirmation, because its files can never be used again.
-        if needs_confirmation && matches!(seen.local.files, Files::Intact(_)) && !seen.is_removed() {
-            self.show_observations();
-            return Err(Refusal::LooksIntact(id));
-        }
-        Ok(())
+        let refusal = match seen.local.files {
+            _ if !needs_confirmation || seen.is_removed() => return Ok(()),
+            Files::Intact(_) => Refusal::LooksIntact(id),
+            _ if seen.leader_has_write == Some(true) => return Ok(()),
+            _ => Refusal::Unverified(id),
+        };
+        self.show_observations();
+        Err(refusal)
     }
 }

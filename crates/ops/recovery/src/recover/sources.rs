@@ -26,6 +26,8 @@ pub(super) struct Sources {
     pub successors: Vec<Successor>,
     /// The IDs of the successors that aren't copies.
     pub heirs: Vec<u64>,
+    /// The end of each heir's own backups, by its ID.
+    pub heirs_data: Vec<(u64, Point)>,
     /// See [`Archive::last_active`].
     pub last_active: backup::LastActive,
     /// The histories that the target has, but that the cluster went on without.
@@ -129,6 +131,10 @@ impl Recovery<'_> {
         self.note_losses(archive.cluster_id, &inventory);
         self.sources.last_active = archive.last_active()?;
         self.sources.heirs = archive.heirs()?.iter().map(|heir| heir.cluster_id).collect();
+        for id in &self.sources.heirs {
+            let end = archive.location.archive(*id).inventory()?.newest();
+            self.sources.heirs_data.extend(end.map(|end| (*id, end)));
+        }
         self.sources.successors = archive.successors()?;
         self.sources
             .successors

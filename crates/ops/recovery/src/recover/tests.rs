@@ -504,6 +504,13 @@ fn every_refusal_has_its_cause_and_its_advice() {
         NoLeaderToJoin { .. }, "has a leader" => Rig::member(&[Leaderless; 2]).rejoin().run();
         NoQuorumToJoin(_), "half or more" => Rig::empty(&[]).goal(Goal::Rejoin(vec![Deposed.serve(1, 2)])).run();
         LastFiles(_), "--confirm=" => Rig::survivor().goal(Goal::Rejoin(vec![Foreign.serve(0, 0)])).run();
+        Unverified(_), "--confirm=" => Rig::member(&[Leads(3), Stopped]).with(|rig| {
+            let write = api::mvccpb::KeyValue { key: "k".into(), version: 1, mod_revision: 10, create_revision: 10, ..Default::default() };
+            put(&open(&rig.data_file()), schema::KEY, *b"\0\0\0\0\0\0\0\x0a_\0\0\0\0\0\0\0\0", write.encode_to_vec());
+            let segment = fs::read_dir(rig.path("data/member/wal")).unwrap().flatten().map(|file| file.path()).min().unwrap();
+            File::options().write(true).open(segment).unwrap().set_len(100).unwrap();
+            rig.options.timeout = Duration::from_secs(3);
+        }).rejoin().run();
         LooksIntact(_), "--confirm=" => Rig::member(&[Leads(3), Stopped]).rejoin().run();
     }
 }

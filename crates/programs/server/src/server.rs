@@ -401,6 +401,16 @@ impl Bootstrapped {
         setup.config.emulated = setup.member.line;
         let (config, disk, dialer, log) = (&setup.config, &setup.disk, &setup.dialer, &setup.log);
         let (shared, views, new_cluster) = (&member.shared, &member.views, setup.member.new_cluster);
+        if !config.force_new_cluster {
+            bootstrap::check_not_outcast(config, shared)?;
+        }
+        if setup.is_initialized
+            && !config.join.endpoints.is_empty()
+            && shared.cluster_info().members.len() == 1
+        {
+            log.warn("ignoring --join, because the data directory already has a cluster of one; if it shouldn't, run 'mainstay doctor' here")
+                .emit();
+        }
         let is_restart = has_peers && setup.is_initialized && setup.member.assigned_id.is_none();
         if is_restart && config.gates.is_on("InitialCorruptCheck") {
             bootstrap::before_serving(&member, &setup.member, dialer, log).map_err(Settings)?;

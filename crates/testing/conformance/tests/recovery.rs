@@ -975,6 +975,20 @@ fn a_damaged_survivor_is_not_sent_to_join_an_emptied_cluster() {
     recover_old_key(cluster);
 }
 
+#[test]
+fn a_cluster_of_one_stays_down_once_it_has_met_another_history() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "outcast", 1);
+    cluster.start_all();
+    cluster.stop(0, Stop::Term);
+    let marker = cluster.members[0].data().join("member/other-history");
+    fs::write(&marker, "").expect("a file");
+    does_not_start(&mut cluster, 0, OURS, "mainstay recover --dry-run");
+    refuses(&cluster, 0, "", &format!("delete the file {}", marker.display()));
+    fs::remove_file(marker).expect("removed");
+    start(&mut cluster, 0);
+}
+
 /// The word in `text` that begins with `start`.
 #[track_caller]
 fn word<'a>(text: &'a str, start: &str) -> &'a str {

@@ -245,14 +245,14 @@ fn newest_cluster(location: &Location, here: &BTreeSet<String>) -> Result<Archiv
     match newest[..] {
         [id] if location.archive(id).catalog()?.entries.is_empty() => Err(format!(
             "the current cluster, {id:016x}, has no backup in {url}; bring its disks back, or choose older data with \
-             'mainstay recover --cluster-id'"
+             'mainstay recover --dry-run'"
         )
         .into()),
         [cluster_id] => Ok(location.archive(cluster_id)),
         [] => Err(format!("{url} has files of a cluster, but no complete backup; move them away to start an empty cluster").into()),
         _ => Err(format!(
             "{url} has backups of separate clusters, {newest:016x?}; move the folders of the others away, or choose \
-             one with 'mainstay recover --cluster-id'"
+             one with 'mainstay recover --dry-run'"
         )
         .into()),
     }

@@ -257,6 +257,25 @@ pub fn send(dialer: &Dialer, url: &str, call: Call) -> Result<HttpResponse, Stri
     call_and_wait(dialer, &urls[0], call).map_err(|error| error.to_string())
 }
 
+/// Refuses to start the only voter of a cluster if it has stopped before for a leader with another history. It needs no
+/// quorum, so it would accept writes beside the real cluster as soon as that leader stopped calling.
+pub fn check_not_outcast(config: &config::Config, shared: &member::Shared) -> Result<(), StartError> {
+    let info = shared.cluster_info();
+    let mut voters = info.members.iter().filter(|member| !member.is_learner).peekable();
+    let is_alone = match voters.peek() {
+        Some(_) => voters.all(|voter| voter.id == shared.member_id),
+        // It has stopped before it first wrote its data file.
+        None => !config.initial_cluster.contains(',') && config.join.endpoints.is_empty(),
+    };
+    if is_alone && recovery::check::has_stopped_for_a_leader(&config.data_dir) {
+        return Err(StartError::Settings(
+            "this member is a cluster of its own, but has met the leader of a larger cluster with the same ID, so it has \
+             probably lost its disk; run 'mainstay recover --dry-run' on this machine to see how to continue".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;

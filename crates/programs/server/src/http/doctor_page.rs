@@ -325,8 +325,21 @@ fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
         client_urls: member.client_urls.clone(),
         is_learner: member.is_learner,
     });
+    let mut members = Vec::from_iter(members);
+    // A process that starts on a halted journal can't add itself to the list, which still has its predecessor.
+    if common.shared.journal.is_some() && members.iter().all(|member| member.id != common.shared.member_id) {
+        let config = &common.config;
+        let client_urls = Vec::from_iter(config.advertise_client_urls.iter().map(ToString::to_string));
+        members.retain(|member| member.name != config.name || member.client_urls != client_urls);
+        members.push(Listed {
+            id: common.shared.member_id,
+            name: config.name.clone(),
+            client_urls,
+            ..Listed::default()
+        });
+    }
     PageFacts {
-        members: members.collect(),
+        members,
         leader: common.shared.raft_status.leader(),
         alarms: info
             .alarms

@@ -160,6 +160,10 @@ pub struct Stranger {
 pub enum Found {
     /// A member of a cluster with another history.
     OtherHistory {
+        /// Its name.
+        name: String,
+        /// The number of voters in its cluster.
+        voters: usize,
         /// The revision of its store.
         revision: Revision,
         /// Whether it has a leader and isn't fenced.

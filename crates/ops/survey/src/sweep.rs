@@ -132,6 +132,11 @@ impl Sweep {
         self.contacts.is_empty()
     }
 
+    /// Whether the members that have responded list no other member.
+    pub fn is_alone(&self) -> bool {
+        !self.is_empty() && self.contacts.iter().all(|contact| members_of(contact).len() == 1)
+    }
+
     /// Adds the failures of a sweep that began at other endpoints, so that an error can name them too.
     pub fn add_failures(&mut self, other: Sweep) {
         self.failures.extend(other.failures);
@@ -235,14 +240,27 @@ impl Sweep {
             .iter()
             .filter(|contact| !is_listed(contact) && !is_advertised(&contact.url));
         let unlisted = unlisted.map(|contact| (&contact.url, Found::Unlisted(contact.id)));
-        let separate = foreign.iter().map(|contact| {
-            let header = contact.status.as_ref().and_then(|status| status.header);
-            let found = Found::OtherHistory {
-                revision: Revision(header.map_or(0, |header| header.revision)),
-                accepts_writes: contact.accepts_writes(),
-            };
-            (&contact.url, found)
-        });
+        // One server may be behind several endpoints.
+        let mut seen = BTreeSet::new();
+        let given = foreign
+            .iter()
+            .filter(|contact| options.client.endpoints.contains(&contact.url));
+        let separate = given
+            .filter(|contact| seen.insert((contact.id, contact.process)))
+            .map(|contact| {
+                let listed = members_of(contact);
+                let header = contact.status.as_ref().and_then(|status| status.header);
+                let found = Found::OtherHistory {
+                    name: listed
+                        .iter()
+                        .find(|it| it.id == contact.id)
+                        .map_or(contact.url.clone(), |it| it.name.clone()),
+                    voters: listed.iter().filter(|it| !it.is_learner).count(),
+                    revision: Revision(header.map_or(0, |header| header.revision)),
+                    accepts_writes: contact.accepts_writes(),
+                };
+                (&contact.url, found)
+            });
         let silent = self
             .failures
             .iter()

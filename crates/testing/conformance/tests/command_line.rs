@@ -229,7 +229,8 @@ fn hostile_text_is_escaped_for_people_and_exact_for_scripts() {
     assert_eq!(shell.ok("get k --prefix"), format!("k{HOSTILE}\nv{HOSTILE}\n"));
     assert_eq!(shell.ok("user list"), format!("u{HOSTILE}\n"));
     assert!(!shell.ok("alarm list -w protobuf").contains("\\u00"));
-    let screen = shell.in_terminal("export k /dev/stdout").finish("", 0);
+    shell.put("reversed=\u{202e}");
+    let screen = shell.in_terminal("export reversed /dev/stdout").finish("", 0);
     assert!(
         screen.contains(r"\u202e") && !screen.contains('\u{202e}'),
         "{screen:?}"

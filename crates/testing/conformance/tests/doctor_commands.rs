@@ -356,6 +356,11 @@ fn the_command_to_start_a_crashing_static_pod_keeps_its_manifest() {
     fs::write(machine.root.join("etc/kubernetes/etcd.yaml"), "an outdated copy").expect("written");
 
     let (_, _, errors) = machine.run("mainstay doctor");
+    assert!(errors.contains("could create a new, empty cluster"), "{errors}");
+    let wal_dir = machine.root.join("var/lib/etcd/member/wal");
+    fs::create_dir_all(&wal_dir).expect("created");
+    fs::write(wal_dir.join("0000000000000000-0000000000000000.wal"), "").expect("written");
+    let (_, _, errors) = machine.run("mainstay doctor");
     let commands = errors
         .lines()
         .filter_map(|line| Some(line.split_once("On this machine: ")?.1));

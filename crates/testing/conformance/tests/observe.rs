@@ -106,10 +106,12 @@ fn all_series_of_etcd_exist_from_the_start() {
             "mainstay_client_memory_evictions_total",
             "mainstay_client_memory_limit_bytes",
             "mainstay_client_memory_refusals_total",
+            "mainstay_data_file_stalled",
             "mainstay_disk_full",
             "mainstay_doctor_findings",
             "mainstay_fenced",
             "mainstay_is_replica",
+            "mainstay_wal_stalled",
         ] {
             assert!(ours.kinds.remove(own).is_some(), "{own}");
             ours.series.retain(|name, _| !name.starts_with(own));

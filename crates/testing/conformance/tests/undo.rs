@@ -247,7 +247,7 @@ fn backup_get_puts_back_missing_keys_but_no_lock() {
         ["created", "exists", "skipped"]
     );
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=newer");
-    shell.expect("backup get / --prefix --put --yes", 1, &["--allow-empty"]);
+    shell.expect("backup get / --prefix --put --yes", 128, &["--allow-empty"]);
 }
 
 /// Waits for the next second to begin, and returns it as `--at` takes it.
@@ -425,8 +425,12 @@ fn a_user_can_undo_within_their_own_prefix() {
     shell.expect("undo app/ --yes --user=app:secret", 0, &["1 created"]);
 
     // The user may write both keys, but not read the range between them.
-    shell.ok("role grant-permission app readwrite z --user=root:secret");
-    shell.write("two.yaml", "keys: [{key: app/b, value: x}, {key: z, value: x}]");
+    for key in ["y", "z"] {
+        shell.ok(&format!(
+            "role grant-permission app readwrite {key} --user=root:secret"
+        ));
+    }
+    shell.write("two.yaml", "keys: [{key: y, value: x}, {key: z, value: x}]");
     shell.expect("import two.yaml --yes --user=app:secret", 0, &["2 created"]);
 
     shell.ok("role grant-permission app read '' --prefix --user=root:secret");

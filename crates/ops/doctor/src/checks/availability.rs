@@ -28,7 +28,7 @@ fn no_leader(cluster: &Cluster) -> Finding {
         up if up >= majority || cluster.may_lack_members => {
             "There is no leader, so reads and writes fail.".to_owned()
         }
-        0 => format!("None of the {voters} voters is up, so reads and writes fail."),
+        0 => "No voter is up, so reads and writes fail.".to_owned(),
         up => format!(
             "Only {up} of {voters} voters {} up, and a quorum is {majority}, so reads and writes fail.",
             if up == 1 { "is" } else { "are" }
@@ -54,9 +54,20 @@ fn no_leader(cluster: &Cluster) -> Finding {
     let (stopped, silent): (Vec<&Member>, Vec<&Member>) = absent
         .into_iter()
         .partition(|member| member.silence == Silence::Closed);
+    let mut first = "First";
+    if let Some(other) = lost.iter().find(|member| member.silence == Silence::Replaced) {
+        first = "Otherwise,";
+        finding = finding
+            .advise(format!(
+                "{} now belongs to another cluster. If that cluster has taken over, don't start any more of the old \
+                 members, because both would accept writes.",
+                other.label()
+            ))
+            .run("mainstay recover --dry-run", format!("on the machine of {}, to find out", best_voter(cluster)));
+    }
     if !stopped.is_empty() {
         finding = finding.advise(format!(
-            "First start the stopped members: {}. The cluster will recover by itself once a majority is running with \
+            "{first} start the stopped members: {}. The cluster will recover by itself once a majority is running with \
              its data.",
             names(stopped)
         ));
@@ -179,7 +190,13 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
             format!("{name} is running, but has no data. {cost}"),
         );
         return match has_quorum {
-            true => finding.advise(format!("The cluster is replacing it{}.", delay(cluster))),
+            true if cluster.roster().is_some() => {
+                finding.advise(format!("The cluster is replacing it{}.", delay(cluster)))
+            }
+            true => finding.control(
+                Action::Status,
+                "on its machine. Its log says what it is waiting for",
+            ),
             false => finding,
         };
     }
@@ -199,10 +216,12 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
             "on its machine, to compare the two clusters. It changes nothing. See docs/runbooks/split.md",
         )
     } else if member.is_learner {
-        finding.run(
-            format!("etcdctl member remove {:x}", member.id),
-            "if you no longer need it",
-        )
+        finding
+            .advise("If it won't start, run 'mainstay recover --dry-run' on its machine.")
+            .run(
+                format!("etcdctl member remove {:x}", member.id),
+                "if you no longer need it",
+            )
     } else if cluster.roster().is_some() {
         finding.advise(
             "If its data is lost, start it with an empty data directory, and the cluster will replace it. If it has \

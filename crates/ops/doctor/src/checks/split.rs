@@ -7,6 +7,9 @@ use super::{Check, names, quoted, url_of};
 use crate::facts::{Cluster, Found, Member, Stranger};
 use crate::finding::{Finding, Impact, Severity};
 
+/// Every recovery raises the revision by twice this much, or more.
+const RECOVERY_LEAP: i64 = 500_000_000;
+
 pub(super) const SPLIT: Check = Check {
     name: "split",
     about: "Reports an error if a member refuses writes because another cluster may have taken the place of its own, or \
@@ -52,12 +55,14 @@ pub(super) const ENDPOINTS: Check = Check {
 };
 
 fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Finding> {
-    let (revision, accepts_writes) = match found {
+    let (name, voters, revision, accepts_writes) = match found {
         Found::Silent(..) => return None,
         Found::OtherHistory {
+            name,
+            voters,
             revision,
             accepts_writes,
-        } => (revision, *accepts_writes),
+        } => (name, *voters, revision, *accepts_writes),
         Found::LeftOut(name) => {
             let text = format!(
                 "{name}, the member on this machine, does not respond, and the cluster does not list it."
@@ -101,11 +106,24 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
     };
     let finding = Finding::new(Severity::Error, "", text)
         .causes(impact, format!("{url} belongs to a separate cluster."));
-    Some(
-        finding
-            .advise(COMPARE)
-            .advise("Run 'mainstay doctor' with one endpoint at a time to check each of them."),
-    )
+    let finding = finding.advise(COMPARE);
+    if cluster.has_journal {
+        return Some(finding);
+    }
+    // The likelier choice is a cluster that was recovered from the other, and otherwise the larger one.
+    let lead = revision
+        .0
+        .saturating_sub(status.header.map_or(0, |header| header.revision));
+    let is_theirs = accepts_writes
+        && (lead > RECOVERY_LEAP || lead > -RECOVERY_LEAP && voters > cluster.voters().count());
+    let (joiner, keeper, url) = match is_theirs {
+        true => (member.label(), name.clone(), quoted(url)),
+        false => (name.clone(), member.label(), url_of(member)),
+    };
+    Some(finding.run(
+        format!("mainstay recover --rejoin {url}"),
+        format!("on the machine of {joiner} once you have stopped it, but only if {keeper} has the data that you want"),
+    ))
 }
 
 fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
@@ -150,7 +168,8 @@ fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
     .run(
         keep,
         format!(
-            "only if you want to continue with the data of {name}. The other cluster then refuses writes"
+            "only if you want to continue with the data of {name}. Stop the other cluster first, because it \
+             only refuses writes once it has learned of this"
         ),
     )
 }

@@ -202,6 +202,8 @@ fn add_stranger(cluster: &mut Cluster, accepts_writes: bool) {
     cluster.strangers.push(Stranger {
         url: "https://other:2379".into(),
         found: Found::OtherHistory {
+            name: "other".into(),
+            voters: 1,
             revision,
             accepts_writes,
         },

@@ -35,14 +35,10 @@ pub(super) async fn cluster(
     };
     let own = async { Sweep::run(&options(&context), start).await };
     let of_peers = async {
-        let config = &member.as_ref()?.config;
+        let member = member.as_ref()?;
         sleep(HEAD_START).await;
         let mut context = context.clone();
-        let others = timeout(patience / 2, installed::other_endpoints(&context, config)).await;
-        context.endpoints = others.unwrap_or_default();
-        context.endpoints.extend(config.join.endpoints.clone());
-        context.endpoints.sort();
-        context.endpoints.dedup();
+        context.endpoints = other_endpoints(&context, member, patience).await;
         let sweep = Sweep::run(&options(&context), start).await;
         Some((context, sweep))
     };
@@ -63,13 +59,32 @@ pub(super) async fn cluster(
         }
         None => (context.clone(), own, None),
     };
-    let cluster = sweep.examine(&options(&context), depth).await;
+    let (mut options, mut sweep) = (options(&context), sweep);
+    // A member that has once started alone ignores the others in its settings, and so may be a cluster by mistake.
+    if let Some(member) = member.as_ref().filter(|_| sweep.is_alone() && silent.is_none()) {
+        let others = other_endpoints(&context, member, patience).await;
+        if !others.is_empty() {
+            options.client.endpoints.extend(others);
+            sweep = Sweep::run(&options, start).await;
+        }
+    }
+    let cluster = sweep.examine(&options, depth).await;
     let mut cluster = cluster.map_err(|error| failure(error, None))?;
     if let Some(member) = silent {
         installed::note_if_unlisted(&mut cluster, member);
     }
     installed::note_other_history(&mut cluster);
     Ok((context, cluster))
+}
+
+/// The client URLs to which the installed member's files and settings lead, apart from its own.
+async fn other_endpoints(context: &Context, member: &Installation, patience: Duration) -> Vec<String> {
+    let others = timeout(patience / 2, installed::other_endpoints(context, &member.config)).await;
+    let mut urls = others.unwrap_or_default();
+    urls.extend(member.config.join.endpoints.clone());
+    urls.sort();
+    urls.dedup();
+    urls
 }
 
 /// Adds advice to the error of a survey. `member` is the member on this machine, if it has stopped.
@@ -95,9 +110,14 @@ fn failure(error: Error, member: Option<&Installation>) -> Failure {
         _ if !has(Silence::Closed) => {
             "the members may hang, be out of reach or need other certificates. Their logs should say more".to_owned()
         }
+        Some(member) if would_found_cluster(&member.config) => format!(
+            "the member on this machine has no data, so starting it could create a new, empty cluster. If it has had data \
+             before, run '{}' first",
+            member.command("recover --dry-run")
+        ),
         Some(member) => {
             format!(
-                "first start the stopped members. If the one on this machine stops again, run '{}'. To start it: {}",
+                "first start the stopped members, and run '{}' for one that stops again. On this machine: {}",
                 member.command("recover --dry-run"),
                 member.start()
             )
@@ -110,4 +130,14 @@ fn failure(error: Error, member: Option<&Installation>) -> Failure {
         Cause::Other
     };
     failure.with_tip(tip).with_cause(cause)
+}
+
+fn would_found_cluster(config: &config::Config) -> bool {
+    let wal_dir = config
+        .wal_dir
+        .clone()
+        .unwrap_or(config.data_dir.join("member/wal"));
+    let asks_others =
+        config.auto_cluster.is_some() || config.journal.is_some() || !config.join.endpoints.is_empty();
+    !asks_others && matches!(wal::exists(&disk::RealDisk, &wal_dir), Ok(false))
 }

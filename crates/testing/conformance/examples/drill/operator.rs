@@ -91,12 +91,26 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
         .filter(|_| world.is_etcd(at))
     {
         // `member replace` would wait for the member, which only starts below.
-        for step in steps.lines().skip(1) {
-            world.run(at, &format!("timeout 8 env {step}"));
+        for step in steps.lines().skip(2) {
+            let (_, settings) = world.run(at, &format!("timeout 8 env {step}"));
+            take_member_list(world, at, &settings);
         }
     }
     world.start(at);
     (!is_done).then_some(output)
+}
+
+/// Gives a member of etcd the `ETCD_INITIAL_CLUSTER` that a command has printed.
+pub fn take_member_list(world: &mut World, at: usize, output: &str) {
+    if let Some((_, list)) = output
+        .split_once("ETCD_INITIAL_CLUSTER=")
+        .filter(|_| world.is_etcd(at))
+    {
+        let urls = list.lines().next().unwrap_or_default().split("http://").skip(1);
+        world.machines[at].list = urls
+            .filter_map(|url| Some(url.split_once(".test")?.0.to_owned()))
+            .collect();
+    }
 }
 
 /// Stops all members, kills `recover` soon after it has begun to change the data directory, and starts them again.

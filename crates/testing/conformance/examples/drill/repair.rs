@@ -179,8 +179,12 @@ impl Operator<'_> {
         let output = output.unwrap_or_default();
         let tip = output.split_once("tip: ").map_or(&output[..], |(_, tip)| tip);
         let before_choice = output.split_once(" selects that data").map(|(before, _)| before);
+        let cluster = output
+            .split_once("choose one of the clusters")
+            .and_then(|(_, list)| list.split("  --").nth(1)?.split(' ').next());
         let with_flag = before_choice
             .and_then(|before| before.rsplit("--").next())
+            .or(cluster)
             .or_else(|| {
                 let (_, rest) = tip.split_once("add --")?;
                 rest.split([' ', '.', ',', '\n'])
@@ -188,11 +192,11 @@ impl Operator<'_> {
                     .filter(|flag| !flag.starts_with("unrelated"))
             });
         let with_flag = with_flag.map(|flag| (at, format!("{line} --{flag}")));
-        let next = self
-            .here(at, tip)
-            .into_iter()
-            .chain(with_flag)
-            .find(|next| next.1 != line);
+        let mut next = Vec::from_iter(self.here(at, tip).into_iter().chain(with_flag));
+        // An operator who has named the cluster to join has made up their mind.
+        next.sort_by_key(|next| !(line.contains("--rejoin http") && next.1.contains("--gone=")));
+        next.sort_by_key(|next| self.taken.contains_key(next));
+        let next = next.into_iter().find(|next| *next != (at, line.clone()));
         if let Some(next) = next.filter(|_| depth < 3) {
             self.take(next, depth + 1);
         }
@@ -211,18 +215,23 @@ impl Operator<'_> {
         }
         let (_, plan) = self.world.run(at, &format!("{line} --dry-run"));
         // Of two choices, the operator takes the first. The drill never changes an address for good.
-        let before_stop = plan.split_once("stop all").map(|(before, _)| before);
+        let before_stop = plan
+            .split_once("stop all")
+            .or(plan.split_once("stop that member"))
+            .map(|(before, _)| before);
         let must_stop =
             before_stop.is_some_and(|it| !it.contains("--rejoin") && !it.ends_with("have changed, "));
         if !plan.contains("A script confirms this") && !must_stop {
             return Some(plan);
         }
         self.members.iter().for_each(|at| self.world.machines[*at].kill());
-        let (at, line) = match plan.split_once(" to a voter's machine as replica.db") {
-            Some((before, _)) => {
-                let file = before.rsplit(' ').next().unwrap_or_default();
-                self.world.run(0, &format!("cp {file} replica.db"));
-                (0, "mainstay recover --snapshot=replica.db".to_owned())
+        let (at, line) = match commands_in(&plan)
+            .iter()
+            .find(|command| command.contains("--save=replica.db"))
+        {
+            Some(save) => {
+                self.world.run(at, &format!("{save}; mv replica.db $TMPDIR"));
+                (0, "mainstay recover --snapshot=$TMPDIR/replica.db".to_owned())
             }
             None => (at, line),
         };
@@ -252,6 +261,7 @@ impl Operator<'_> {
             self.world.machines[lost].join = Some(join.to_owned());
             self.world.machines[lost].sh("find data -mindepth 1 -delete");
         }
+        operator::take_member_list(self.world, lost, &output);
         self.world.start(lost);
         join.is_none().then_some(output)
     }
@@ -274,8 +284,15 @@ impl Operator<'_> {
             .filter(is_step)
             .chain(setting)
             .chain(file);
-        commands
-            .map(|command| (place(&command).unwrap_or(at), command))
-            .collect()
+        let places = |command: String| {
+            let is_for_others = text.contains("each of their machines")
+                && command.ends_with(&self.world.machines[at].endpoint());
+            let places = match is_for_others {
+                true => Vec::from_iter(self.members.iter().copied().filter(|other| *other != at)),
+                false => vec![place(&command).unwrap_or(at)],
+            };
+            places.into_iter().map(move |at| (at, command.clone()))
+        };
+        commands.flat_map(places).collect()
     }
 }

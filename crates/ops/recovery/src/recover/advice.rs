@@ -115,8 +115,8 @@ impl Recovery<'_> {
                 let own = self.config().advertise_client_urls.iter().map(ToString::to_string);
                 let listed = self.seen.members.iter().flat_map(|member| member.client_urls.first().cloned());
                 format!(
-                    "no data is lost. If the members' addresses have changed, stop all members, and run this command again. \
-                     Otherwise, check the peer URLs above, and certificates, clocks and disks: {}",
+                    "no data is lost so far. If the members' addresses have changed, or their logs speak of another history, stop \
+                     all members, and run this command on the one with the best data. Otherwise, check the peer URLs above, and certificates, clocks and disks: {}",
                     self.client_command(BTreeSet::from_iter(own.chain(listed)).into_iter().collect(), "doctor")
                 )
             }

@@ -20,6 +20,9 @@ const IDLE_MAX: usize = 4;
 /// The one piece of advice that is a setting instead of a command.
 const AUTO_RESTORE: &str = "set --auto-restore";
 
+/// How the command ends that saves a stopped replica's data, after which a voter has to recover from that file.
+const SAVE_REPLICA: &str = "--save=replica.db";
+
 /// A command, and the machine on which to run it.
 type Advice = (usize, String);
 
@@ -169,7 +172,9 @@ impl Operator<'_> {
             self.world.story.setup.push("auto-restore");
             return self.restart_all();
         }
-        let output = match line.starts_with("mainstay recover") && !line.contains("--keep") {
+        let output = match line.starts_with("mainstay recover") && !line.contains("--keep")
+            || line.contains(SAVE_REPLICA)
+        {
             true => self.recover(at, &line),
             false if line.contains("member replace") => self.replace(at, &line),
             false => Some(paste(self.world, at, &line))
@@ -213,21 +218,17 @@ impl Operator<'_> {
         if line.contains("--rejoin") {
             return operator::recover(self.world, at, &line);
         }
-        let (_, plan) = self.world.run(at, &format!("{line} --dry-run"));
-        // Of two choices, the operator takes the first. The drill never changes an address for good.
-        let before_stop = plan
-            .split_once("stop all")
-            .or(plan.split_once("stop that member"))
-            .map(|(before, _)| before);
-        let must_stop =
-            before_stop.is_some_and(|it| !it.contains("--rejoin") && !it.ends_with("have changed, "));
-        if !plan.contains("A script confirms this") && !must_stop {
+        let plan = match line.contains(SAVE_REPLICA) {
+            true => format!("stop all members, and run '{line}'"),
+            false => self.world.run(at, &format!("{line} --dry-run")).1,
+        };
+        if !plan.contains("A script confirms this") && !self.must_stop(&plan) {
             return Some(plan);
         }
         self.members.iter().for_each(|at| self.world.machines[*at].kill());
         let (at, line) = match commands_in(&plan)
             .iter()
-            .find(|command| command.contains("--save=replica.db"))
+            .find(|command| command.contains(SAVE_REPLICA))
         {
             Some(save) => {
                 self.world.run(at, &format!("{save}; mv replica.db $TMPDIR"));
@@ -245,6 +246,24 @@ impl Operator<'_> {
             }
         }
         refusal
+    }
+
+    /// Whether a refusal tells this operator to stop the members and try again. Of two choices, they take the first.
+    fn must_stop(&self, refusal: &str) -> bool {
+        let has_met_other_history = |at: &usize| {
+            let server = self.world.machines[*at].server.as_ref();
+            server.is_some_and(|server| server.log().contains("another history"))
+        };
+        match refusal
+            .split_once("stop all")
+            .or(refusal.split_once("stop that member"))
+        {
+            Some((before, _)) if before.ends_with("another history, ") => {
+                self.members.iter().any(has_met_other_history)
+            }
+            Some((before, _)) => !before.contains("--rejoin"),
+            None => false,
+        }
     }
 
     /// `member replace` waits for the new member, which the operator starts with the settings that it prints.

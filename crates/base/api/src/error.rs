@@ -426,6 +426,9 @@ pub const NOT_CAUGHT_UP: Status = Status::new(
     "mainstay: no leader has brought this member up to date since it started, so its users and roles may be outdated. \
      Use another member, or restart it with --serve-before-ready to read its data anyway",
 );
+/// Returned instead of [`NOT_CAUGHT_UP`] for writes. etcd's client sends a write to another member only if it has failed
+/// with these very words, which tell it that nothing was done (etcd: client/v3/retry.go, isSafeRetryMutableRPC).
+pub const NO_CONNECTION: Status = Status::new(Code::Unavailable, "there is no connection available");
 /// Returned instead of [`NOT_CAUGHT_UP`] when the member can't catch up with the cluster because its disk is full.
 pub const TOO_FULL_TO_CATCH_UP: Status = Status::new(
     Code::Unavailable,

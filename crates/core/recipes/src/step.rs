@@ -124,7 +124,7 @@ pub(crate) trait Recipe {
 /// Whether the error means that this member can't serve the request at the moment, because it has no leader, is a
 /// learner, or hasn't caught up since it started. Such a request was never proposed.
 pub(crate) fn is_turned_away(status: &Status) -> bool {
-    [error::NO_LEADER, error::NOT_CAUGHT_UP, error::TOO_FULL_TO_CATCH_UP].contains(status)
+    [error::NO_LEADER, error::NOT_CAUGHT_UP, error::NO_CONNECTION, error::TOO_FULL_TO_CATCH_UP].contains(status)
         // Compare only the message here, because this error's status code differs between etcd releases.
         || status.message == error::NOT_SUPPORTED_FOR_LEARNER.message
 }

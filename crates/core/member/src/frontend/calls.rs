@@ -163,7 +163,10 @@ impl Frontend {
             self.shared.check_fence()?;
         }
         match self.shared.withholds_data() {
-            Some(refusal) if method != Method::Status && !context.is_health_check => Err(refusal),
+            Some(refusal) if method != Method::Status && !context.is_health_check => Err(match method {
+                Method::Put | Method::DeleteRange | Method::Txn | Method::Compact => error::NO_CONNECTION,
+                _ => refusal,
+            }),
             _ => Ok(()),
         }
     }

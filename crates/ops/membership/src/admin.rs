@@ -118,12 +118,28 @@ impl Admin {
             let mut all = own.iter().chain(probes.values().flatten());
             all.find(|status| ids(status) == (cluster_id, MemberId(member.id)))
         };
-        let active = match members.iter().all(|member| status_of(member).is_some()) {
-            true => None,
-            false => self.active_peers(MemberId(leader.leader)).await,
+        let is_candidate = |member: &pb::Member| member.is_learner && !MemberId(member.id).is_replica();
+        let active = match members
+            .iter()
+            .any(|member| is_candidate(member) || status_of(member).is_none())
+        {
+            true => self.active_peers(MemberId(leader.leader)).await,
+            false => None,
+        };
+        // A learner behind a firewall catches up over the connections that it opens itself. As a voter, it would make the
+        // leader refuse all further members.
+        let is_out_of_reach = |member: &pb::Member| {
+            is_candidate(member)
+                && active
+                    .as_ref()
+                    .is_some_and(|active| !active.contains(&MemberId(member.id)))
         };
         let members = members.iter().map(async |member| {
             let status = match status_of(member) {
+                Some(_) if is_out_of_reach(member) => Err(Health::Unwell(format!(
+                    "the leader can't connect to {}",
+                    member.peer_ur_ls.join(",")
+                ))),
                 Some(status) => Ok(status.clone()),
                 None => Err(self.health_without_status(member, &probes, active.as_ref()).await),
             };

@@ -158,18 +158,13 @@ impl SelfJoin<'_> {
         replaces: &mut String,
         once: &Once<'_>,
     ) -> Result<bool, Error> {
-        // Debian resolves a machine's own name to a loopback address, so we accept that in place of our namesake.
-        let is_namesake = |member: &membership::Member| {
-            member.name == config.name && member.peer_urls == config.advertise_peer_urls
-        };
-        let trusts_loopback = cluster.members.iter().any(is_namesake)
-            || cluster
-                .member(cluster.leader)
-                .is_some_and(|leader| is_loopback(&leader.peer_urls));
+        let leader_urls = cluster
+            .member(cluster.leader)
+            .map_or(&[][..], |leader| &leader.peer_urls);
         let verified_urls = own_urls::verify(
             &self.given.initial_advertise_peer_urls,
             self.listeners,
-            trusts_loopback,
+            leader_urls,
         );
         let joiner = Joiner {
             name: &config.name,

@@ -336,6 +336,16 @@ impl RaftStage {
         if message.kind == raft::MessageKind::Append && self.lacks_memory() {
             return;
         }
+        let (status, own) = (&self.shared.raft_status, self.raft.id());
+        if message.kind == raft::MessageKind::AppendResponse
+            && (message.to, message.term, status.leader()) == (own, self.raft.term(), own)
+        {
+            let ahead = self.history.followers_ahead(&message, &self.raft);
+            status.set_follower_ahead(ahead.first().copied());
+            if ahead.contains(&message.from) && message.index <= self.raft.last_index() {
+                return;
+            }
+        }
         match self.history.examine(&mut message, &self.raft, now, router) {
             Verdict::Pass => {}
             Verdict::Drop => return,

@@ -11,6 +11,7 @@ pub struct RaftStatus {
     leader: AtomicU64,
     transfer_term: AtomicU64,
     committed: AtomicU64,
+    follower_ahead: AtomicU64,
     read_gate: AtomicBool,
     learner: AtomicBool,
     stopped: AtomicBool,
@@ -81,6 +82,17 @@ impl RaftStatus {
     pub fn set_leader(&self, term: Term, leader: MemberId) {
         self.term.store(term.0, Ordering::Release);
         self.leader.store(leader.0, Ordering::Release);
+        self.set_follower_ahead(None);
+    }
+
+    /// A follower of this leader that has committed entries which the leader lacks.
+    pub fn follower_ahead(&self) -> Option<MemberId> {
+        Some(MemberId(self.follower_ahead.load(Ordering::Acquire))).filter(|id| *id != MemberId::NONE)
+    }
+
+    pub(crate) fn set_follower_ahead(&self, id: Option<MemberId>) {
+        self.follower_ahead
+            .store(id.map_or(0, |id| id.0), Ordering::Release);
     }
 
     /// Records that `term` was started by a leadership transfer.

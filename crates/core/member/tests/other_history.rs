@@ -229,3 +229,27 @@ fn a_message_for_another_member_is_no_evidence() {
     assert_eq!(trio.logged(follower, "dropped a message that makes no sense"), 1);
     trio.call(follower, put("after", ""));
 }
+
+/// etcd answers a leader that has lost data with its own commit index, however far the leader's log has grown since.
+#[test]
+fn a_follower_that_was_ahead_of_the_leader_does_not_count_for_a_commit() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.pass(Duration::from_secs(1));
+    let (own, follower) = (trio.id(leader), trio.id((leader + 1) % 3));
+    let driver = &mut trio.members[leader];
+    let shared = driver.member.shared.clone();
+    let (status, committed) = (&shared.raft_status, shared.raft_status.committed());
+    let mut response = raft::Message::new(raft::MessageKind::AppendResponse, own, follower, status.term());
+    response.index = types::LogIndex(committed.0 + 1);
+    for _ in 0..2 {
+        driver.queues.hear(response.clone());
+        driver.settle();
+        driver.propose(put("k", "v"));
+        driver.advance(Duration::from_millis(10));
+    }
+    assert_eq!(
+        (status.follower_ahead(), status.committed()),
+        (Some(follower), committed)
+    );
+}

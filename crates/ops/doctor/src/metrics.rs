@@ -129,6 +129,12 @@ impl Metrics {
         self.ids("etcd_network_active_peers", "Remote")
     }
 
+    /// Whether this leader has seen that `follower` has committed entries which the leader lacks.
+    pub fn lacks_data_of(&self, follower: MemberId) -> bool {
+        self.ids("mainstay_follower_ahead", "Remote")
+            .any(|id| id == follower)
+    }
+
     /// The bytes that the member has received from a peer.
     pub fn received_from(&self, peer: MemberId) -> f64 {
         let id = format!("{peer:x}");

@@ -82,6 +82,8 @@ pub(crate) struct Guard {
     /// leader.
     started_restored: bool,
     trials: BTreeMap<MemberId, Trial>,
+    /// The followers that have acknowledged an entry which we had never sent, with our term and that entry's index.
+    ahead: BTreeMap<MemberId, (Term, LogIndex)>,
     /// Append responses that must not be sent until our term is durable.
     acknowledgements: Vec<Message>,
     ids: RequestIds,
@@ -196,6 +198,7 @@ impl Guard {
             witness: in_memory.find(can_witness),
             started_restored,
             trials: BTreeMap::new(),
+            ahead: BTreeMap::new(),
             acknowledgements: Vec::new(),
             ids,
             disk,
@@ -254,6 +257,21 @@ impl Guard {
         let mut trial = self.open(term, raft, now);
         shun(&mut trial, from, Evidence::OtherSnapshot, router);
         self.keep(from, trial);
+    }
+
+    /// Examines an append response that we have received as the leader, and returns the followers that have committed
+    /// entries which we lack.
+    ///
+    /// etcd follows a leader that has lost data, but answers every append with its own commit index. Raft ignores that
+    /// only until our log is as long. After that, it would count the follower for entries that the follower doesn't have.
+    pub(crate) fn followers_ahead(&mut self, response: &Message, raft: &Raft) -> Vec<MemberId> {
+        self.ahead.retain(|id, (term, index)| {
+            *term == raft.term() && (*id != response.from || !response.reject && response.index >= *index)
+        });
+        if !response.reject && response.index > raft.last_index() && self.ahead.len() < TRIALS_MAX {
+            self.ahead.insert(response.from, (raft.term(), response.index));
+        }
+        self.ahead.keys().copied().collect()
     }
 
     /// Decides whether raft may see a message from another member. If a heartbeat comes from a leader whose history we

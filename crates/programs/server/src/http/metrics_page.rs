@@ -134,6 +134,15 @@ fn write_members(text: &mut Text, common: &Common) {
         let labels = format!("cluster_version=\"{}.{}\"", version.major, version.minor);
         one(text, "etcd_cluster_version", "The cluster's version.", &labels);
     }
+    if let Some(follower) = shared.raft_status.follower_ahead() {
+        let help = "A follower that has committed entries which this leader lacks.";
+        one(
+            text,
+            "mainstay_follower_ahead",
+            help,
+            &format!("Remote=\"{follower:x}\""),
+        );
+    }
     let name = "etcd_network_known_peers";
     text.head(name, "gauge", "The members of the cluster, including this one.");
     let members = cluster_info.members.iter().map(|member| (member.id, 1u8));

@@ -29,6 +29,10 @@ pub const SETTINGS: &[&str] = &[
 /// The quota of a member without `--quota-backend-bytes`.
 const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
 
+/// A cluster that is this many revisions ahead of another may have been recovered from it, because every recovery raises
+/// the revision by at least twice as much.
+pub const RECOVERY_LEAP: i64 = 500_000_000;
+
 /// The flags in [`Member::switches`].
 pub const SWITCHES: &[&str] = &[
     "force-new-cluster",
@@ -114,7 +118,7 @@ pub struct Member {
     pub certificate: Option<Certificate>,
     /// Whether a peer is connected to it, which proves that it is running even if we couldn't get its status.
     pub is_connected: bool,
-    /// Whether it knows read replicas, if its peers have told us. Its metrics say so too.
+    /// Whether its version supports read replicas, according to its peers. `None` if they haven't told us.
     pub knows_replicas: Option<bool>,
     /// The offset of its clock. `None` if it is not known.
     pub clock: Option<ClockOffset>,

@@ -7,6 +7,7 @@ use types::{LogIndex, Revision};
 use super::{Check, each};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
+use crate::host::Host;
 
 /// A member that lags by more entries than this will need a noticeable time to catch up.
 pub(super) const BEHIND_MAX: u64 = 5000;
@@ -68,15 +69,15 @@ pub(super) const PEER_URL: Check = Check {
     about: "Reports a warning if a member's peer URLs in the member list differ from its own settings, for example \
             after its address has changed.",
     run: |cluster| {
+        let moved = cluster
+            .hosts()
+            .filter(|(member, host)| !member.is_learner && has_moved(member, host));
+        let can_elect = cluster.voters().count() >= moved.count() + cluster.majority();
         each(cluster.hosts(), |(member, host)| {
-            let (listed, advertised) = (&member.peer_urls, &host.advertised_peer_urls);
-            let is_in = |urls: &[String]| listed.iter().any(|url| urls.contains(url));
-            // `--initial-advertise-peer-urls` is ignored after the first start, so many installations leave it at its
-            // default.
-            let is_default = advertised == &["http://localhost:2380"];
-            if advertised.is_empty() || is_default || is_in(advertised) || is_in(&host.listen_peer_urls) {
+            if !has_moved(member, host) {
                 return None;
             }
+            let (listed, advertised) = (&member.peer_urls, &host.advertised_peer_urls);
             let (listed, advertised) = (listed.join(","), advertised.join(","));
             let text = format!(
                 "{} advertises the peer URL {advertised}, but the member list has {listed}, which is the address that \
@@ -91,6 +92,7 @@ pub(super) const PEER_URL: Check = Check {
             let finding = Finding::new(Severity::Warning, &member.name, text);
             let finding = match cluster.has_quorum() {
                 true => finding.run(update, "if the member's address has changed"),
+                false if can_elect => finding.advise("Run this check again once the cluster has a leader."),
                 false => finding.advise(
                     "The list can't be changed without a leader. If you can't give the members their old addresses \
                      back, stop them all, and run 'mainstay recover' on one of them.",
@@ -102,6 +104,14 @@ pub(super) const PEER_URL: Check = Check {
         })
     },
 };
+
+fn has_moved(member: &Member, host: &Host) -> bool {
+    let advertised = &host.advertised_peer_urls;
+    let is_in = |urls: &[String]| member.peer_urls.iter().any(|url| urls.contains(url));
+    // `--initial-advertise-peer-urls` is ignored after the first start, so many installations leave it at its default.
+    let is_default = advertised == &["http://localhost:2380"];
+    !(advertised.is_empty() || is_default || is_in(advertised) || is_in(&host.listen_peer_urls))
+}
 
 pub(super) const CLIENT_URL: Check = Check {
     name: "client-url",
@@ -215,6 +225,10 @@ pub(super) const DATA_LOST: Check = Check {
             });
         let ahead = cluster.running().filter_map(|(member, status)| {
             let (name, applied) = (member.label(), LogIndex(status.raft_applied_index));
+            if cluster.measured().any(|(_, metrics)| metrics.after.lacks_data_of(member.id)) {
+                let text = format!("The leader lacks entries that {name} has committed. {name} may have the only copy.");
+                return Some((member, text));
+            }
             let commit = cluster.leader_commit.filter(|commit| applied > *commit)?;
             let text = format!(
                 "The leader has lost data: it has only reached entry {commit}, but {name} has already applied entry \

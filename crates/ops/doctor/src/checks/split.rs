@@ -4,11 +4,8 @@
 use fence::{Fence, Reason, Rival};
 
 use super::{Check, names, quoted, url_of};
-use crate::facts::{Cluster, Found, Member, Stranger};
+use crate::facts::{Cluster, Found, Member, RECOVERY_LEAP, Stranger};
 use crate::finding::{Finding, Impact, Severity};
-
-/// Every recovery raises the revision by twice this much, or more.
-const RECOVERY_LEAP: i64 = 500_000_000;
 
 pub(super) const SPLIT: Check = Check {
     name: "split",

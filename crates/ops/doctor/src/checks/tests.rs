@@ -709,6 +709,9 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("data-lost", Severity::Error, "m3 may have the only copy", |c| {
         status(c, 2).raft_applied_index += 1
     }),
+    ("data-lost", Severity::Error, "lacks entries that m3 has", |c| {
+        c.members[0].metrics = window(r#"mainstay_follower_ahead{Remote="3"} 1"#)
+    }),
     ("data-differs", Severity::Error, "m3 versus m1 and m2", |c| {
         c.members[2].hash.as_mut().unwrap().hash = 1
     }),

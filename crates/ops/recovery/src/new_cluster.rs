@@ -22,7 +22,7 @@ use crate::refusal::Refusal;
 const TERM: Term = Term(1);
 
 /// The revision bump that etcd's disaster recovery guide recommends for Kubernetes.
-pub(crate) const REVISION_STEP: i64 = 1_000_000_000;
+pub(crate) const REVISION_STEP: i64 = 2 * doctor::RECOVERY_LEAP;
 /// We assume that no cluster has averaged more than this many revisions per second since `REVISION_EPOCH`, which is
 /// 2026-01-01 as a Unix time.
 const REVISIONS_PER_SECOND: i64 = 10_000;

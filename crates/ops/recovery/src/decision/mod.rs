@@ -32,7 +32,7 @@ pub struct Situation {
     /// The commit index of the leader that was found at one of [`Situation::urls_with_leader`], read after a
     /// linearizable read.
     pub leader_commit: Option<LogIndex>,
-    /// Whether the running members have made the last write in the local data file. `None` if we couldn't find out.
+    /// Whether the running cluster has the newest put of the local data file. `None` if we couldn't find out.
     pub leader_has_write: Option<bool>,
     /// URLs that, according to the operator, now belong to some other program.
     pub unrelated_urls: Vec<String>,

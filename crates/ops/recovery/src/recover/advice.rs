@@ -434,13 +434,10 @@ impl Recovery<'_> {
             .values()
             .flatten()
             .any(|url| *url == self.own_client_url());
-        let (verb, flag) = if is_listed {
-            ("replace", "")
-        } else {
-            ("add", " --learner")
-        };
+        // Unlike `member add`, this makes sure that the new member will find the others at their listed peer URLs.
+        let flag = if is_listed { "" } else { " --resume" };
         let words = format!(
-            "member {verb} {name} --peer-urls={}{flag}",
+            "member replace {name} --peer-urls={}{flag}",
             installation::quote(&peer_urls)
         );
         [

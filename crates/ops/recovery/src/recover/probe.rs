@@ -13,12 +13,11 @@ use prost::Message;
 use state_machine::Member;
 use survey::{Silence, pages};
 use tokio::time::timeout;
-use types::Revision;
+use types::{LogIndex, Revision};
 
 use super::Recovery;
 use crate::decision::{Probe, Response};
 use crate::members::label;
-use crate::new_cluster::REVISION_STEP;
 
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 64;
@@ -118,7 +117,8 @@ impl Recovery<'_> {
                 let asked = async { timeout(self.options.timeout, self.has_write(url, write)).await };
                 self.runtime.block_on(asked).ok()?
             }
-            None => Some(true),
+            // The first writes may be in the WAL alone.
+            None => (!self.seen.local.has_writes_after(LogIndex::ZERO, Revision(1))).then_some(true),
         });
     }
 
@@ -163,7 +163,7 @@ impl Recovery<'_> {
         let least = self
             .own_revision()
             .unwrap_or_default()
-            .saturating_add(REVISION_STEP / 2);
+            .saturating_add(doctor::RECOVERY_LEAP);
         revision.is_some_and(|revision| revision > least)
     }
 

@@ -49,7 +49,8 @@ impl Recovery<'_> {
             let _ = archive.remove_successor(id);
         }
         if Unfinished::is_in(&self.dirs.data) {
-            Unfinished::discard(&self.dirs.data).map_err(Error::at(&self.dirs.data))?;
+            let keep = self.dirs.unused_folder(aside::Reason::Recovery, unix_ms())?;
+            Unfinished::discard(&self.dirs.data, &keep).map_err(Error::at(&self.dirs.data))?;
         }
         self.dirs.prepare()?;
         self.set_owner(&self.dirs.data.join("member"))?;

@@ -430,6 +430,20 @@ mod tests {
     }
 
     #[test]
+    fn the_data_of_a_killed_restore_is_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        write_snapshot(dir.path());
+        let plan = Plan::new(options(dir.path(), "snapshot", "data", "data/member/wal")).unwrap();
+        let unfinished = Unfinished::claim(&plan.data_dir).unwrap();
+        plan.write_member(&unfinished, &mut |_| ()).unwrap();
+        drop(unfinished);
+        let keep =
+            aside::Folder::unused(&RealDisk, &plan.data_dir, None, aside::Reason::Recovery, 0).unwrap();
+        Unfinished::discard(&plan.data_dir, &keep).unwrap();
+        assert!(!Unfinished::is_in(&plan.data_dir) && keep.data_file(&RealDisk).exists());
+    }
+
+    #[test]
     fn a_failed_restore_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         for source in ["/nowhere", "/dev/null"] {

@@ -53,9 +53,14 @@ impl Unfinished {
             && wal::check(&RealDisk, wal_dir).is_ok_and(|wal| wal.hard_state.term == Term(1))
     }
 
-    /// Removes what a killed restore has left in `data_dir`. None of it is the last copy of anything.
-    pub(crate) fn discard(data_dir: &Path) -> io::Result<()> {
+    /// Removes what a killed restore has left in `data_dir`. Its data file goes to `keep`, because the snapshot may have
+    /// come through a pipe.
+    pub(crate) fn discard(data_dir: &Path, keep: &aside::Folder) -> io::Result<()> {
         let this = Unfinished::claim(data_dir)?;
+        let data_file = this.staged.join("snap/db");
+        if RealDisk.metadata(&data_file)?.is_some_and(|file| file.len > 0) {
+            keep.take_data_file(&RealDisk::shared(), &data_file)?;
+        }
         RealDisk.remove_dir_all(&this.staged)?;
         RealDisk.remove_file(&this.member)
     }

@@ -92,7 +92,14 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     {
         // `member replace` would wait for the member, which only starts below.
         for step in steps.lines().skip(2) {
-            let (_, settings) = world.run(at, &format!("timeout 8 env {step}"));
+            let line = format!("timeout 8 env {step}");
+            let (_, mut settings) = world.run(at, &line);
+            if let Some(update) = commands_in(&settings)
+                .iter()
+                .find(|command| command.contains("member update"))
+            {
+                settings = world.run(at, &format!("{update}; {line}")).1;
+            }
             take_member_list(world, at, &settings);
         }
     }

@@ -105,8 +105,8 @@ pub(crate) fn is_lock(key: &[u8], lease: i64) -> bool {
                 .any(|id| id.as_bytes() == name)
 }
 
-/// Like [`is_lock`], for a key with its value, which also gives away a Lease under another `--etcd-prefix`, and the
-/// objects in which older Kubernetes controllers record their leader.
+/// Whether a key is a lock or records a leader. Unlike [`is_lock`], this also looks at the value, so it finds Leases under
+/// another `--etcd-prefix`, and the objects in which older Kubernetes controllers record their leader.
 fn is_held(kv: &KeyValue) -> bool {
     let resource = kv.key.rsplit(|byte| *byte == b'/').nth(2);
     is_lock(&kv.key, kv.lease)

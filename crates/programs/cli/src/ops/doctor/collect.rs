@@ -60,7 +60,7 @@ pub(super) async fn cluster(
         None => (context.clone(), own, None),
     };
     let (mut options, mut sweep) = (options(&context), sweep);
-    // A member that has once started alone ignores the others in its settings, and so may be a cluster by mistake.
+    // A member with data ignores --join and --initial-cluster, so one that has founded a cluster by mistake stays alone.
     if let Some(member) = member.as_ref().filter(|_| sweep.is_alone() && silent.is_none()) {
         let others = other_endpoints(&context, member, patience).await;
         if !others.is_empty() {

@@ -223,12 +223,13 @@ pub(super) const DATA_LOST: Check = Check {
                 );
                 (member, text)
             });
-        let ahead = cluster.running().filter_map(|(member, status)| {
-            let (name, applied) = (member.label(), LogIndex(status.raft_applied_index));
+        let ahead = cluster.members.iter().filter_map(|member| {
+            let name = member.label();
             if cluster.measured().any(|(_, metrics)| metrics.after.lacks_data_of(member.id)) {
                 let text = format!("The leader lacks entries that {name} has committed. {name} may have the only copy.");
                 return Some((member, text));
             }
+            let applied = LogIndex(member.status.as_ref()?.raft_applied_index);
             let commit = cluster.leader_commit.filter(|commit| applied > *commit)?;
             let text = format!(
                 "The leader has lost data: it has only reached entry {commit}, but {name} has already applied entry \

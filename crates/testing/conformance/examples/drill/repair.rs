@@ -20,6 +20,9 @@ const IDLE_MAX: usize = 4;
 /// The one piece of advice that is a setting instead of a command.
 const AUTO_RESTORE: &str = "set --auto-restore";
 
+/// How a piece of advice begins if the steps before it have said to stop all members.
+const STOP_ALL: &str = "stop all members; ";
+
 /// How the command ends that saves a stopped replica's data, after which a voter has to recover from that file.
 const SAVE_REPLICA: &str = "--save=replica.db";
 
@@ -126,6 +129,7 @@ impl Operator<'_> {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut advice = Vec::new();
         for finding in list(&report["findings"]) {
+            let mut first = "";
             for step in list(&finding["steps"])
                 .iter()
                 .filter(|_| finding["impact"] != "none" || finding["check"] == "learner-ready")
@@ -142,7 +146,9 @@ impl Operator<'_> {
                         .named(&text(&finding["member"]))
                         .is_some_and(|at| !self.world.machines[at].has_data())
                 };
-                if command.starts_with("systemctl status") {
+                if words.contains("on every machine, starting with") {
+                    first = STOP_ALL;
+                } else if command.starts_with("systemctl status") {
                     advice.extend(self.read_log(place));
                 } else if words.starts_with("if you no longer need it")
                     || words.starts_with("if its data is lost") && !is_lost()
@@ -154,7 +160,8 @@ impl Operator<'_> {
                             .flat_map(|at| self.here(at, &words)),
                     );
                 } else {
-                    advice.extend(self.here(place, &format!("$ {command}\n{words}")));
+                    let found = self.here(place, &format!("$ {command}\n{words}"));
+                    advice.extend(found.into_iter().map(|(at, line)| (at, format!("{first}{line}"))));
                 }
             }
         }
@@ -168,6 +175,11 @@ impl Operator<'_> {
     /// Runs a command, and then the first new one that its output suggests. `depth` counts those.
     fn take(&mut self, (at, line): Advice, depth: usize) {
         *self.taken.entry((at, line.clone())).or_default() += 1;
+        if let Some(line) = line.strip_prefix(STOP_ALL) {
+            self.members.iter().for_each(|at| self.world.machines[*at].kill());
+            self.take((at, line.to_owned()), depth);
+            return self.members.iter().for_each(|at| self.world.start(*at));
+        }
         if line == AUTO_RESTORE {
             self.world.story.setup.push("auto-restore");
             return self.restart_all();

@@ -105,7 +105,7 @@ fn with_target(cluster: &mut Cluster<'_>) {
         cluster,
         &[
             &format!("--backup-target=file://{}", target.display()),
-            "--backup-interval=1s",
+            "--backup-interval=1h",
         ],
     );
 }

@@ -107,12 +107,16 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
     if cluster.has_journal {
         return Some(finding);
     }
-    // The likelier choice is a cluster that was recovered from the other, and otherwise the larger one.
+    // The likelier choice is a cluster that was recovered from the other, and otherwise the larger one, unless the backups
+    // show that ours has started without its data.
+    let mut earlier = cluster.hosts().flat_map(|(_, host)| &host.earlier_data);
+    let has_lost_data = earlier.any(|data| data.is_recorded || data.is_refounded);
     let lead = revision
         .0
         .saturating_sub(status.header.map_or(0, |header| header.revision));
     let is_theirs = accepts_writes
-        && (lead > RECOVERY_LEAP || lead > -RECOVERY_LEAP && voters > cluster.voters().count());
+        && (lead > RECOVERY_LEAP
+            || lead > -RECOVERY_LEAP && (has_lost_data || voters > cluster.voters().count()));
     let (joiner, keeper, url) = match is_theirs {
         true => (member.label(), name.clone(), quoted(url)),
         false => (name.clone(), member.label(), url_of(member)),

@@ -257,6 +257,15 @@ impl Situation {
         found.map(|probe| probe.url.as_str())
     }
 
+    /// Whether the old cluster is running with a leader. A member that has founded another cluster keeps its ID, so a
+    /// client URL only counts if it is one of [`Situation::urls_with_leader`].
+    pub fn old_cluster_has_leader(&self) -> bool {
+        let is_peer = |found: &&Response| matches!(found, Response::Member { member_id: None, .. });
+        let mut peers = self.probes.iter().map(|probe| &probe.response).filter(is_peer);
+        peers.any(|found| self.is_old_member(found) && found.has_leader())
+            || self.urls_with_leader().next().is_some()
+    }
+
     /// Whether a response certainly comes from the old cluster.
     pub fn is_old_member(&self, response: &Response) -> bool {
         let Response::Member {

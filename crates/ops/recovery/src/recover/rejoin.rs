@@ -119,8 +119,7 @@ impl Recovery<'_> {
         let id = seen.cluster_id.unwrap_or_default();
         let needs_confirmation = seen.local.survivor().is_some() && !self.is_confirmed();
         if !seen.is_old_member(joined) {
-            let mut responses = seen.probes.iter().map(|probe| &probe.response);
-            if responses.any(|found| seen.is_old_member(found) && found.has_leader()) {
+            if seen.old_cluster_has_leader() {
                 self.show_observations();
                 return Err(Refusal::HasLeader);
             }

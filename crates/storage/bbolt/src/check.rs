@@ -86,6 +86,20 @@ impl<'a> Checker<'a> {
         if let Some(run) = stored.as_ref().and_then(|(_, run)| *run) {
             self.reached.insert_run(run);
         }
+        self.walk();
+        if let Some((free, _)) = stored {
+            self.account(&free, start.is_none());
+        }
+        self.violations
+    }
+
+    /// Checks only the pages that the root leads to, which commits leave alone for as long as a snapshot has them.
+    pub(crate) fn run_on_tree(mut self) -> Vec<Violation> {
+        self.walk();
+        self.violations
+    }
+
+    fn walk(&mut self) {
         while let Some(root) = self.roots.pop() {
             let mut leaf_depth = None;
             self.node(
@@ -98,10 +112,6 @@ impl<'a> Checker<'a> {
                 },
             );
         }
-        if let Some((free, _)) = stored {
-            self.account(&free, start.is_none());
-        }
-        self.violations
     }
 
     /// Checks that one of the two meta pages in the file matches the metadata that we have in memory.

@@ -49,6 +49,14 @@ impl Stream {
         self.unwritten.is_empty()
     }
 
+    /// Reads the snapshot's tree from the file, and returns its violations of the format. Unlike [`crate::Db::check`],
+    /// this doesn't hold up commits.
+    #[must_use]
+    pub fn check(&self) -> Vec<crate::Violation> {
+        let pin = &self.snapshot.pin;
+        crate::check::Checker::new(&pin.inner.pager, pin.state.meta, &mut |_| ()).run_on_tree()
+    }
+
     /// The total size in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {

@@ -20,12 +20,14 @@ mod request;
 mod row;
 mod snapshot;
 mod tables;
+mod timing;
 
 pub use engine::{Description, Engine, Error, ErrorKind, Founding, Located, Snapshot};
 pub use request::{
     Append, Appended, Caller, CompactionHash, Confirmed, Expiries, Halt, MemberRow, Overview, Profile,
     Report, Request, Response, Resume, Round, Rows,
 };
-pub use row::{BATCH_BYTES_MAX, Batch, Damage, Hash, Position, ROW_OVERHEAD_BYTES, Row};
+pub use row::{BATCH_BYTES_MAX, Batch, Damage, ENTRY_BYTES_MAX, Hash, Position, ROW_OVERHEAD_BYTES, Row};
 pub use snapshot::{CHUNK_BYTES, Download, Upload};
 pub use tables::{ID_BITS, Tables};
+pub use timing::{OVERDUE_AFTER, retry_pause};

@@ -198,6 +198,8 @@ pub struct MemberRow {
     pub profile: Profile,
     /// Counts its reports and resumes. Others judge it by whether this number moves, so no clocks are compared.
     pub heartbeat: u64,
+    /// The epoch of its last resume. While that keeps rising, the member's requests are failing.
+    pub epoch: u64,
     /// The applied index from its last report, or the index of its position if it has resumed since.
     pub applied: LogIndex,
     /// From its last report.

@@ -12,6 +12,9 @@ pub type Hash = [u8; 32];
 /// request reads, unless the first row alone is larger.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
+/// The largest entry, whatever `--max-request-bytes` says. Members refuse a response with a much larger row.
+pub const ENTRY_BYTES_MAX: usize = 128 << 20;
+
 /// What a row costs the engine besides its data, in bytes. It counts towards [`Position::bytes`], so that a log of tiny
 /// rows gets trimmed too.
 pub const ROW_OVERHEAD_BYTES: u64 = 200;

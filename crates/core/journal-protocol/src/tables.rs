@@ -46,7 +46,6 @@ struct Cluster {
 #[derive(Clone, Debug)]
 struct Member {
     row: MemberRow,
-    epoch: u64,
     /// The server to which it has last shown its position.
     server: u64,
 }
@@ -68,7 +67,7 @@ impl Tables {
         let is_trimmed = caller.position.row < cluster.first_row;
         let has_lost_rows = !is_trimmed && !self.has(&caller.position);
         let heartbeat = match self.members.get(&caller.member) {
-            Some(member) if member.epoch >= caller.epoch => return Ok(Response::MustResume),
+            Some(member) if member.row.epoch >= caller.epoch => return Ok(Response::MustResume),
             Some(member) => member.row.heartbeat + 1,
             // The member's own row may be among those that were lost, and it must still be able to halt the journal.
             None if has_lost_rows => 1,
@@ -86,13 +85,14 @@ impl Tables {
             id: caller.member,
             profile: request.profile.clone(),
             heartbeat,
+            epoch: caller.epoch,
             applied: caller.position.index,
             compaction: None,
             has_lost_rows,
         };
-        let (epoch, server, last) = (caller.epoch, self.server, self.last());
+        let (server, last) = (self.server, self.last());
         self.members.retain(|id, _| Some(*id) != request.replaces);
-        self.members.insert(caller.member, Member { row, epoch, server });
+        self.members.insert(caller.member, Member { row, server });
         let cluster = self.cluster.as_mut().ok_or_else(no_journal)?;
         if has_lost_rows {
             cluster.halt.get_or_insert(Halt::LostRows {
@@ -195,7 +195,7 @@ impl Tables {
     /// The checks of both steps of a round.
     fn admit(&self, caller: &Caller) -> Option<&Cluster> {
         let cluster = self.cluster.as_ref().filter(|cluster| cluster.halt.is_none())?;
-        let is_current = self.members.get(&caller.member)?.epoch == caller.epoch;
+        let is_current = self.members.get(&caller.member)?.row.epoch == caller.epoch;
         let is_gate_open = cluster.server == self.server;
         (cluster.id == caller.cluster_id && is_current && is_gate_open && self.has(&caller.position))
             .then_some(cluster)

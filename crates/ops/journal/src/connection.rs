@@ -5,21 +5,27 @@
 //! setting is read again after the commit. We never cancel a query ourselves: at the deadline, we close the socket.
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{join, join_all};
-use journal_protocol::{Error, ErrorKind};
+use journal_protocol::{Error, ErrorKind, OVERDUE_AFTER};
 use mutex::lock;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Row;
 
-use crate::dial::{self, Notifications, Session};
+use crate::dial::Dialer;
 use crate::errors::{self, code_of, explain, misconfigured, unavailable};
+use crate::session::{COMMITS_ALONE, Notifications, Session, Task};
 use crate::settings::Settings;
 use crate::values::{Argument, get};
 
 /// The format of the tables in `schema.sql`.
 const FORMAT: i32 = 1;
+
+/// Keeps a statement from waiting for a lock long after we have given up on it, where its function has no timeout of its
+/// own. PostgreSQL evaluates this condition before anything else.
+pub(crate) const WITH_LOCK_TIMEOUT: &str = " WHERE (SELECT set_config('lock_timeout', '3s', true)) <> ''";
 
 /// The call of one function, which is one transaction.
 pub(crate) struct Call<'a> {
@@ -36,58 +42,102 @@ pub(crate) enum Commit {
 
 /// A connection to the primary, which is opened when it is needed and closed after any failure.
 pub(crate) struct Connection {
-    pub(crate) settings: Settings,
+    pub(crate) settings: Arc<Settings>,
+    dialer: Dialer,
+    /// The search for a primary. It outlasts a request's deadline, so that a slow login succeeds in the end.
+    search: Option<Task<Result<Session, Error>>>,
     session: Option<Session>,
     /// Whether the session has been found to have a journal's schema in our format.
     is_checked: bool,
-    /// For each host, the calls that have failed there since a call last succeeded anywhere.
-    failures: Vec<u32>,
-    notifications: Option<Notifications>,
+    /// How long the last successful request took.
+    last_took: Duration,
+    /// How long the current session took to open, until somebody takes this value.
+    pub(crate) opened_in: Option<Duration>,
 }
 
 impl Connection {
+    /// Only a running member's main connection has `notifications`. Its requests don't wait for a connection beyond their
+    /// deadline, and end early if the server has been replaced.
     pub(crate) fn new(settings: Settings, notifications: Option<Notifications>) -> Connection {
+        let settings = Arc::new(settings);
         Connection {
-            failures: vec![0; settings.hosts.len()],
+            dialer: Dialer::new(settings.clone(), notifications),
             settings,
+            search: None,
             session: None,
             is_checked: false,
-            notifications,
+            last_took: Duration::ZERO,
+            opened_in: None,
         }
     }
 
-    /// Runs `work` on the session, within `timeout`.
+    /// Runs `work` on the session, within `limit` from the moment when there is one.
     pub(crate) async fn with_session<T>(
         &mut self,
-        timeout: Duration,
+        limit: Duration,
         work: impl AsyncFnOnce(&Session, &Settings) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let deadline = Instant::now() + timeout;
+        let (settings, is_main) = (self.settings.clone(), self.dialer.notifications.is_some());
         let session = match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => session,
             None => {
-                self.is_checked = false;
-                let until = deadline.min(Instant::now() + self.settings.connect_timeout);
-                dial::primary(&self.settings, &self.failures, self.notifications.as_ref(), until).await?
+                let found = timeout(if is_main { limit } else { Duration::MAX }, self.connect()).await;
+                let session = found.unwrap_or_else(|_| Err(self.dialer.problem()))?;
+                (self.is_checked, self.opened_in) = (false, Some(session.connect_time));
+                session
             }
         };
-        let result = timeout_at(deadline, work(&session, &self.settings)).await.unwrap_or_else(|_| {
-            let message = format!(
-                "PostgreSQL at {} hasn't answered within {timeout:?}. Check the server, and that its synchronous \
-                 standbys are connected",
-                session.host
-            );
-            Err(Error::new(ErrorKind::TimedOut, message))
-        });
+        let (began, host) = (Instant::now(), &session.host);
+        let result = tokio::select! {
+            biased;
+            result = timeout(limit, work(&session, &settings)) => result.unwrap_or_else(|_| {
+                let message = format!(
+                    "PostgreSQL at {host} hasn't answered within {limit:.1?}. Check the server, and that its \
+                     synchronous standbys are connected"
+                );
+                Err(Error::new(ErrorKind::TimedOut, message))
+            }),
+            successor = self.find_successor(&session), if is_main => {
+                (self.opened_in, self.session) = (Some(successor.connect_time), Some(successor));
+                Err(unavailable(format!("PostgreSQL at {host} has been replaced in a failover")))
+            }
+        };
         if result.is_ok() {
-            self.failures.fill(0);
-            self.session = Some(session);
+            self.dialer.failures.fill(0);
+            (self.session, self.search, self.last_took) = (Some(session), None, began.elapsed());
         } else {
-            for (host, failures) in self.settings.hosts.iter().zip(&mut self.failures) {
+            for (host, failures) in settings.hosts.iter().zip(&mut self.dialer.failures) {
                 *failures = failures.saturating_add((*host == session.host).into());
             }
         }
         result
+    }
+
+    /// Waits for the current search, or begins one. The search goes on if the caller stops waiting.
+    async fn connect(&mut self) -> Result<Session, Error> {
+        let search = self
+            .search
+            .get_or_insert_with(|| Task(tokio::spawn(self.dialer.clone().primary())));
+        let found = (&mut search.0).await;
+        self.search = None;
+        let session = found.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+        self.dialer.connect_time = session.connect_time;
+        self.dialer.pooler_notifies = session.pooler_notifies.or(self.dialer.pooler_notifies);
+        Ok(session)
+    }
+
+    /// Looks for a server that has taken the place of ours, once a request is overdue. The member then reaches the gate
+    /// of the new primary in time, however long it would have waited for a slow one.
+    async fn find_successor(&mut self, ours: &Session) -> Session {
+        loop {
+            sleep(OVERDUE_AFTER + self.last_took.min(OVERDUE_AFTER)).await;
+            if let Ok(found) = self.connect().await
+                && found.server.started != ours.server.started
+                && found.server.timeline >= ours.server.timeline
+            {
+                return found;
+            }
+        }
     }
 
     /// Sends the calls together, and returns one row for each. `commit` applies to the last call.
@@ -95,18 +145,18 @@ impl Connection {
         &mut self,
         calls: &[Call<'_>],
         commit: Commit,
-        timeout: Duration,
+        limit: Duration,
     ) -> Result<Vec<Row>, Error> {
         let is_open = self
             .session
             .as_ref()
             .is_some_and(|session| !session.client.is_closed());
-        let (must_check, listens) = (!(is_open && self.is_checked), self.notifications.is_some());
+        let (must_check, is_main) = (!(is_open && self.is_checked), self.dialer.notifications.is_some());
         let work = async |session: &Session, settings: &Settings| {
             if must_check {
                 check_format(session, settings).await?;
-                if listens {
-                    // Some poolers refuse this, and notifications only save time.
+                if is_main && (!session.is_pooled || session.pooler_notifies == Some(true)) {
+                    // Notifications only save time, so we can do without them.
                     drop(
                         session
                             .client
@@ -115,9 +165,9 @@ impl Connection {
                     );
                 }
             }
-            run(session, settings, calls, commit).await
+            run(session, settings, calls, commit, is_main).await
         };
-        let result = self.with_session(timeout, work).await;
+        let result = self.with_session(limit, work).await;
         self.is_checked = result.is_ok();
         result
     }
@@ -142,13 +192,30 @@ pub(crate) async fn check_format(session: &Session, settings: &Settings) -> Resu
     }
 }
 
+/// Refuses a server that, when we logged in, could have confirmed a commit which other members would never see.
+fn check_server(session: &Session, settings: &Settings) -> Result<(), Error> {
+    let is_alone = session.server.commits_alone;
+    if settings.needs_standby && is_alone {
+        return Err(unavailable(errors::NO_STANDBY));
+    }
+    // Where commits need a standby, only one primary can make any.
+    let mut rivals = session.rivals.iter().filter(|_| !settings.needs_standby);
+    match rivals.find(|rival| is_alone || rival.server.commits_alone) {
+        Some(rival) => Err(unavailable(errors::two_primaries(&session.host, &rival.host))),
+        None => Ok(()),
+    }
+}
+
 async fn run(
     session: &Session,
     settings: &Settings,
     calls: &[Call<'_>],
     commit: Commit,
+    is_main: bool,
 ) -> Result<Vec<Row>, Error> {
-    const AFTERWARDS: &str = "SELECT current_setting('synchronous_standby_names') AS standbys, pg_postmaster_start_time() AS server";
+    if commit == Commit::Synchronous {
+        check_server(session, settings)?;
+    }
     let (client, schema) = (&session.client, settings.quoted_schema());
     // The statements are unnamed, which poolers in transaction mode need. They go out in the order of their first poll.
     let rows = join_all(calls.iter().map(async |call| {
@@ -160,12 +227,16 @@ async fn run(
             _ = write!(query, "{}${number}", if number > 1 { "," } else { "" });
         }
         query.push(')');
+        query.push_str(if is_main { "" } else { WITH_LOCK_TIMEOUT });
         let arguments: Vec<_> = call.arguments.iter().map(Argument::typed).collect();
         client.query_typed_one(&query, &arguments).await
     }));
     let afterwards = async {
         match commit == Commit::Synchronous && settings.needs_standby {
-            true => client.query_typed_one(AFTERWARDS, &[]).await.map(Some),
+            true => {
+                let query = format!("SELECT {COMMITS_ALONE} AS alone, pg_postmaster_start_time() AS server");
+                client.query_typed_one(&query, &[]).await.map(Some)
+            }
             false => Ok(None),
         }
     };
@@ -193,7 +264,7 @@ async fn run(
         return Err(unavailable(format!("PostgreSQL at {}: {warning}", session.host)));
     }
     if let Some(row) = &afterwards
-        && get::<&str>(row, "standbys")?.is_empty()
+        && get(row, "alone")?
     {
         return Err(unavailable(errors::NO_STANDBY));
     }

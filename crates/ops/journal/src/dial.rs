@@ -1,216 +1,237 @@
-//! Finds the primary among the hosts of the URL, and logs in.
+//! Finds the primary among the hosts of the URL.
 
 use std::cmp::Reverse;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::select_ok;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use journal_protocol::{Error, ErrorKind};
+use journal_protocol::{Error, ErrorKind, retry_pause};
 use mutex::lock;
-use tokio::net::{UnixStream, lookup_host};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout_at};
-use tokio_postgres::config::{SslMode, SslNegotiation};
-use tokio_postgres::error::Severity;
-use tokio_postgres::{AsyncMessage, Client};
+use tokio::net::lookup_host;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use crate::errors::{explain, misconfigured, unavailable};
+use crate::errors::unavailable;
+use crate::session::{Notifications, Session};
 use crate::settings::{Host, Settings};
-use crate::socket::{Negotiated, Socket};
 
 /// How long to wait for the other hosts once a primary has answered. One of them may have replaced it.
 const OTHERS_PATIENCE: Duration = Duration::from_millis(250);
-/// How often to ask the other hosts again while one is silent, since one of them may be promoted in its place.
+/// The same if a second primary could accept writes too.
+const RIVALS_PATIENCE: Duration = Duration::from_secs(3);
+/// The shortest pause before we ask the other hosts again while one is silent, since one may be promoted in its place.
 const PROBE_PAUSE: Duration = Duration::from_millis(400);
+/// A host that is silent for this long gets further attempts, unless connecting is known to take longer.
+const SILENT_AFTER: Duration = Duration::from_secs(2);
+/// How long a notification may take to pass through a pooler, besides the round trips.
+const NOTIFICATION_PATIENCE: Duration = Duration::from_millis(500);
 /// After this many failures, a primary loses its turn even to one with an older timeline. It may be a standby that was
 /// promoted by mistake.
 const FAILURES_PER_TURN: u32 = 3;
 /// How many addresses of one host name we try.
 const ADDRESSES_MAX: usize = 8;
 
-/// Holds the row number of the latest notification.
-pub(crate) type Notifications = watch::Sender<u64>;
-
-/// An open session. Dropping it closes the socket, and never cancels a query.
-pub(crate) struct Session {
-    pub(crate) client: Client,
-    pub(crate) host: Host,
-    pub(crate) is_encrypted: bool,
-    /// The first warning from the server that nobody has looked at.
-    pub(crate) warning: Arc<Mutex<Option<String>>>,
-    reader: JoinHandle<()>,
+/// What we know about the hosts from earlier connections.
+#[derive(Clone)]
+pub(crate) struct Dialer {
+    pub(crate) settings: Arc<Settings>,
+    /// For each host, the calls that have failed there since a call last succeeded anywhere.
+    pub(crate) failures: Vec<u32>,
+    /// How long the last connection took to open.
+    pub(crate) connect_time: Duration,
+    /// `None` if we don't want notifications.
+    pub(crate) notifications: Option<Notifications>,
+    /// Whether a pooler has turned out to pass notifications on.
+    pub(crate) pooler_notifies: Option<bool>,
+    /// The latest error from each host, during the current search.
+    errors: Arc<Mutex<Vec<Option<Error>>>>,
 }
 
-impl Drop for Session {
-    fn drop(&mut self) {
-        self.reader.abort();
-    }
-}
-
-/// Connects to all hosts at once, and keeps the primary with the highest timeline. A replaced primary can't confirm a
-/// round, so a wrong choice only costs time. `failures` counts each host's recent failures.
-pub(crate) async fn primary(
-    settings: &Settings,
-    failures: &[u32],
-    notifications: Option<&Notifications>,
-    mut deadline: Instant,
-) -> Result<Session, Error> {
-    let hosts = &settings.hosts;
-    let attempt = async |at: usize, is_repeated: bool| {
-        if is_repeated {
-            sleep(PROBE_PAUSE).await;
+impl Dialer {
+    pub(crate) fn new(settings: Arc<Settings>, notifications: Option<Notifications>) -> Dialer {
+        Dialer {
+            failures: vec![0; settings.hosts.len()],
+            connect_time: Duration::ZERO,
+            errors: Arc::new(Mutex::new(vec![None; settings.hosts.len()])),
+            settings,
+            notifications,
+            pooler_notifies: None,
         }
-        (at, probe_addresses(settings, &hosts[at], notifications).await)
-    };
-    let mut attempts: FuturesUnordered<_> = (0..hosts.len()).map(|at| attempt(at, false)).collect();
-    let (mut primaries, mut errors) = (Vec::new(), vec![None; hosts.len()]);
-    let mut is_silent = vec![true; hosts.len()];
-    while is_silent.contains(&true)
-        && let Ok(Some((at, result))) = timeout_at(deadline, attempts.next()).await
-    {
-        is_silent[at] = false;
-        match result {
-            Ok((timeline, session)) => {
-                let rank = (
-                    failures[at] / FAILURES_PER_TURN,
-                    Reverse(timeline),
-                    failures[at],
-                    at,
-                );
-                primaries.push((rank, session));
-                // If this very server has just failed us, a slow successor is worth waiting for.
-                let patience = OTHERS_PATIENCE * if failures[at] > 0 { 3 } else { 1 };
-                deadline = deadline.min(Instant::now() + patience);
-            }
-            Err(error) => {
-                if error.kind != ErrorKind::Misconfigured {
-                    attempts.push(attempt(at, true));
+    }
+
+    /// Connects to all hosts at once, and keeps the primary with the highest timeline. A replaced primary can't confirm a
+    /// round, so a wrong choice only costs time.
+    pub(crate) async fn primary(self) -> Result<Session, Error> {
+        let (began, count) = (Instant::now(), self.settings.hosts.len());
+        let mut deadline = began + self.settings.connect_timeout;
+        lock(&self.errors).fill(None);
+        let mut attempts = FuturesUnordered::from_iter((0..count).map(|at| self.attempt(at, Duration::ZERO)));
+        let (mut primaries, mut is_silent) = (Vec::new(), vec![true; count]);
+        while is_silent.contains(&true)
+            && let Ok(Some((at, result))) = timeout_at(deadline, attempts.next()).await
+        {
+            is_silent[at] = false;
+            let failures = self.failures[at];
+            let patience = match result {
+                Ok(session) => {
+                    let rank = (
+                        failures / FAILURES_PER_TURN,
+                        Reverse(session.server.timeline),
+                        failures,
+                        at,
+                    );
+                    let least = self.patience_for_rivals(&session);
+                    primaries.push((rank, session));
+                    // The more often this very server has failed us, the longer a slow successor is worth waiting for.
+                    least.max(OTHERS_PATIENCE * (1 + 2 * failures.min(10)))
                 }
-                errors[at] = Some(error);
-            }
-        }
-    }
-    if let Some((_, session)) = primaries.into_iter().min_by_key(|(rank, _)| *rank) {
-        return Ok(session);
-    }
-    if let Some(error) = errors
-        .iter()
-        .flatten()
-        .find(|error| error.kind == ErrorKind::Misconfigured)
-    {
-        return Err(error.clone());
-    }
-    let reasons = errors.into_iter().zip(hosts).map(|(error, host)| match error {
-        Some(error) => error.message,
-        None => format!("{host} doesn't answer"),
-    });
-    Err(unavailable(format!(
-        "can't reach a primary PostgreSQL server ({}). Check that it is running, and that --journal lists it",
-        Vec::from_iter(reasons).join("; ")
-    )))
-}
-
-/// Tries all addresses of a host, because one name may stand for the primary and its standbys.
-async fn probe_addresses(
-    settings: &Settings,
-    host: &Host,
-    notifications: Option<&Notifications>,
-) -> Result<(u32, Session), Error> {
-    let failed = |error: std::io::Error| unavailable(format!("{host}: {error}"));
-    if let Some(path) = host.socket_path() {
-        let socket = Socket::plain(UnixStream::connect(path).await.map_err(failed)?);
-        return probe(settings, host, socket, notifications).await;
-    }
-    let addresses = lookup_host((host.name.as_str(), host.port))
-        .await
-        .map_err(failed)?;
-    let attempts = Vec::from_iter(addresses.take(ADDRESSES_MAX).map(|address| {
-        Box::pin(async move {
-            let socket = Socket::tcp(settings, host, address).await?;
-            probe(settings, host, socket, notifications).await
-        })
-    }));
-    if attempts.is_empty() {
-        return Err(unavailable(format!("{host} has no address")));
-    }
-    Ok(select_ok(attempts).await?.0)
-}
-
-/// Logs in, and returns the server's timeline, which each promotion raises. Fails for a standby.
-async fn probe(
-    settings: &Settings,
-    host: &Host,
-    socket: Socket,
-    notifications: Option<&Notifications>,
-) -> Result<(u32, Session), Error> {
-    let session = log_in(settings, host, socket, notifications.cloned()).await?;
-    // Some hosted services don't have the WAL functions, but they also have only one address.
-    let query = match settings.hosts.len() {
-        1 => "SELECT CASE WHEN NOT pg_is_in_recovery() THEN '' END",
-        _ => {
-            "SELECT CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END"
-        }
-    };
-    let row = session.client.query_typed_one(query, &[]).await;
-    let timeline = row.and_then(|row| row.try_get::<_, Option<String>>(0));
-    let timeline = timeline.map_err(|error| explain(&error, host, &settings.schema))?;
-    let timeline = timeline.ok_or_else(|| unavailable(format!("{host} is a standby")))?;
-    // Warnings during the login, such as one about collations, say nothing about our commits.
-    lock(&session.warning).take();
-    Ok((u32::from_str_radix(&timeline, 16).unwrap_or(0), session))
-}
-
-async fn log_in(
-    settings: &Settings,
-    host: &Host,
-    socket: Socket,
-    notifications: Option<Notifications>,
-) -> Result<Session, Error> {
-    let mut login = settings.login.clone();
-    if !settings.password_file.is_empty() {
-        let path = &settings.password_file;
-        let password = std::fs::read_to_string(path)
-            .map_err(|error| misconfigured(format!("can't read --journal-password-file {path}: {error}")))?;
-        login.password(password.trim_end_matches(['\r', '\n']));
-    }
-    let is_encrypted = socket.is_encrypted;
-    login.ssl_mode(if is_encrypted {
-        SslMode::Require
-    } else {
-        SslMode::Disable
-    });
-    login.ssl_negotiation(SslNegotiation::Direct);
-    let connected = login.connect_raw(socket, Negotiated).await;
-    let (client, mut connection) = connected.map_err(|error| explain(&error, host, &settings.schema))?;
-    let warning = Arc::new(Mutex::new(None));
-    let (first_warning, channel) = (warning.clone(), settings.schema.clone());
-    // As a plain future, the connection would only log notices. This task records a warning before it passes on the end
-    // of the statement that has caused it.
-    let reader = tokio::spawn(async move {
-        while let Some(Ok(message)) = std::future::poll_fn(|context| connection.poll_message(context)).await {
-            match message {
-                AsyncMessage::Notice(notice)
-                    if notice.parsed_severity().is_none_or(|it| it == Severity::Warning) =>
+                Err(error)
+                    if lock(&self.errors)[at].insert(error.clone()).kind == ErrorKind::Misconfigured =>
                 {
-                    lock(&first_warning).get_or_insert_with(|| notice.message().to_owned());
+                    SILENT_AFTER.max(2 * self.connect_time)
                 }
-                // A pooler may pass on what was meant for another journal.
-                AsyncMessage::Notification(notification) if notification.channel() == channel => {
-                    if let (Some(latest), Ok(row)) = (&notifications, notification.payload().parse()) {
-                        latest.send_replace(row);
-                    }
+                Err(_) => {
+                    attempts.push(self.attempt(at, retry_pause(began.elapsed()).max(PROBE_PAUSE)));
+                    continue;
                 }
-                _ => {}
-            }
+            };
+            deadline = deadline.min(Instant::now() + patience);
         }
-    });
-    Ok(Session {
-        client,
-        host: host.clone(),
-        is_encrypted,
-        warning,
-        reader,
-    })
+        drop(attempts);
+        primaries.sort_by_key(|(rank, _)| *rank);
+        let mut primaries = primaries.into_iter().map(|(_, session)| session);
+        let mut session = primaries.next().ok_or_else(|| self.problem())?;
+        primaries.for_each(|other| session.note_rival(other));
+        if session.is_pooled && self.notifications.is_some() {
+            session.pooler_notifies = match self.pooler_notifies {
+                None => self.try_notification(&session).await,
+                known => known,
+            };
+        }
+        Ok(session)
+    }
+
+    /// If a server may commit without a standby, only we can keep the members from writing to two primaries, so we wait
+    /// longer for the others. We can't wait for ever, because a dead server looks the same as a slow one.
+    fn patience_for_rivals(&self, found: &Session) -> Duration {
+        match found.server.commits_alone && !self.settings.needs_standby {
+            true => RIVALS_PATIENCE + found.connect_time,
+            false => Duration::ZERO,
+        }
+    }
+
+    /// Says why the search hasn't found a primary so far.
+    pub(crate) fn problem(&self) -> Error {
+        let errors = lock(&self.errors);
+        if let Some(error) = errors
+            .iter()
+            .flatten()
+            .find(|error| error.kind == ErrorKind::Misconfigured)
+        {
+            return error.clone();
+        }
+        let reasons = errors
+            .iter()
+            .zip(&self.settings.hosts)
+            .map(|(error, host)| match error {
+                Some(error) => error.message.clone(),
+                None => format!("{host} doesn't answer"),
+            });
+        unavailable(format!(
+            "can't reach a primary PostgreSQL server ({}). Check that it is running, and that --journal lists it",
+            Vec::from_iter(reasons).join("; ")
+        ))
+    }
+
+    /// A host that doesn't answer may just be slow, or its name or address may move to another server meanwhile. So we
+    /// keep waiting for the first connection, and make one short attempt after the other beside it.
+    async fn attempt(&self, at: usize, pause: Duration) -> (usize, Result<Session, Error>) {
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        let (host, limit) = (&self.settings.hosts[at], SILENT_AFTER.max(2 * self.connect_time));
+        let further = async {
+            let mut begin = Instant::now() + limit;
+            loop {
+                sleep_until(begin).await;
+                begin = Instant::now() + limit;
+                if let Ok(Ok(session)) = timeout(limit, self.open(host)).await {
+                    return session;
+                }
+            }
+        };
+        tokio::select! {
+            result = self.open(host) => (at, result),
+            session = further => (at, Ok(session)),
+        }
+    }
+
+    /// Tries all addresses of a host, because one name may stand for the primary and its standbys.
+    async fn open(&self, host: &Host) -> Result<Session, Error> {
+        let began = Instant::now();
+        let addresses: Vec<Option<SocketAddr>> = match host.address {
+            Some(address) => vec![Some((address, host.port).into())],
+            None if host.socket_path().is_some() => vec![None],
+            None => {
+                let found = lookup_host((host.name.as_str(), host.port)).await;
+                let found = found.map_err(|error| unavailable(format!("{host}: {error}")))?;
+                found.take(ADDRESSES_MAX).map(Some).collect()
+            }
+        };
+        if addresses.is_empty() {
+            return Err(unavailable(format!("{host} has no address")));
+        }
+        let mut attempts = Vec::new();
+        for address in addresses {
+            attempts.push(Box::pin(Session::open(
+                &self.settings,
+                host,
+                address,
+                self.notifications.as_ref(),
+            )));
+        }
+        let (mut session, others) = select_ok(attempts).await?;
+        session.connect_time = began.elapsed();
+        let (mut others, until) = (
+            FuturesUnordered::from_iter(others),
+            Instant::now() + self.patience_for_rivals(&session),
+        );
+        while let Ok(Some(other)) = timeout_at(until, others.next()).await {
+            other.into_iter().for_each(|other| session.note_rival(other));
+        }
+        Ok(session)
+    }
+
+    /// Finds out whether a pooler passes notifications on. One in transaction mode doesn't, and would log a warning for
+    /// each of them, so we ask on a channel that is never used again.
+    async fn try_notification(&self, session: &Session) -> Option<bool> {
+        let channel = &session.test_channel;
+        let test = async {
+            if session
+                .client
+                .batch_execute(&format!("LISTEN {channel}"))
+                .await
+                .is_err()
+            {
+                return Some(false);
+            }
+            let other = self.open(&session.host).await.ok()?;
+            other
+                .client
+                .batch_execute(&format!("NOTIFY {channel}"))
+                .await
+                .ok()?;
+            let arrival = timeout(
+                NOTIFICATION_PATIENCE + session.connect_time,
+                session.tested.notified(),
+            )
+            .await;
+            drop(session.client.batch_execute(&format!("UNLISTEN {channel}")).await);
+            Some(arrival.is_ok())
+        };
+        timeout(SILENT_AFTER + 4 * session.connect_time, test)
+            .await
+            .ok()?
+    }
 }

@@ -3,14 +3,20 @@
 use journal_protocol::{Error, ErrorKind};
 
 pub(crate) const NO_STANDBY: &str = "PostgreSQL has no synchronous standby, so a failover could lose acknowledged writes. \
-    Set synchronous_standby_names, or use --journal-durability=server if there is only one server or the service \
-    replicates its disks";
+    Set synchronous_standby_names and max_wal_senders, or use --journal-durability=server if there is only one server or \
+    the service replicates its disks";
 
 pub(crate) const STANDBY_IS_SILENT: &str = "commits are waiting for a synchronous standby. Check that the standbys are \
     running and connected, and that this server hasn't been replaced in a failover";
 
+/// We only repeat this much of a server's message.
+const TEXT_CHARS_MAX: usize = 500;
+
 /// The SQLSTATE of a lock timeout.
 pub(crate) const LOCK_NOT_AVAILABLE: &str = "55P03";
+
+/// The SQLSTATE of a login that pg_hba.conf doesn't allow.
+pub(crate) const HBA_REJECTS: &str = "28000";
 
 /// The SQLSTATEs for a function or a table that doesn't exist, or that our role may not use.
 pub(crate) const NOT_INSTALLED: [&str; 3] = ["42883", "42P01", "42501"];
@@ -25,6 +31,13 @@ pub(crate) fn unavailable(message: impl Into<String>) -> Error {
 
 pub(crate) fn unexpected() -> Error {
     unavailable("the journal's tables or functions have been changed by hand, and no longer work")
+}
+
+pub(crate) fn two_primaries(one: &dyn std::fmt::Display, other: &dyn std::fmt::Display) -> String {
+    format!(
+        "both {one} and {other} are primaries, so members could write to different ones. Stop the one that shouldn't be, \
+         and rebuild it as a standby"
+    )
 }
 
 pub(crate) fn tls_failed(host: &dyn std::fmt::Display, error: &dyn std::fmt::Display) -> Error {
@@ -45,9 +58,11 @@ pub(crate) fn explain(error: &tokio_postgres::Error, host: &dyn std::fmt::Displa
         (None, Some(source)) => format!("{error}: {source}"),
         (None, None) => error.to_string(),
     };
+    let text = String::from_iter(text.chars().take(TEXT_CHARS_MAX));
     let refusal = |advice: &str| misconfigured(format!("PostgreSQL at {host}: {text}. {advice}"));
     let obstacle = |advice: &str| unavailable(format!("PostgreSQL at {host}: {text}. {advice}"));
-    let wrong_password = "Check the user and the password in --journal, or --journal-password-file";
+    let wrong_password = "Check the user and the password in --journal, or --journal-password-file. A ~/.pgpass is only \
+                          used if nobody else can read it";
     match code_of(error) {
         "MS001" | "3F000" | "42883" | "42P01" => misconfigured(format!(
             "there is no journal in the schema {schema:?} at {host}. Check --journal and --journal-schema. For a new \
@@ -67,7 +82,7 @@ pub(crate) fn explain(error: &tokio_postgres::Error, host: &dyn std::fmt::Displa
         ),
         // With TLS 1.3, the server only rejects our certificate after the handshake.
         "" if text.contains("received fatal alert") => tls_failed(host, &text),
-        "28000" => refusal("Check the user and sslmode in --journal, and the server's pg_hba.conf"),
+        HBA_REJECTS => refusal("Check the user and sslmode in --journal, and the server's pg_hba.conf"),
         "3D000" => refusal("Check the database in --journal, or create it"),
         "42501" => refusal(&format!(
             "The role must own the schema {schema:?}. Check --journal-schema, or have an administrator create the schema \

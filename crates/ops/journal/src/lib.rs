@@ -9,6 +9,8 @@
 #[cfg(not(feature = "postgres"))]
 mod absent;
 #[cfg(feature = "postgres")]
+mod certificate;
+#[cfg(feature = "postgres")]
 mod connection;
 #[cfg(feature = "postgres")]
 mod dial;
@@ -17,8 +19,16 @@ mod errors;
 #[cfg(feature = "postgres")]
 mod link;
 #[cfg(feature = "postgres")]
+mod meter;
+#[cfg(feature = "postgres")]
+mod parameters;
+#[cfg(feature = "postgres")]
 mod postgres;
 mod reports;
+#[cfg(feature = "postgres")]
+mod server_status;
+#[cfg(feature = "postgres")]
+mod session;
 #[cfg(feature = "postgres")]
 mod settings;
 #[cfg(feature = "postgres")]

@@ -36,6 +36,9 @@ impl Link {
         let serve = move || {
             // The callback runs outside the runtime, so that it may block.
             while let Some(event) = runtime.block_on(next_event(&mut connection, &mut queue, &mut notified)) {
+                if let Some(took) = connection.opened_in.take() {
+                    on_event(Event::Connected { took });
+                }
                 on_event(event);
             }
             // Don't wait for a name lookup that hangs.
@@ -46,7 +49,8 @@ impl Link {
         Ok(Link { requests })
     }
 
-    /// Sends a request without blocking. Exactly one [`Event::Response`] follows, at the latest after `timeout`.
+    /// Sends a request without blocking. Exactly one [`Event::Response`] follows. Waiting for a connection and
+    /// running the request may each take `timeout`.
     pub fn send(&self, request: Request, timeout: Duration) {
         // The thread runs for as long as we exist.
         drop(self.requests.send((request, timeout)));

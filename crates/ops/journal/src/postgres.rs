@@ -12,13 +12,14 @@ use tokio_postgres::types::Type;
 use types::{LogIndex, Lookup};
 
 use crate::connection::{Call, Commit, Connection, check_format};
-use crate::dial::Session;
-use crate::errors::{NO_STANDBY, NOT_INSTALLED, code_of, explain, unavailable, unexpected};
-use crate::reports::{ServerStatus, Standby};
+use crate::errors::{NOT_INSTALLED, code_of, explain, unavailable, unexpected};
+use crate::reports::ServerStatus;
+use crate::server_status::server_status;
+use crate::session::Session;
 use crate::settings::Settings;
 use crate::values::{self, Argument, bytes, get, number};
 
-/// The deadline of each call, which moves a few megabytes at most.
+/// The deadline of each call, which moves a few megabytes at most. The time to connect comes on top.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 const UPGRADE: &str = include_str!("upgrade.sql");
@@ -181,52 +182,6 @@ async fn upgrade_schema(session: &Session, settings: &Settings) -> Result<(), Er
          SET LOCAL search_path = {schema}, pg_temp; LOCK TABLE upload IN EXCLUSIVE MODE;\n{UPGRADE}COMMIT"
     );
     client.batch_execute(&script).await.map_err(failed)
-}
-
-async fn server_status(session: &Session, settings: &Settings) -> Result<ServerStatus, Error> {
-    const SERVER: &str = "SELECT split_part(current_setting('server_version'), ' ', 1) AS version,
-        current_setting('synchronous_standby_names') AS names, current_setting('autovacuum') = 'on' AS vacuums,
-        (SELECT coalesce(sum(pg_total_relation_size(c.oid)), 0)::int8 FROM pg_class c JOIN pg_namespace n
-         ON n.oid = relnamespace WHERE nspname = $1 AND relkind = 'r') AS bytes";
-    const STANDBYS: &str = "SELECT application_name, state, sync_state FROM pg_stat_replication ORDER BY 1";
-    let failed = |error| explain(&error, &session.host, &settings.schema);
-    let name = [(&settings.schema as _, Type::TEXT)];
-    let server = session
-        .client
-        .query_typed_one(SERVER, &name)
-        .await
-        .map_err(failed)?;
-    let standbys = session.client.query_typed(STANDBYS, &[]).await.map_err(failed)?;
-    let standbys = standbys.iter().map(|row| {
-        Ok(Standby {
-            name: get::<Option<String>>(row, "application_name")?.unwrap_or_default(),
-            state: get(row, "state")?,
-            sync_state: get(row, "sync_state")?,
-        })
-    });
-    let standbys = standbys.collect::<Result<Vec<_>, Error>>()?;
-    let names: String = get(&server, "names")?;
-    let warnings = [
-        (settings.needs_standby && names.is_empty(), NO_STANDBY),
-        (
-            !names.is_empty() && standbys.is_empty(),
-            "no standby is connected, so no commit can finish. Start a standby",
-        ),
-        (
-            !get::<bool>(&server, "vacuums")?,
-            "autovacuum is off, so the journal's tables grow without a limit. Set autovacuum=on",
-        ),
-    ];
-    let warnings = warnings.into_iter().filter(|(applies, _)| *applies);
-    Ok(ServerStatus {
-        host: session.host.to_string(),
-        version: get(&server, "version")?,
-        is_encrypted: session.is_encrypted,
-        table_bytes: get::<i64>(&server, "bytes")? as u64,
-        warnings: warnings.map(|(_, text)| text.to_owned()).collect(),
-        synchronous_standby_names: names,
-        standbys,
-    })
 }
 
 fn upload(snapshot: &Snapshot) -> [Argument<'_>; 4] {

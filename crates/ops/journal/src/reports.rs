@@ -1,5 +1,7 @@
 //! What the driver reports besides the responses of the protocol.
 
+use std::time::Duration;
+
 use journal_protocol::{Error, Response};
 use serde::Serialize;
 
@@ -8,6 +10,11 @@ use serde::Serialize;
 pub enum Event {
     /// The outcome of a request.
     Response(Result<Response, Error>),
+    /// A connection has been opened for the request whose response follows.
+    Connected {
+        /// How long that took, including the name lookup and the login.
+        took: Duration,
+    },
     /// Another member has probably appended a row.
     Notified {
         /// The number of the row. It is only a hint, since any role in the database can send a notification.
@@ -32,6 +39,8 @@ pub struct ServerStatus {
     pub table_bytes: u64,
     /// Problems with the server's setup, each with what to do about it.
     pub warnings: Vec<String>,
+    /// Like `warnings`, for problems that endanger the data or are about to stop all writes.
+    pub errors: Vec<String>,
 }
 
 /// A row of `pg_stat_replication`. Unless the role is a member of `pg_read_all_stats`, it can only see the name.

@@ -1,43 +1,35 @@
-//! Parses a PostgreSQL URL as libpq does. No error repeats a part of it that could belong to a password.
+//! Decides how to connect, as libpq would with the same parameters and the same files in the home directory.
 
-use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::time::Duration;
 
 use journal_protocol::Error;
 use tokio_postgres::config::ChannelBinding;
 
 use crate::errors::misconfigured;
+use crate::parameters::{Environment, Parameters, invalid};
 
-const PARAMETERS: [&str; 14] = [
-    "host",
-    "port",
-    "user",
-    "password",
-    "dbname",
-    "sslmode",
-    "sslrootcert",
-    "sslcert",
-    "sslkey",
-    "sslcrl",
-    "application_name",
-    "options",
-    "channel_binding",
-    "connect_timeout",
-];
-/// Parameters that are common in URLs, but whose job we do ourselves.
-const IGNORED: [&str; 1] = ["target_session_attrs"];
+/// Where Linux distributions put the server's socket.
+const DEFAULT_HOST: &str = "/var/run/postgresql";
+/// libpq waits for ever by default. This is enough for several lookups at a dead name server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A host name, an IP address, or the directory of a Unix socket, with a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) port: u16,
+    /// `hostaddr`, which takes the place of a lookup.
+    pub(crate) address: Option<IpAddr>,
 }
 
 impl Host {
     pub(crate) fn socket_path(&self) -> Option<String> {
-        (self.name.starts_with('/')).then(|| format!("{}/.s.PGSQL.{}", self.name, self.port))
+        let is_socket = self.address.is_none() && self.name.starts_with('/');
+        is_socket.then(|| format!("{}/.s.PGSQL.{}", self.name, self.port))
     }
 }
 
@@ -55,172 +47,111 @@ impl fmt::Display for Host {
 pub(crate) struct Settings {
     pub(crate) hosts: Vec<Host>,
     pub(crate) login: tokio_postgres::Config,
-    pub(crate) password_file: String,
-    /// `None` with `sslmode=disable`.
-    pub(crate) tls: Option<tls::Info>,
-    pub(crate) requires_tls: bool,
-    /// How long to try connecting, unless the call's own deadline is earlier.
+    /// `--journal-password-file`, or empty.
+    password_file: String,
+    /// The path of libpq's password file.
+    passfile: String,
+    /// Whether each attempt uses TLS. The second attempt is only made if the server rejects the first.
+    pub(crate) attempts: &'static [bool],
+    pub(crate) tls: tls::Info,
+    /// `sslcrl`.
+    pub(crate) revocation_file: Option<String>,
+    /// Whether the server's certificate must name its host.
+    pub(crate) verifies_host: bool,
+    /// How long to try connecting.
     pub(crate) connect_timeout: Duration,
     pub(crate) schema: String,
     pub(crate) needs_standby: bool,
 }
 
-fn invalid(problem: impl fmt::Display) -> Error {
-    misconfigured(format!(
-        "the journal's URL is invalid: {problem}. It should look like \
-         postgres://USER@HOST1:5432,HOST2:5432/DATABASE?sslmode=verify-full, with any special characters in a password \
-         percent-encoded"
-    ))
-}
-
-fn decoded(text: &str) -> Result<String, Error> {
-    let decoded = percent_encoding::percent_decode_str(text).decode_utf8().ok();
-    let decoded = decoded.filter(|text| !text.contains('\0'));
-    Ok(decoded
-        .ok_or_else(|| invalid("it has a % that doesn't encode text"))?
-        .into_owned())
-}
-
-/// Returns the parts of the URL under libpq's names for them.
-fn parts_of(url: &str) -> Result<BTreeMap<&'static str, String>, Error> {
-    let rest = url
-        .strip_prefix("postgres://")
-        .or(url.strip_prefix("postgresql://"));
-    let rest = rest.ok_or_else(|| invalid("it doesn't begin with postgres://"))?;
-    let (authority, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    if rest.contains('@') {
-        return Err(invalid("it has an @ after a / or a ?"));
-    }
-    let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
-    let (user, password) = login.split_once(':').unwrap_or((login, ""));
-    let (names, ports): (Vec<&str>, Vec<&str>) = (hosts.split(',').map(|host| match host.rsplit_once(':') {
-        Some((name, port)) if !port.contains(']') => (name.trim_matches(['[', ']']), port),
-        _ => (host.trim_matches(['[', ']']), ""),
-    }))
-    .unzip();
-    let mut parts = BTreeMap::from([
-        ("user", decoded(user)?),
-        ("password", decoded(password)?),
-        ("host", decoded(&names.join(","))?),
-        ("port", ports.join(",")),
-        ("dbname", decoded(path.trim_start_matches('/'))?),
-    ]);
-    let mut follows_password = false;
-    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        match PARAMETERS.iter().find(|known| **known == name) {
-            Some(name) => drop(parts.insert(name, decoded(value)?)),
-            None if IGNORED.contains(&name) => {}
-            None if follows_password => {
-                return Err(invalid("a parameter after the password isn't supported"));
-            }
-            None => return Err(invalid(format!("the parameter {name:?} isn't supported"))),
-        }
-        follows_password |= name == "password";
-    }
-    // Error messages show these values, so none of them may have swallowed the password.
-    let shown = [
-        "host",
-        "user",
-        "dbname",
-        "sslrootcert",
-        "sslcert",
-        "sslkey",
-        "sslcrl",
-    ];
-    if shown
-        .iter()
-        .filter_map(|name| parts.get(name))
-        .any(|value| value.contains("password="))
-    {
-        return Err(invalid("its parameters must begin with ? and be separated by &"));
-    }
-    parts.retain(|_, value| !value.is_empty());
-    Ok(parts)
-}
-
-fn hosts_of(names: &str, ports: &str) -> Result<Vec<Host>, Error> {
-    let (names, ports): (Vec<&str>, Vec<&str>) = (names.split(',').collect(), ports.split(',').collect());
-    if names.contains(&"") || (ports.len() != 1 && ports.len() != names.len()) {
-        return Err(invalid("a host or a port is missing"));
-    }
-    let hosts = names.iter().zip(ports.iter().cycle()).map(|(name, port)| {
-        let port = if port.is_empty() { Ok(5432) } else { port.parse() };
-        Ok(Host {
-            name: (*name).to_owned(),
-            port: port.map_err(|_| invalid("a port isn't a number"))?,
-        })
-    });
-    hosts.collect()
-}
-
 impl Settings {
     pub(crate) fn new(journal: &config::Journal) -> Result<Settings, Error> {
-        let parts = parts_of(&journal.url)?;
-        let part = |name| parts.get(name).map_or("", String::as_str);
-        let hosts = hosts_of(part("host"), part("port"))?;
-        let user = parts.get("user").ok_or_else(|| invalid("it names no user"))?;
-        let mut login = tokio_postgres::Config::new();
-        login.user(user).dbname(parts.get("dbname").unwrap_or(user));
-        login.application_name(parts.get("application_name").map_or("mainstay", String::as_str));
-        login.channel_binding(match part("channel_binding") {
-            "disable" => ChannelBinding::Disable,
-            "prefer" | "" => ChannelBinding::Prefer,
-            "require" => ChannelBinding::Require,
-            _ => return Err(invalid("channel_binding must be disable, prefer or require")),
-        });
-        let connect_seconds: u16 = match part("connect_timeout") {
-            "" | "0" => 5,
-            text => (text.parse()).map_err(|_| invalid("connect_timeout must be a number of seconds"))?,
-        };
-        if let Some(password) = parts.get("password") {
-            login.password(password);
-        }
-        if let Some(options) = parts.get("options") {
-            login.options(options);
-        }
-        let roots = part("sslrootcert");
-        let (requires_tls, verifies) = match part("sslmode") {
-            "" if roots == "system" => (true, true),
-            "disable" | "allow" | "prefer" | "" => (false, !roots.is_empty()),
-            "require" => (true, !roots.is_empty()),
-            "verify-ca" | "verify-full" => (true, true),
-            _ => {
-                return Err(invalid(
-                    "sslmode must be disable, prefer, require, verify-ca or verify-full",
-                ));
-            }
-        };
-        let has_own_roots = !matches!(roots, "" | "system");
-        let tls = (part("sslmode") != "disable").then(|| tls::Info {
-            cert_file: part("sslcert").to_owned(),
-            key_file: part("sslkey").to_owned(),
-            crl_file: part("sslcrl").to_owned(),
-            trusted_ca_file: if has_own_roots {
-                roots.to_owned()
-            } else {
-                String::new()
-            },
-            insecure_skip_verify: !verifies,
-            // Anybody can get a certificate from a public authority, so with those, the name always counts.
-            skip_server_name_verify: has_own_roots && part("sslmode") != "verify-full",
-            ..tls::Info::default()
-        });
-        let schema = &journal.schema;
+        let environment = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
+        Settings::within(journal, &environment, &std::env::home_dir().unwrap_or("/".into()))
+    }
+
+    fn within(
+        journal: &config::Journal,
+        environment: Environment<'_>,
+        home: &Path,
+    ) -> Result<Settings, Error> {
+        let (given, schema) = (Parameters::new(&journal.url, environment)?, &journal.schema);
         if schema.is_empty() || schema.len() > 63 || schema.contains('\0') || schema.starts_with('$') {
             return Err(misconfigured("--journal-schema must be a name of 1 to 63 bytes"));
         }
+        check_search_path(&given, schema)?;
+        let connect_timeout = match given
+            .get("connect_timeout")
+            .map(|text| text.trim().parse::<i32>())
+        {
+            None | Some(Ok(..=0)) => CONNECT_TIMEOUT,
+            Some(Ok(seconds)) => Duration::from_secs(seconds.unsigned_abs().into()),
+            Some(Err(_)) => return Err(given.refusal("connect_timeout", "must be a number of seconds")),
+        };
+        let trusts_system = given.get("sslrootcert") == Some("system");
+        let mode = match given.get("sslmode") {
+            Some("disable") if trusts_system => {
+                return Err(given.refusal("sslmode", "must be verify-full with sslrootcert=system"));
+            }
+            _ if trusts_system => "verify-full",
+            None | Some("disable" | "allow" | "prefer") if given.get("ssl").is_some() => "require",
+            None | Some("disable" | "allow" | "prefer") if given.get("requiressl") == Some("1") => "require",
+            mode => mode.unwrap_or("prefer"),
+        };
+        let tls = tls_files(&given, mode, home);
         Ok(Settings {
-            hosts,
-            login,
+            hosts: hosts(&given)?,
+            login: login(&given)?,
             password_file: journal.password_file.clone(),
+            passfile: given
+                .get("passfile")
+                .map_or_else(|| home.join(".pgpass").display().to_string(), str::to_owned),
+            attempts: match mode {
+                "disable" => &[false],
+                "allow" => &[false, true],
+                "prefer" => &[true, false],
+                _ => &[true],
+            },
+            // Anybody can get a certificate from a public authority, so with those, the name always counts.
+            verifies_host: mode == "verify-full" || mode == "verify-ca" && tls.trusted_ca_file.is_empty(),
             tls,
-            requires_tls,
-            connect_timeout: Duration::from_secs(connect_seconds.into()),
+            revocation_file: file(&given, "sslcrl", home, "root.crl"),
+            connect_timeout,
             schema: schema.clone(),
             needs_standby: journal.durability == config::Durability::Standby,
         })
+    }
+
+    /// The login for one host. The password files are read each time, so that a new password needs no restart.
+    pub(crate) fn login_for(&self, host: &Host) -> Result<tokio_postgres::Config, Error> {
+        let (mut login, path) = (self.login.clone(), &self.password_file);
+        if !path.is_empty() {
+            let password = std::fs::read_to_string(path).map_err(|error| {
+                misconfigured(format!("can't read --journal-password-file {path}: {error}"))
+            })?;
+            login.password(password.trim_end_matches(['\r', '\n']));
+        } else if login.get_password().is_none()
+            // Like libpq, we don't use a file that others can read.
+            && std::fs::metadata(&self.passfile).is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o77 == 0)
+            && let Ok(text) = std::fs::read(&self.passfile)
+        {
+            let name = if host.name == DEFAULT_HOST {
+                "localhost"
+            } else {
+                &host.name
+            };
+            let (database, user) = (
+                login.get_dbname().unwrap_or_default(),
+                login.get_user().unwrap_or_default(),
+            );
+            if let Some(password) = password_in(
+                &String::from_utf8_lossy(&text),
+                [name, &host.port.to_string(), database, user],
+            ) {
+                login.password(password);
+            }
+        }
+        Ok(login)
     }
 
     /// The schema's name as an SQL identifier.
@@ -229,12 +160,187 @@ impl Settings {
     }
 }
 
+fn hosts(given: &Parameters) -> Result<Vec<Host>, Error> {
+    let list = |name| {
+        given
+            .get(name)
+            .map_or(Vec::new(), |text| text.split(',').collect())
+    };
+    let (names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+    let count = names.len().max(addresses.len()).max(1);
+    if ![0, count].contains(&names.len()) || ![0, count].contains(&addresses.len()) {
+        return Err(given.refusal("hostaddr", "must have one address for each host"));
+    } else if ![0, 1, count].contains(&ports.len()) {
+        return Err(given.refusal("port", "must have one port, or one for each host"));
+    }
+    let hosts = (0..count).map(|at| {
+        let [name, address, port] = [&names, &addresses, &ports]
+            .map(|list| list.iter().cycle().nth(at).filter(|it| !it.is_empty()).copied());
+        let port = port.map_or(Ok(5432), str::parse);
+        Ok(Host {
+            name: name.or(address).unwrap_or(DEFAULT_HOST).to_owned(),
+            port: port.map_err(|_| given.refusal("port", "isn't a number"))?,
+            address: (address.map(str::parse).transpose())
+                .map_err(|_| given.refusal("hostaddr", "isn't an IP address"))?,
+        })
+    });
+    hosts.collect()
+}
+
+fn login(given: &Parameters) -> Result<tokio_postgres::Config, Error> {
+    let user = given
+        .get("user")
+        .map(str::to_owned)
+        .or_else(|| whoami::username().ok());
+    let user = user.ok_or_else(|| invalid("it names no user"))?;
+    let mut login = tokio_postgres::Config::new();
+    login.user(&user).dbname(given.get("dbname").unwrap_or(&user));
+    let name = given
+        .get("application_name")
+        .or(given.get("fallback_application_name"));
+    login.application_name(name.unwrap_or("mainstay"));
+    login.channel_binding(match given.get("channel_binding") {
+        Some("disable") => ChannelBinding::Disable,
+        Some("require") => ChannelBinding::Require,
+        _ => ChannelBinding::Prefer,
+    });
+    if let Some(password) = given.get("password") {
+        login.password(password);
+    }
+    if let Some(options) = given.get("options") {
+        login.options(options);
+    }
+    Ok(login)
+}
+
+/// Unlike libpq, we insist on a file that has been named, and trust the system's authorities if we have to verify the
+/// server and no file has any.
+fn tls_files(given: &Parameters, mode: &str, home: &Path) -> tls::Info {
+    let file = |name, default| file(given, name, home, default);
+    let version = |name| match given.get(name)?.ends_with("1.3") {
+        true => Some(tls::Version::Tls13),
+        false => Some(tls::Version::Tls12),
+    };
+    let roots = file("sslrootcert", "root.crt");
+    let certificate =
+        file("sslcert", "postgresql.crt").filter(|_| given.get("sslcertmode") != Some("disable"));
+    tls::Info {
+        key_file: certificate
+            .as_ref()
+            .and(file("sslkey", "postgresql.key"))
+            .unwrap_or_default(),
+        cert_file: certificate.unwrap_or_default(),
+        insecure_skip_verify: roots.is_none() && !mode.starts_with("verify"),
+        trusted_ca_file: roots.filter(|roots| roots != "system").unwrap_or_default(),
+        // libpq has its own rules for names, which `certificate` applies.
+        skip_server_name_verify: true,
+        min_version: version("ssl_min_protocol_version"),
+        max_version: version("ssl_max_protocol_version"),
+        ..tls::Info::default()
+    }
+}
+
+/// The file that the parameter `name` gives, or else the default file if it exists.
+fn file(given: &Parameters, name: &str, home: &Path, default: &str) -> Option<String> {
+    let default = Some(home.join(".postgresql").join(default)).filter(|path| path.exists());
+    (given.get(name).map(str::to_owned)).or_else(|| Some(default?.display().to_string()))
+}
+
+/// With kine, the search path keeps clusters apart. Here it has no effect, so those clusters would share a journal.
+fn check_search_path(given: &Parameters, schema: &str) -> Result<(), Error> {
+    // The server splits the options at white space, unless a backslash precedes it.
+    let options = given
+        .get("options")
+        .unwrap_or_default()
+        .replace("\\ ", "")
+        .replace('\\', "");
+    let in_options = options.split_ascii_whitespace().rev().find_map(|word| {
+        let (name, value) = word
+            .trim_start_matches("-c")
+            .trim_start_matches("--")
+            .split_once('=')?;
+        name.replace('-', "_")
+            .eq_ignore_ascii_case("search_path")
+            .then_some(value)
+    });
+    for (name, path) in [("search_path", given.get("search_path")), ("options", in_options)] {
+        let first = path.and_then(|path| path.split(',').next());
+        if first.is_some_and(|first| first.to_lowercase() != schema && first != format!("\"{schema}\"")) {
+            let problem = format!(
+                "sets a search_path, but the journal would be in the schema {schema:?}. Choose the schema with \
+                 --journal-schema instead"
+            );
+            return Err(given.refusal(name, problem));
+        }
+    }
+    Ok(())
+}
+
+/// Finds the first line of a password file that matches the host, the port, the database and the user.
+fn password_in(text: &str, wanted: [&str; 4]) -> Option<String> {
+    let mut lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines.find_map(|line| {
+        let mut chars = line.chars();
+        let mut field = |wanted: &str| {
+            let (is_wildcard, mut text) = (chars.as_str().starts_with("*:"), String::new());
+            while let Some(char) = chars.next().filter(|char| *char != ':') {
+                text.push(if char == '\\' {
+                    chars.next().unwrap_or(char)
+                } else {
+                    char
+                });
+            }
+            (is_wildcard || text == wanted, text)
+        };
+        wanted.iter().all(|wanted| field(wanted).0).then(|| field("").1)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn settings(url: &str) -> Result<Settings, Error> {
-        Settings::new(&config::Journal::new(url))
+    /// A URL, followed by environment variables.
+    fn settings(line: &str) -> Result<Settings, Error> {
+        let (url, variables) = line.split_once(' ').unwrap_or((line, ""));
+        let environment = |name: &str| {
+            let mut values = variables
+                .split(' ')
+                .filter_map(|it| it.strip_prefix(name)?.strip_prefix('='));
+            values.next().map(str::to_owned)
+        };
+        Settings::within(&config::Journal::new(url), &environment, Path::new("/nowhere"))
+    }
+
+    #[test]
+    fn what_we_cannot_honour_is_refused_by_name() {
+        for (rest, expected) in [
+            (" PGSERVICE=prod", Some("PGSERVICE")),
+            (" PGSERVICE=", None),
+            (" PGSSLMODE=", Some("PGSSLMODE")),
+            ("?sslmode=require PGSSLMODE=typo", None),
+            (" PGGSSENCMODE=require", Some("PGGSSENCMODE")),
+            (" PGREQUIREAUTH=scram-sha-256", Some("PGREQUIREAUTH")),
+            ("?sslpassword=a", Some("sslpassword")),
+            ("?target_session_attrs=standby", Some("target_session_attrs")),
+            ("?search_path=prod", Some("--journal-schema")),
+            (
+                "?options=-c%20SEARCH_PATH%3Dprod,mainstay",
+                Some("--journal-schema"),
+            ),
+            (
+                "?options=-csearch%5C_path%3Dprod%0A-capp.search_path%3Dmainstay",
+                Some("--journal-schema"),
+            ),
+            (" PGOPTIONS=--search-path=prod", Some("PGOPTIONS")),
+            (" PGOPTIONS=-csearch_path=Mainstay,public", None),
+        ] {
+            match (settings(&format!("postgres://u@h/d{rest}")).err(), expected) {
+                (None, None) => {}
+                (Some(error), Some(expected)) if error.message.contains(expected) => {}
+                (error, _) => panic!("{rest}: {error:?}"),
+            }
+        }
     }
 
     #[test]
@@ -246,6 +352,8 @@ mod tests {
             ),
             ("postgresql://u:p%40@a?host=b,c&port=7", "b:7 c:7"),
             ("postgres://u@/d?host=/run/pg&port=7", "/run/pg/.s.PGSQL.7"),
+            ("postgres:///d PGHOST=a,b PGPORT=7", "a:7 b:7"),
+            ("postgres:///d", "/var/run/postgresql/.s.PGSQL.5432"),
             ("postgres://u@%2Frun%2Fpg/d", "/run/pg/.s.PGSQL.5432"),
         ] {
             let hosts: Vec<String> = settings(url).unwrap().hosts.iter().map(Host::to_string).collect();
@@ -263,6 +371,9 @@ mod tests {
             "postgres://u:sesame%ff@h/d",
             "postgres://u@h/d&password=sesame",
             "postgres://u@h/d?sslrootcert=a;password=sesame",
+            "postgres://u:sesame%40h:5432/d",
+            "postgres://u%3Asesame@h/d",
+            "postgres://u@h/d?sslmode%3Dprefer%26password%3Dsesame",
             "mysql://u:sesame@h/d",
         ] {
             let message = settings(url).err().unwrap().message;

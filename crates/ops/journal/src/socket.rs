@@ -12,10 +12,12 @@ use journal_protocol::Error;
 use sha2::{Digest, Sha256, Sha384, Sha512};
 use tls::rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
+use crate::certificate;
 use crate::errors::{misconfigured, tls_failed, unavailable};
+use crate::meter::Meter;
 use crate::settings::{Host, Settings};
 
 /// Asks the server whether it speaks TLS.
@@ -27,57 +29,96 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// A connection that is ready for PostgreSQL's startup message.
 pub(crate) struct Socket {
     stream: Box<dyn Stream>,
+    pub(crate) meter: Meter,
     pub(crate) is_encrypted: bool,
     certificate_hash: Option<Vec<u8>>,
 }
 
+/// Why there is no session.
+pub(crate) enum Failure {
+    /// The server might accept us with the opposite choice about TLS.
+    Rejected(Error),
+    Other(Error),
+}
+
+impl Failure {
+    pub(crate) fn into_error(self) -> Error {
+        let (Failure::Rejected(error) | Failure::Other(error)) = self;
+        error
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Other(error)
+    }
+}
+
 impl Socket {
-    pub(crate) fn plain(stream: impl Stream + 'static) -> Socket {
+    fn plain(stream: impl Stream + 'static) -> Socket {
         Socket {
             stream: Box::new(stream),
+            meter: Meter::default(),
             is_encrypted: false,
             certificate_hash: None,
         }
     }
 
-    /// Connects to one of the addresses of `host`.
-    pub(crate) async fn tcp(settings: &Settings, host: &Host, address: SocketAddr) -> Result<Socket, Error> {
+    /// Connects to `address`, or without one, to the host's Unix socket, which never has TLS.
+    pub(crate) async fn open(
+        settings: &Settings,
+        host: &Host,
+        address: Option<SocketAddr>,
+        uses_tls: bool,
+    ) -> Result<Socket, Failure> {
         let failed = |error: io::Error| unavailable(format!("{host}: {error}"));
+        let Some(address) = address else {
+            let path = host.socket_path().unwrap_or_default();
+            return Ok(Socket::plain(UnixStream::connect(path).await.map_err(failed)?));
+        };
         let mut stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
-        let Some(info) = &settings.tls else {
+        if !uses_tls {
             return Ok(Socket::plain(stream));
-        };
+        }
         stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
         match stream.read_u8().await.map_err(failed)? {
             b'S' => {}
-            b'N' if !settings.requires_tls => return Ok(Socket::plain(stream)),
+            b'N' if settings.attempts == [true, false] => return Ok(Socket::plain(stream)),
             b'N' => {
-                return Err(misconfigured(format!(
-                    "PostgreSQL at {host} has no TLS, but sslmode requires it. Set ssl=on"
-                )));
+                let text = format!(
+                    "PostgreSQL at {host} has no TLS, but sslmode or PGSSLMODE requires it. Set ssl=on"
+                );
+                return Err(Failure::Rejected(misconfigured(text)));
             }
-            b'E' => return Err(unavailable(format!("{host} can't accept more connections"))),
+            b'E' => return Err(unavailable(format!("{host} can't accept more connections")).into()),
             _ => {
                 return Err(misconfigured(format!(
                     "{host} isn't a PostgreSQL server. Check the port in --journal"
-                )));
+                ))
+                .into());
             }
         }
         // The files are read for each connection, so that renewed certificates take effect.
-        let side = tls::ClientSide::new(info, &[]).map_err(|error| tls_failed(host, &error))?;
-        let name = ServerName::try_from(host.name.clone()).map_err(|error| tls_failed(host, &error))?;
+        let side = tls::ClientSide::new(&settings.tls, &[]).map_err(|error| tls_failed(host, &error))?;
+        let name = ServerName::try_from(host.name.clone()).unwrap_or(address.ip().into());
         let connector = tokio_rustls::TlsConnector::from(side.config());
         let stream = match connector.connect(name, stream).await {
             Ok(stream) => stream,
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(tls_failed(host, &error)),
-            Err(error) => return Err(failed(error)),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                // libpq would go on without TLS, but the cause may be a cipher that only we lack.
+                return Err(tls_failed(host, &error).into());
+            }
+            Err(error) => return Err(failed(error).into()),
         };
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        certificate::check(settings, &host.name, chain).map_err(|error| tls_failed(host, &error))?;
         Ok(Socket {
-            certificate_hash: certificate.and_then(|certificate| hash_for_binding(certificate)),
+            certificate_hash: chain
+                .first()
+                .and_then(|certificate| hash_for_binding(certificate)),
             is_encrypted: true,
-            stream: Box::new(stream),
+            ..Socket::plain(stream)
         })
     }
 }
@@ -121,12 +162,15 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let before = buffer.filled().len();
+        std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        Poll::Ready(self.meter.handle_read(&buffer.filled()[before..]))
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.meter.handle_write();
         Pin::new(&mut self.stream).poll_write(cx, data)
     }
 

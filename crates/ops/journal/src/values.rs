@@ -4,10 +4,13 @@ use bytes::{Buf, Bytes};
 use journal_protocol::{CompactionHash, Error, Halt, MemberRow, Position, Profile, Rows, Snapshot};
 use serde::Deserialize;
 use tokio_postgres::Row;
-use tokio_postgres::types::{FromSql, ToSql, Type};
+use tokio_postgres::types::{FromSql, Kind, ToSql, Type};
 use types::{LogIndex, MemberId, Revision, Term};
 
 use crate::errors::unexpected;
+
+/// Far more than the rows that fit into a response.
+const ARRAY_LENGTH_MAX: u32 = 1 << 20;
 
 /// An argument. `None` is SQL's null.
 pub(crate) enum Argument<'a> {
@@ -42,7 +45,26 @@ pub(crate) fn bytes(value: &[u8]) -> Argument<'_> {
 }
 
 pub(crate) fn get<'a, T: FromSql<'a>>(row: &'a Row, column: &str) -> Result<T, Error> {
-    row.try_get(column).map_err(|_| unexpected())
+    match row.try_get::<_, Option<ArrayLength>>(column) {
+        Ok(Some(ArrayLength(ARRAY_LENGTH_MAX..))) => Err(unexpected()),
+        _ => row.try_get(column).map_err(|_| unexpected()),
+    }
+}
+
+/// The number of elements that an array claims to have, for which `tokio-postgres` would allocate memory unseen.
+struct ArrayLength(u32);
+
+impl FromSql<'_> for ArrayLength {
+    fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        // The size of the first dimension follows the number of dimensions, the flags and the type.
+        Ok(ArrayLength(
+            raw.get(12..).unwrap_or_default().try_get_u32().unwrap_or(0),
+        ))
+    }
+
+    fn accepts(kind: &Type) -> bool {
+        matches!(kind.kind(), Kind::Array(_))
+    }
 }
 
 /// Decodes the result of the SQL function `place`.
@@ -110,6 +132,7 @@ pub(crate) fn members(row: &Row) -> Result<Vec<MemberRow>, Error> {
     struct Stored {
         id: i64,
         heartbeat: u64,
+        epoch: u64,
         applied: u64,
         compaction: Option<(i64, i64, u32)>,
         has_lost_rows: bool,
@@ -127,6 +150,7 @@ pub(crate) fn members(row: &Row) -> Result<Vec<MemberRow>, Error> {
                 version: member.version.parse().map_err(|_| unexpected())?,
             },
             heartbeat: member.heartbeat,
+            epoch: member.epoch,
             applied: LogIndex(member.applied),
             compaction: member
                 .compaction

@@ -239,7 +239,8 @@ fn members_share_backends_behind_pgbouncer_in_transaction_mode() {
         .unwrap()
         .port();
     let configuration = format!(
-        "[databases]\npostgres = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+        "[databases]\npostgres = host=127.0.0.1 port={0}\n\
+         sessions = host=127.0.0.1 port={0} dbname=postgres pool_mode=session pool_size=9\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
          unix_socket_dir =\nauth_type = scram-sha-256\nauth_file = users\npool_mode = transaction\n\
          default_pool_size = 2\nserver_round_robin = 1\n",
         cluster.port(0)
@@ -252,7 +253,11 @@ fn members_share_backends_behind_pgbouncer_in_transaction_mode() {
     if dir.path().metadata().unwrap().uid() == 0 {
         command.args(["-u", "nobody"]);
     }
-    command.args(["-q", "pgbouncer.ini"]).current_dir(&dir);
+    let log = dir.path().join("log");
+    command
+        .arg("pgbouncer.ini")
+        .current_dir(&dir)
+        .stderr(fs::File::create(&log).unwrap());
     let _pooler = PgBouncer(command.spawn().expect("pgbouncer must be on the PATH"));
     eventually("PgBouncer listens", || {
         TcpStream::connect(("127.0.0.1", port)).is_ok()
@@ -269,6 +274,16 @@ fn members_share_backends_behind_pgbouncer_in_transaction_mode() {
         }
     });
     assert_eq!(engine.describe().unwrap().last.row, 200);
+    assert!(fs::read_to_string(&log).unwrap().matches("WARNING").count() < 20);
+    let listener = Member::join(
+        &config::Journal::new(journal.url.replace("/postgres", "/sessions")),
+        6,
+    );
+    Member::join(&journal, 7).write("a").unwrap();
+    assert_eq!(
+        listener.events.recv_timeout(LONG),
+        Ok(journal::Event::Notified { row: 201 })
+    );
 
     // The settings must still apply, whichever backend runs the commit.
     let member = Member::join(&journal, 5);

@@ -80,8 +80,9 @@ fn a_row_that_a_restart_has_made_visible_still_waits_for_a_standby() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn a_replaced_primary_can_neither_confirm_a_read_nor_dismiss_a_member() {
-    let (mut cluster, journal, reader) = start_with_member(2);
-    let mut stranger = Member::join(&journal, 2);
+    let (mut cluster, journal, _) = start_with_member(2);
+    let only_old = config::Journal::new(cluster.url_of(&[0]));
+    let (reader, mut stranger) = (Member::join(&only_old, 5), Member::join(&only_old, 2));
     cluster.fail_over(OldPrimary::Running).unwrap();
     assert_eq!(Member::join(&journal, 3).write("new"), Ok(1));
     reader.send_round(None, LONG);
@@ -108,18 +109,114 @@ fn emptying_the_standby_names_fails_the_waiting_round_and_all_later_requests() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn the_deadline_ends_a_wait_that_statement_timeout_does_not_and_the_new_primary_is_next() {
-    let (mut cluster, journal, _) = start_with_member(2);
+fn the_deadline_ends_a_wait_that_statement_timeout_does_not() {
+    let (cluster, journal, _) = start_with_member(1);
     cluster
         .sql(0, "ALTER ROLE mainstay SET statement_timeout = '2s'")
         .unwrap();
-    let mut member = Member::join(&journal, 2);
-    cluster.fail_over(OldPrimary::Running).unwrap();
+    let member = Member::join(&journal, 2);
+    cluster.detach(1).unwrap();
     member.send_round(Some("lost"), Duration::from_secs(3));
     assert_eq!(member.response().unwrap_err().kind, ErrorKind::TimedOut);
     assert_eq!(waiting(&cluster), 1, "we must not cancel the wait");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_round_on_a_replaced_primary_does_not_wait_for_its_deadline() {
+    let (mut cluster, _, mut member) = start_with_member(2);
+    cluster.fail_over(OldPrimary::Running).unwrap();
+    assert_fails(member.write("lost"), "has been replaced");
     assert_eq!(member.resume(LONG), Ok(Response::Resumed));
     assert_eq!(member.write("a"), Ok(1));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_login_may_take_longer_than_a_request() {
+    let (cluster, journal, _) = start_with_member(1);
+    cluster.set(0, "pre_auth_delay", "3").unwrap();
+    let mut member = Member::new(&journal, 2);
+    assert!((0..30).any(|_| member.resume(Duration::from_secs(1)).is_ok()));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_lock_that_keeps_readers_out_is_named() {
+    let cluster = start(0);
+    let mut engine = create(&single(&cluster.url())).unwrap();
+    let mut holder = cluster.session(0).unwrap();
+    holder.sql("BEGIN; LOCK TABLE mainstay.log").unwrap();
+    assert_fails(engine.describe(), "pg_locks");
+    assert_fails(engine.server_status(), "pg_locks");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn standby_names_without_wal_senders_are_no_standbys() {
+    let mut cluster = start(0);
+    create(&single(&cluster.url())).unwrap();
+    cluster.set(0, "synchronous_standby_names", "*").unwrap();
+    cluster.set(0, "max_wal_senders", "0").unwrap();
+    cluster.restart(0).unwrap();
+    let mut member = Member::new(&config::Journal::new(cluster.url()), 1);
+    assert_fails(member.resume(LONG), "max_wal_senders");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn two_primaries_that_commit_alone_are_refused_and_reported() {
+    let mut cluster = start(1);
+    let journal = single(&cluster.url());
+    let mut engine = create(&journal).unwrap();
+    for server in [0, 1] {
+        cluster.set(server, "synchronous_standby_names", "").unwrap();
+    }
+    assert!(engine.server_status().unwrap().errors.is_empty());
+    Member::join(&single(&cluster.url_of(&[0, 0])), 1);
+    cluster.promote(1).unwrap();
+    // Both have to answer within a moment of each other.
+    eventually("a refusal", || {
+        let result = Member::new(&journal, 2).resume(LONG);
+        result.is_err_and(|error| error.message.contains("are primaries"))
+    });
+    eventually("a report", || {
+        Postgres::new(&journal)
+            .unwrap()
+            .server_status()
+            .unwrap()
+            .errors
+            .len()
+            == 1
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn old_transaction_ids_and_a_crowded_database_are_reported() {
+    let cluster = start(0);
+    let journal = single(&cluster.url());
+    let mut engine = create(&journal).unwrap();
+    assert_eq!(engine.server_status().unwrap().warnings, [""; 0]);
+    for number in 1..10 {
+        let schema = format!("other{number}");
+        Postgres::new(&config::Journal {
+            schema,
+            ..journal.clone()
+        })
+        .unwrap()
+        .create_schema()
+        .unwrap();
+    }
+    assert_eq!(engine.server_status().unwrap().warnings, [""; 0]);
+    let _members = [1, 2].map(|id| Member::join(&journal, id));
+    let age = "UPDATE pg_database SET datfrozenxid = '2400000000' WHERE datname = 'template0'";
+    cluster.sql(0, age).unwrap();
+    let status = engine.server_status().unwrap();
+    assert!(
+        status.warnings[0].contains("10 journals") && status.errors[0].contains("88%"),
+        "{status:?}"
+    );
 }
 
 #[test]

@@ -371,6 +371,7 @@ mod tests {
             "postgres://u:hunter2/?#@:hunter2@db/d",
             "postgres://u:hunter2://x@db/d",
             "postgres://u:hunter2",
+            "postgres://u%3Ahunter2@db/d",
             "postgres://u:hunter2/d",
             "postgres://db/d?password=hunter2",
             "postgres://db/d?pass%77ord=hunter2",

@@ -56,7 +56,13 @@ pub fn shown_arguments(args: impl IntoIterator<Item = String>) -> Vec<String> {
 /// A PostgreSQL URL without its password. A malformed URL could have the password anywhere, so this shows only the
 /// parts that it recognizes.
 pub(crate) fn shown_postgres_url(url: &str) -> String {
-    let is_plain = |text: &str| text.chars().all(|c| c.is_alphanumeric() || "-_.%/,".contains(c));
+    let is_plain = |text: &str| {
+        // An encoded `:` or `=` may be followed by the password.
+        let has_separator = ["%3a", "%3d"]
+            .iter()
+            .any(|it| text.to_ascii_lowercase().contains(it));
+        !has_separator && text.chars().all(|c| c.is_alphanumeric() || "-_.%/,".contains(c))
+    };
     let is_host = |host: &str| {
         let address = |c: char| c.is_ascii_hexdigit() || ":.".contains(c);
         match host.strip_prefix('[').and_then(|host| host.split_once(']')) {

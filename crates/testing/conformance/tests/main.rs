@@ -29,6 +29,7 @@ mod h2spec;
 mod joining;
 mod journal;
 mod journal_commands;
+mod journal_connections;
 mod journal_faults;
 mod journal_kubernetes;
 mod journal_operations;

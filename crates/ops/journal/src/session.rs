@@ -1,0 +1,209 @@
+//! Logs in to one server, and finds out what it is.
+
+use std::hash::{BuildHasher, RandomState};
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use journal_protocol::Error;
+use mutex::lock;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+use tokio_postgres::config::{SslMode, SslNegotiation};
+use tokio_postgres::error::Severity;
+use tokio_postgres::{AsyncMessage, Client};
+
+use crate::errors::{HBA_REJECTS, code_of, explain, unavailable};
+use crate::settings::{Host, Settings};
+use crate::socket::{Failure, Negotiated, Socket};
+use crate::values::get;
+
+/// Whether commits wait for no standby, in SQL. Without WAL senders, PostgreSQL ignores the names.
+pub(crate) const COMMITS_ALONE: &str =
+    "(current_setting('synchronous_standby_names') = '' OR current_setting('max_wal_senders') = '0')";
+
+/// Holds the row number of the latest notification.
+pub(crate) type Notifications = watch::Sender<u64>;
+
+/// An open session on a primary. Dropping it closes the socket, and never cancels a query.
+pub(crate) struct Session {
+    pub(crate) client: Client,
+    pub(crate) host: Host,
+    pub(crate) address: Option<SocketAddr>,
+    pub(crate) server: Server,
+    /// The other hosts that were primaries too when we connected.
+    pub(crate) rivals: Vec<Rival>,
+    pub(crate) is_encrypted: bool,
+    pub(crate) is_pooled: bool,
+    /// Whether the pooler passes notifications on, if we know.
+    pub(crate) pooler_notifies: Option<bool>,
+    pub(crate) connect_time: Duration,
+    /// The first warning from the server that nobody has looked at.
+    pub(crate) warning: Arc<Mutex<Option<String>>>,
+    /// A channel of this session's own, whose notifications wake `tested`.
+    pub(crate) test_channel: String,
+    pub(crate) tested: Arc<Notify>,
+    _reader: Task<()>,
+}
+
+/// A primary, as it was at the login.
+#[derive(Clone, Copy)]
+pub(crate) struct Server {
+    /// Identifies the server's process.
+    pub(crate) started: SystemTime,
+    /// Each promotion raises it. It is 0 if the URL has only one host.
+    pub(crate) timeline: u32,
+    pub(crate) commits_alone: bool,
+    pub(crate) has_standbys: bool,
+}
+
+/// A second primary.
+pub(crate) struct Rival {
+    /// Its host, or its address if it shares a name with ours.
+    pub(crate) host: String,
+    pub(crate) server: Server,
+}
+
+/// A task that ends when it is dropped.
+pub(crate) struct Task<T>(pub(crate) JoinHandle<T>);
+
+impl<T> Drop for Task<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Session {
+    /// Records another session's server as a rival, unless it is ours under another name.
+    pub(crate) fn note_rival(&mut self, other: Session) {
+        self.rivals.extend(
+            other
+                .rivals
+                .into_iter()
+                .filter(|rival| rival.server.started != self.server.started),
+        );
+        if other.server.started != self.server.started {
+            let address = other.address.filter(|_| other.host == self.host);
+            self.rivals.push(Rival {
+                host: address.map_or(other.host.to_string(), |address| address.to_string()),
+                server: other.server,
+            });
+        }
+    }
+
+    /// Connects to `address`, or without one, to the host's Unix socket. Fails for a standby.
+    pub(crate) async fn open(
+        settings: &Settings,
+        host: &Host,
+        address: Option<SocketAddr>,
+        notifications: Option<&Notifications>,
+    ) -> Result<Session, Error> {
+        let attempt = |uses_tls| log_in(settings, host, address, uses_tls, notifications.cloned());
+        match (attempt(settings.attempts[0]).await, settings.attempts.get(1)) {
+            (Err(Failure::Rejected(error)), Some(uses_tls)) => match attempt(*uses_tls).await {
+                Err(Failure::Rejected(_)) => Err(error),
+                result => result.map_err(Failure::into_error),
+            },
+            (result, _) => result.map_err(Failure::into_error),
+        }
+    }
+}
+
+async fn log_in(
+    settings: &Settings,
+    host: &Host,
+    address: Option<SocketAddr>,
+    uses_tls: bool,
+    notifications: Option<Notifications>,
+) -> Result<Session, Failure> {
+    let mut login = settings.login_for(host)?;
+    // A server that has asked for the password in clear text could quote it. A short one would match harmless words.
+    let password = String::from_utf8_lossy(login.get_password().unwrap_or_default()).into_owned();
+    let failed = |error| {
+        let mut error = explain(&error, host, &settings.schema);
+        if password.len() >= 6 {
+            error.message = error.message.replace(&password, "********");
+        }
+        error
+    };
+    let socket = Socket::open(settings, host, address, uses_tls).await?;
+    let (is_encrypted, announced_pid) = (socket.is_encrypted, socket.meter.pid.clone());
+    login.ssl_mode(if is_encrypted {
+        SslMode::Require
+    } else {
+        SslMode::Disable
+    });
+    login.ssl_negotiation(SslNegotiation::Direct);
+    let (client, mut connection) = match login.connect_raw(socket, Negotiated).await {
+        Ok(connected) => connected,
+        Err(error) if code_of(&error) == HBA_REJECTS && address.is_some() && is_encrypted == uses_tls => {
+            return Err(Failure::Rejected(failed(error)));
+        }
+        Err(error) => return Err(failed(error).into()),
+    };
+    let (warning, tested) = (Arc::new(Mutex::new(None)), Arc::new(Notify::new()));
+    let test_channel = format!("mainstay_test_{:x}", RandomState::new().hash_one(()));
+    let (first_warning, channel) = (warning.clone(), settings.schema.clone());
+    let test = (test_channel.clone(), tested.clone());
+    // As a plain future, the connection would only log notices. This task records a warning before it passes on the end
+    // of the statement that has caused it.
+    let reader = Task(tokio::spawn(async move {
+        while let Some(Ok(message)) = std::future::poll_fn(|context| connection.poll_message(context)).await {
+            match message {
+                AsyncMessage::Notice(notice)
+                    if notice.parsed_severity().is_none_or(|it| it == Severity::Warning) =>
+                {
+                    lock(&first_warning).get_or_insert_with(|| notice.message().to_owned());
+                }
+                // A pooler may pass on what was meant for another journal.
+                AsyncMessage::Notification(notification) if notification.channel() == channel => {
+                    if let (Some(latest), Ok(row)) = (&notifications, notification.payload().parse()) {
+                        latest.send_replace(row);
+                    }
+                }
+                AsyncMessage::Notification(notification) if notification.channel() == test.0 => {
+                    test.1.notify_one()
+                }
+                _ => {}
+            }
+        }
+    }));
+    // Some hosted services don't have the WAL functions, but they also have only one address.
+    let (timeline, has_standbys) = match settings.hosts.len() {
+        1 => ("''", "false"),
+        _ => (
+            "left(pg_walfile_name(pg_current_wal_lsn()), 8)",
+            "EXISTS (SELECT FROM pg_stat_replication)",
+        ),
+    };
+    let query = format!(
+        "SELECT CASE WHEN NOT pg_is_in_recovery() THEN {timeline} END AS timeline, {has_standbys} AS has_standbys,
+         {COMMITS_ALONE} AS alone, pg_postmaster_start_time() AS started, pg_backend_pid() AS pid"
+    );
+    let row = client.query_typed_one(&query, &[]).await.map_err(failed)?;
+    let timeline = get::<Option<&str>>(&row, "timeline")?;
+    let timeline = timeline.ok_or_else(|| unavailable(format!("{host} is a standby")))?;
+    // Warnings during the login, such as one about collations, say nothing about our commits.
+    lock(&warning).take();
+    Ok(Session {
+        client,
+        host: host.clone(),
+        address,
+        server: Server {
+            started: get(&row, "started")?,
+            timeline: u32::from_str_radix(timeline, 16).unwrap_or(0),
+            commits_alone: get(&row, "alone")?,
+            has_standbys: get(&row, "has_standbys")?,
+        },
+        rivals: Vec::new(),
+        is_encrypted,
+        is_pooled: get::<i32>(&row, "pid")? != announced_pid.load(Ordering::Relaxed),
+        pooler_notifies: None,
+        connect_time: Duration::ZERO,
+        warning,
+        test_channel,
+        tested,
+        _reader: reader,
+    })
+}

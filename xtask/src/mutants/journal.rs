@@ -30,8 +30,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "accept a round from an earlier epoch",
         TABLES,
-        "?.epoch == caller.epoch;",
-        "?.epoch >= caller.epoch;",
+        "?.row.epoch == caller.epoch;",
+        "?.row.epoch >= caller.epoch;",
     ),
     mutant(
         "expire a lease without looking for renewals",

@@ -69,6 +69,12 @@ pub enum Error {
     /// [`crate::ToRaft::ForeignSnapshot`].
     #[error("the snapshot has another history than the data of this member, and would overwrite that data")]
     ForeignSnapshot,
+    /// A running member of a journal needs a snapshot that has all its writes, but the disk can't hold both.
+    #[error(
+        "the disk has no room for the journal's snapshot beside this member's outdated cache. Start the member again, and \
+         it will delete the cache first"
+    )]
+    NoRoomForBoth,
     /// The journal's engine has failed. The text says what to do.
     #[error("{0}")]
     Journal(journal_protocol::Error),

@@ -32,11 +32,11 @@ use api::error::{self, Status};
 use disk::Disk;
 use gocompat::log::{Level, LogLine};
 use journal_protocol::{
-    Append, Appended, Caller, CompactionHash, Confirmed, Damage, ErrorKind, Halt, MemberRow, Position,
-    Profile, Report, Request, Response, Resume, Round, Row,
+    Append, Appended, Caller, CompactionHash, Confirmed, Damage, ENTRY_BYTES_MAX, ErrorKind, Halt, MemberRow,
+    Position, Profile, Report, Request, Response, Resume, Round, Row, retry_pause,
 };
 use mvcc::ViewSource;
-use types::{LeaseId, MemberId, Term};
+use types::{LeaseId, LogIndex, MemberId, Term};
 use wal::EntryKind;
 
 use crate::config::Config;
@@ -69,9 +69,9 @@ const WAIT: Duration = Duration::from_secs(1);
 /// How long a member that is stopping may take to send its last writes and leave the cluster.
 const STOP_WITHIN: Duration = Duration::from_secs(3);
 /// A problem that persists is logged this often.
-const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(10);
-/// While appends are failing and no client writes, we append an empty batch this often to find out when they work again.
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const REPEAT_WARNING_AFTER: Duration = Duration::from_secs(30);
+/// An apply stage that leaves an entry waiting for this long is stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// The stage reads no more rows while entries of this size are waiting for the apply stage.
 const READ_AHEAD_BYTES: usize = 32 << 20;
 
@@ -122,13 +122,16 @@ pub struct JournalStage {
     report_at: Instant,
     /// When the last round was confirmed. `None` once that is so long ago that we have no leader.
     confirmed_at: Option<Instant>,
-    /// The first and the latest failure of an append since the last one that succeeded.
-    failed_appends: Option<(Instant, Instant)>,
+    /// When we sent the last round that read to the end of the log. All later rows were appended after that.
+    read_all_at: Option<Instant>,
+    failed_appends: Option<FailedAppends>,
+    /// The applied index, and since when the entry after it has been waiting.
+    applying: (LogIndex, Instant),
+    /// When we last handed the leadership over because of our disk.
+    handed_over_at: Option<Instant>,
     interruptions: Interruptions,
     announced: Leadership,
     is_listed: bool,
-    /// Whether we have read to the end of the log at least once.
-    has_caught_up: bool,
     has_joined: bool,
     halt: Option<Halt>,
     warned_at: Option<Instant>,
@@ -153,6 +156,14 @@ struct InFlight {
     /// For a round with a report, the membership when it was sent.
     joined: Option<Arc<ClusterInfo>>,
     is_last: bool,
+}
+
+/// The failures since our last append that succeeded. A database that is full, locked or short of a privilege still
+/// confirms every round that only reads.
+#[derive(Clone, Copy)]
+struct FailedAppends {
+    since: Instant,
+    retry_at: Instant,
 }
 
 /// Tracks the times at which clients couldn't renew their leases through this member.
@@ -203,7 +214,10 @@ impl JournalStage {
             poll_at: now,
             report_at: now,
             confirmed_at: None,
+            read_all_at: None,
             failed_appends: None,
+            applying: (LogIndex::ZERO, now),
+            handed_over_at: None,
             interruptions: Interruptions {
                 count: 0,
                 contact_at: now,
@@ -215,7 +229,6 @@ impl JournalStage {
                 leader: MemberId::NONE,
             },
             is_listed: false,
-            has_caught_up: false,
             has_joined: false,
             halt: None,
             warned_at: None,
@@ -270,11 +283,19 @@ impl JournalStage {
             _ if self.is_done => {}
             ToRaft::Tick => self.tick(now, router),
             ToRaft::Journal(FromJournal::Response(result)) => self.take_response(result, now, router),
+            ToRaft::Journal(FromJournal::Connected { took }) => self.session.connect_time = took,
             ToRaft::Journal(FromJournal::Notified { row }) => self.notified = self.notified.max(row),
             ToRaft::ForJournal(JournalTask(task)) => match task {
                 Task::Lease { id, lease } => self.take_lease_request(id, lease, now, router),
                 Task::Expire(request, expiry) => self.take_request(request, Some(expiry), now, router),
                 Task::Pinned(file) => self.pinned(file.map(|file| *file), now, router),
+                Task::Damaged(damage) => {
+                    let advice = "Start this member again, and it will load the data from the journal";
+                    self.fail(
+                        &format!("the cached data file is damaged ({damage}). {advice}"),
+                        router,
+                    );
+                }
                 Task::Stored(result) => self.stored(result, now, router),
                 Task::Loaded(result) => self.loaded(result, now, router),
             },
@@ -320,7 +341,9 @@ impl JournalStage {
             }
         };
         let refusal = self.closure().or(match () {
-            () if self.file_full => Some(error::NO_SPACE),
+            () if data.len() > ENTRY_BYTES_MAX => Some(error::REQUEST_TOO_LARGE),
+            // Leases must expire even if there is nobody to hand over to.
+            () if self.file_full && expiry.is_none() => Some(error::NO_SPACE),
             () if self.overloaded || self.outbox.is_full() => Some(error::REQUEST_TOO_MANY_REQUESTS),
             () => None,
         });
@@ -378,6 +401,15 @@ impl JournalStage {
         }
         let is_stalled = self.commit_since + self.config.request_timeout() + commit.write_time() < now;
         self.shared.raft_status.set_data_file_stalled(is_stalled);
+        let applied = self.shared.applied();
+        if applied != self.applying.0 || applied >= self.position.index {
+            self.applying = (applied, now);
+        }
+    }
+
+    /// Whether we would expire leases late, because we can't keep up with the log.
+    fn lags(&self, now: Instant) -> bool {
+        self.lacks_memory() || self.applying.1 + STUCK_AFTER <= now
     }
 
     /// Refuses the queued requests whose deadline is at or before `until`.
@@ -486,12 +518,13 @@ impl JournalStage {
     }
 
     fn next_append(&mut self, now: Instant, router: &dyn Router) -> Option<Append> {
-        if self.outbox.is_unsettled() {
+        let is_pausing = self.failed_appends.is_some_and(|failed| now < failed.retry_at);
+        if self.outbox.is_unsettled() || is_pausing && self.stop_by.is_none() {
             return None;
         }
         if !self.has_joined {
             // Every member would stop at an entry that publishes the attributes of a stranger, so the join comes first.
-            return (self.has_caught_up && self.stop_by.is_none()).then(|| self.join());
+            return (self.read_all_at.is_some() && self.stop_by.is_none()).then(|| self.join());
         }
         if let Some((term, leader)) = self.election.take() {
             return Some(self.outbox.send_election(term, leader));
@@ -499,10 +532,8 @@ impl JournalStage {
         self.drop_outdated(now, router);
         self.outbox.send_queued().or_else(|| {
             if self.stop_by.is_none() {
-                let is_due = self
-                    .failed_appends
-                    .is_some_and(|(_, latest)| latest + PROBE_EVERY <= now);
-                return is_due.then(|| self.outbox.send_changes([]));
+                // If no client writes, an empty batch finds out when appends work again.
+                return self.failed_appends.map(|_| self.outbox.send_changes([]));
             }
             let successor = (self.last.leader == self.shared.member_id).then(|| self.heir())??;
             Some(self.outbox.send_election(self.last.term, successor))
@@ -512,7 +543,9 @@ impl JournalStage {
     /// Drops the queued proposals that events have overtaken.
     fn drop_outdated(&mut self, now: Instant, router: &dyn Router) {
         let interruption = self.interruptions.count;
-        let is_void = |expiry: Expiry| expiry.interruption != interruption;
+        // While a member's appends fail, its clients can't renew their leases.
+        let spares_leases = self.failed_appends.is_some() || self.roster.has_new_failures();
+        let is_void = |expiry: Expiry| expiry.interruption != interruption || spares_leases;
         let void = self
             .outbox
             .drop_proposals(|proposal| proposal.expiry.is_some_and(is_void));
@@ -557,8 +590,8 @@ impl JournalStage {
         match result {
             Err(error) => {
                 self.state().counters.failures.add(1);
-                if error.kind == ErrorKind::TimedOut && request.is_round {
-                    self.session.round_timed_out();
+                if error.kind == ErrorKind::TimedOut {
+                    self.session.timed_out(request.is_round);
                 }
                 self.session.failed(now);
                 if request.appends {
@@ -673,7 +706,18 @@ impl JournalStage {
             batches,
             renewals,
             mut answers,
+            has_own_row,
         } = self.read_rows(confirmed.rows.rows)?;
+        if let Some(FailedAppends { since, .. }) = self.failed_appends.take_if(|_| has_own_row) {
+            self.state().update(|status| status.write_problem = None);
+            if since + OUTAGE_AFTER < now {
+                self.interrupted(true, now, router);
+            }
+        }
+        let appended_after = match confirmed.appended {
+            Some(Appended::Row(row)) if row == row_before + 1 => Some(request.sent_at),
+            _ => self.read_all_at,
+        };
         self.last = if last.row > self.position.row {
             last
         } else {
@@ -693,6 +737,7 @@ impl JournalStage {
             tell_apply(
                 Event::Advanced {
                     row,
+                    appended_after,
                     renewals,
                     answers,
                 },
@@ -704,7 +749,7 @@ impl JournalStage {
             answer_read(&self.shared, id, self.last.index, router);
         }
         if row == self.last.row {
-            self.has_caught_up = true;
+            self.read_all_at = Some(request.sent_at);
             if self.outbox.is_fenced() {
                 self.outbox.take_back();
             } else if self.outbox.is_unsettled() {
@@ -742,10 +787,7 @@ impl JournalStage {
             }
             let is_foreign = batch.author != self.shared.member_id;
             if !is_foreign {
-                self.has_joined = true;
-                if self.failed_appends.take().is_some() {
-                    self.state().update(|status| status.write_problem = None);
-                }
+                (self.has_joined, read.has_own_row) = (true, true);
                 read.answers.extend(self.outbox.settle(batch.number));
                 self.state().counters.rows_appended.add(1);
                 self.state().counters.bytes_appended.add(row.data.len() as u64);
@@ -781,7 +823,7 @@ impl JournalStage {
         self.state().counters.rounds.add(1);
         self.state().update(|status| status.problem = None);
         self.session.confirmed(took);
-        if self.warned_at.take().is_some() {
+        if self.failed_appends.is_none() && self.warned_at.take().is_some() {
             router.log(LogLine::info("the journal answers again"));
         }
         let was_out_of_touch = self.confirmed_at.replace(now).is_none();
@@ -811,11 +853,12 @@ impl JournalStage {
         self.announce_leader(false, router);
     }
 
-    /// A database that is full, locked or short of a privilege confirms every round that only reads.
     fn note_failed_append(&mut self, problem: &str, now: Instant) {
-        let first = self.failed_appends.map_or(now, |(first, _)| first);
-        self.failed_appends = Some((first, now));
-        if first + LEADERLESS_AFTER <= now {
+        let before = self.failed_appends;
+        let since = before.map_or(now, |before| before.since);
+        let retry_at = before.map_or(now, |_| now + retry_pause(now - since));
+        self.failed_appends = Some(FailedAppends { since, retry_at });
+        if since + LEADERLESS_AFTER <= now {
             self.state()
                 .update(|status| status.write_problem = Some(problem.to_owned()));
         }
@@ -855,6 +898,7 @@ struct Read {
     renewals: Vec<LeaseId>,
     /// The IDs of our own renewals among them.
     answers: Vec<u64>,
+    has_own_row: bool,
 }
 
 /// The error for requests that need a halted journal.

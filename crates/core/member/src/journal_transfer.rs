@@ -54,6 +54,15 @@ pub(crate) fn store(id: u64, confirmed: Position, index: LogIndex, file: bbolt::
     let mut state = Some(Storing::Locating);
     Transfer::new(false, move |engine, router| {
         let Some(before) = state.take() else { return false };
+        // Two snapshots of a damaged cache would push the last good ones out of the journal.
+        if let (Storing::Locating, Some(file)) = (&before, &store.file)
+            && let Some(violation) = file.check().first()
+        {
+            router.to_raft(ToRaft::ForJournal(JournalTask(Task::Damaged(
+                violation.to_string(),
+            ))));
+            return false;
+        }
         let result = match store.step(before, engine) {
             Ok(Storing::Done(position)) => Ok(position),
             Ok(next) => {
@@ -121,6 +130,7 @@ pub(crate) struct Loader {
     /// The snapshots that haven't been tried, newest last.
     untried: Vec<Snapshot>,
     current: Option<(Download, Arc<dyn File>, u64)>,
+    last_tried: Option<Position>,
 }
 
 impl Loader {
@@ -132,6 +142,7 @@ impl Loader {
             path: config.snap_dir().join("tmp-journal"),
             untried: snapshots,
             current: None,
+            last_tried: None,
         }
     }
 
@@ -159,6 +170,21 @@ impl Loader {
         Ok(None)
     }
 
+    /// Whether `error` says that the disk is full, and the snapshot that we were loading provably has all writes up to
+    /// `confirmed`, so that a data file which ends there may make room for it.
+    pub(crate) fn may_replace_cache(
+        &self,
+        error: &Error,
+        engine: &mut dyn Engine,
+        confirmed: &Position,
+    ) -> bool {
+        matches!(error, Error::Io { source, .. } if aside::lacks_room(source))
+            && self.last_tried.is_some_and(|snapshot| {
+                confirmed.row <= snapshot.row
+                    && matches!(engine.has_history(confirmed, &snapshot), Ok(Lookup::Found(())))
+            })
+    }
+
     fn abandon(&self, error: Error) -> Error {
         // If the file can't be removed now, the next attempt overwrites it.
         drop(self.disk.remove_file(&self.path));
@@ -176,6 +202,7 @@ impl Loader {
             Some(current) => current,
             current => {
                 let snapshot = self.untried.pop().ok_or_else(|| unusable("there is none"))?;
+                self.last_tried = Some(snapshot.position);
                 log.log(
                     LogLine::info("loading a snapshot from the journal")
                         .with("snapshot-index", snapshot.position.index)
@@ -242,8 +269,12 @@ pub(crate) fn load(
             loader = Some(Loader::new(&disk, &config, snapshots));
             return Ok(None);
         };
-        let Some(position) = loader.step(engine, Some(&own), router)? else {
-            return Ok(None);
+        let position = match loader.step(engine, Some(&own), router) {
+            Ok(Some(position)) => position,
+            Err(error) if loader.may_replace_cache(&error, engine, &confirmed) => {
+                return Err(Error::NoRoomForBoth);
+            }
+            other => return other,
         };
         let history = engine.has_history(&confirmed, &position).map_err(Error::Journal);
         let rows = &own.load().db;

@@ -33,6 +33,9 @@ const CHECKPOINTS_PER_ENTRY: usize = 1000;
 /// The most checkpoint entries that are proposed per [`BEAT`].
 const CHECKPOINT_ENTRIES_PER_BEAT: usize = 500;
 
+/// How long an announcement may take to reach the journal: the usual request timeout, and the longest round.
+const ANNOUNCEMENT_AGE_MAX: Duration = Duration::from_secs(15);
+
 /// The default interval between two checkpoints of a lease. A checkpoint records its remaining time.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
 
@@ -96,6 +99,8 @@ struct Lease {
     expiry: Option<Instant>,
     /// When to look at the lease again: at its expiry, and then after each retry interval.
     look: Option<Instant>,
+    /// With shared timers, a time before which the lease expires on no member, if we know one.
+    promised: Option<Instant>,
     /// Whether [`Lessor::excuse_delay`] has moved the expiry since the last renewal.
     is_excused: bool,
 }
@@ -135,6 +140,10 @@ pub struct Lessor<W> {
     waiting: usize,
     /// The time of the latest grant or renewal, and all the leases granted or renewed at that instant.
     latest: (Instant, Vec<LeaseId>),
+    /// With shared timers, the leases granted or renewed since the last [`Lessor::promise`].
+    begun: Vec<LeaseId>,
+    /// The same for the leases in [`Lessor::announcements`], each with its seconds.
+    announced: Vec<(LeaseId, i64)>,
 }
 
 fn seconds(seconds: i64) -> Duration {
@@ -158,6 +167,8 @@ impl<W> Lessor<W> {
             waiters: BTreeMap::new(),
             waiting: 0,
             latest: Default::default(),
+            begun: Vec::new(),
+            announced: Vec::new(),
         };
         for (id, ttl, remaining) in leases {
             lessor.insert(id, ttl, remaining);
@@ -171,6 +182,7 @@ impl<W> Lessor<W> {
             remaining,
             expiry: None,
             look: None,
+            promised: None,
             is_excused: false,
         };
         self.leases.insert(id, lease);
@@ -198,6 +210,36 @@ impl<W> Lessor<W> {
     /// Restarts the timer of a lease whose renewal was applied, even if it has run out.
     pub fn renewed(&mut self, id: LeaseId, now: Instant) {
         self.begin(id, now);
+    }
+
+    /// Records that no member has seen the grants and renewals since the last call before `after`.
+    pub fn promise(&mut self, after: Option<Instant>) {
+        for id in self.begun.drain(..) {
+            if let Some(lease) = self.leases.get_mut(&id) {
+                lease.promised = lease.promised.max(after.map(|after| after + seconds(lease.ttl)));
+            }
+        }
+        for (id, left) in self.announced.drain(..) {
+            if let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.promised.is_none()) {
+                let left = seconds(left.min(lease.ttl)).saturating_sub(ANNOUNCEMENT_AGE_MAX);
+                lease.promised = after.map(|after| after + left);
+            }
+        }
+    }
+
+    /// The checkpoints with which the primary tells new members how much time the longer leases have left, one list per
+    /// entry. The times are negated, which makes etcd and version 1.1.0 ignore them.
+    pub fn announcements(&self, now: Instant) -> Vec<Vec<(LeaseId, i64)>> {
+        let left = |id: &LeaseId| Some((*id, -self.time_to_live(*id, now)?.remaining_seconds));
+        let long = self
+            .leases
+            .keys()
+            .filter_map(left)
+            .filter(|(_, left)| seconds(-left) > ANNOUNCEMENT_AGE_MAX);
+        Vec::from_iter(long)
+            .chunks(CHECKPOINTS_PER_ENTRY)
+            .map(<[_]>::to_vec)
+            .collect()
     }
 
     /// Takes back the decision that a lease has expired. If its timer isn't restarted, it will be found expired again.
@@ -257,6 +299,11 @@ impl<W> Lessor<W> {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
         };
+        if self.shares_timers {
+            return self
+                .announced
+                .extend((remaining < 0).then(|| (id, remaining.saturating_neg())));
+        }
         lease.remaining = remaining;
         if self.is_primary {
             self.schedule_checkpoint(id, now);
@@ -395,7 +442,11 @@ impl<W> Lessor<W> {
     /// Returns a lease's remaining and granted TTL, or `None` if it does not exist or this lessor runs no timers.
     pub fn time_to_live(&self, id: LeaseId, now: Instant) -> Option<TimeToLive> {
         let lease = self.leases.get(&id)?;
-        let expiry = lease.expiry?;
+        // Our timer may have started long after the primary's, so we only report the time that is certain.
+        let expiry = match self.shares_timers && !self.is_primary {
+            true => lease.promised.unwrap_or(now).max(now),
+            false => lease.expiry?,
+        };
         let left = (expiry - now).as_secs();
         let over = (now - expiry).as_secs();
         let remaining_seconds = i64::try_from(left).unwrap_or(i64::MAX) - i64::try_from(over).unwrap_or(0);
@@ -508,6 +559,9 @@ impl<W> Lessor<W> {
             self.latest.1.clear();
         }
         self.latest.1.push(id);
+        if self.shares_timers {
+            self.begun.push(id);
+        }
         self.refresh(id, Duration::ZERO, now);
     }
 

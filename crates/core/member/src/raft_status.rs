@@ -81,8 +81,9 @@ impl RaftStatus {
     /// Records the current term and leader. Call this when either has changed.
     pub fn set_leader(&self, term: Term, leader: MemberId) {
         self.term.store(term.0, Ordering::Release);
-        self.leader.store(leader.0, Ordering::Release);
-        self.set_follower_ahead(None);
+        if self.leader.swap(leader.0, Ordering::AcqRel) != leader.0 {
+            self.set_follower_ahead(None);
+        }
     }
 
     /// A follower of this leader that has committed entries which the leader lacks.

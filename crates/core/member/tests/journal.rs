@@ -33,6 +33,8 @@ struct Node {
     /// What happens to the next requests, last first.
     faults: Vec<Fault>,
     is_cut_off: bool,
+    /// Whether its appends fail, as on a full database.
+    is_read_only: bool,
 }
 
 struct Cluster {
@@ -45,6 +47,17 @@ fn settings() -> Config {
     Config {
         journal_snapshot_bytes: 1,
         ..config()
+    }
+}
+
+/// A snapshot is due when the log has outgrown the data, so this entry is long but adds no data.
+fn filler() -> InternalRaftRequest {
+    InternalRaftRequest {
+        delete_range: Some(DeleteRangeRequest {
+            key: vec![b'x'; 100_000].into(),
+            ..DeleteRangeRequest::default()
+        }),
+        ..InternalRaftRequest::default()
     }
 }
 
@@ -106,6 +119,7 @@ impl Cluster {
             disk,
             faults: Vec::new(),
             is_cut_off: false,
+            is_read_only: false,
         });
         Ok(())
     }
@@ -131,10 +145,9 @@ impl Cluster {
                         continue;
                     }
                 };
-                let fault = node
-                    .faults
-                    .pop()
-                    .or(node.is_cut_off.then_some(Fault::LoseRequest));
+                let appends = matches!(&*request, Request::Round(round) if round.append.is_some());
+                let is_lost = node.is_cut_off || node.is_read_only && appends;
+                let fault = node.faults.pop().or(is_lost.then_some(Fault::LoseRequest));
                 let response = (fault != Some(Fault::LoseRequest)).then(|| match &*request {
                     Request::Resume(resume) => self.tables.resume(resume).unwrap(),
                     Request::Round(round) => self.tables.round(round),
@@ -193,6 +206,12 @@ impl Cluster {
             .is_some()
     }
 
+    fn remaining(&mut self, node: usize, lease: i64) -> Option<i64> {
+        let asked = self.nodes[node].driver.ask_remaining(lease);
+        self.until(|cluster| cluster.nodes[node].driver.remaining(asked).is_some());
+        self.nodes[node].driver.remaining(asked)?
+    }
+
     fn has_logged(&self, node: usize, text: &str) -> bool {
         let lines = self.nodes[node].driver.log_texts();
         lines.iter().any(|line| line.contains(text))
@@ -211,16 +230,8 @@ impl Cluster {
     /// Writes until the log before this point has been trimmed.
     fn fill_log(&mut self) {
         let row = self.tables.describe().unwrap().last.row;
-        // A snapshot is due when the log has outgrown the data, so these entries mustn't add any.
-        let filler = InternalRaftRequest {
-            delete_range: Some(DeleteRangeRequest {
-                key: vec![b'x'; 100_000].into(),
-                ..DeleteRangeRequest::default()
-            }),
-            ..InternalRaftRequest::default()
-        };
         for _ in 0..3 {
-            self.call(0, filler.clone()).unwrap();
+            self.call(0, filler()).unwrap();
             self.wait(3);
         }
         assert!(self.tables.describe().unwrap().first_row > row);
@@ -313,6 +324,166 @@ fn an_outage_ends_no_lease_but_reconnections_keep_none_alive() {
         cluster.wait(2);
     }
     assert!(!cluster.has_lease(0, 1));
+}
+
+#[test]
+fn no_member_gives_a_lease_more_time_than_the_leader() {
+    let mut cluster = Cluster::of(2);
+    cluster.call(0, grant(1, 600)).unwrap();
+    cluster.wait(20);
+    cluster.join(MemDisk::new().shared());
+    cluster.nodes[1].is_cut_off = true;
+    cluster.wait(5);
+    cluster.nodes[1].is_cut_off = false;
+    cluster.wait(3);
+    let left = [0, 1, 2].map(|node| cluster.remaining(node, 1).unwrap());
+    assert!(
+        (left[0] - 2..=left[0]).contains(&left[1]) && (left[0] - 20..=left[0]).contains(&left[2]),
+        "{left:?}"
+    );
+    cluster.nodes[0].driver.ask_renewal(1);
+    cluster.wait(1);
+    assert!((597..600).contains(&cluster.remaining(2, 1).unwrap()));
+}
+
+#[test]
+fn a_leader_that_cannot_do_its_duties_is_replaced_by_one_that_can() {
+    type Trouble = fn(&mut Node, &MemDisk);
+    let troubles: [(&str, Trouble); 4] = [
+        ("full disk", |_, disk| {
+            disk.set_copy_on_write(true);
+            disk.set_space(Some(disk.used_bytes()));
+        }),
+        ("hanging disk", |node, _| node.driver.file_is_frozen = true),
+        ("stuck apply stage", |node, _| node.driver.apply_is_frozen = true),
+        ("failing appends", |node, _| node.is_read_only = true),
+    ];
+    for (name, trouble) in troubles {
+        let (mut cluster, disks) = (Cluster::of(0), [MemDisk::new(), MemDisk::new(), MemDisk::new()]);
+        disks.iter().for_each(|disk| cluster.join(disk.shared()));
+        cluster.wait(3);
+        (0..2).for_each(|node| trouble(&mut cluster.nodes[node], &disks[node]));
+        cluster.call(2, grant(1, 3)).unwrap();
+        for number in 0..60 {
+            cluster
+                .call(2, put(&format!("k{number}"), vec![0; 30_000]))
+                .unwrap();
+            cluster.wait(1);
+        }
+        assert_eq!(
+            (cluster.leader(2), cluster.has_lease(2, 1)),
+            (cluster.id(2), false),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn a_full_database_is_spared_a_flood_of_attempts_and_ends_no_lease() {
+    let mut cluster = Cluster::of(1);
+    cluster.call(0, grant(1, 5)).unwrap();
+    cluster.nodes[0].is_read_only = true;
+    for _ in 0..60 {
+        cluster.nodes[0].driver.propose(put("k", "v"));
+        cluster.wait(1);
+    }
+    let shared = cluster.nodes[0].driver.member.shared.clone();
+    assert!(shared.journal.as_ref().unwrap().counters.failures.get() < 80);
+    assert_eq!(shared.availability(), member::Availability::JournalReadOnly);
+    assert!(!cluster.has_logged(0, "answers again"));
+    cluster.nodes[0].is_read_only = false;
+    assert!(cluster.until(|cluster| !cluster.has_lease(0, 1)) > Duration::from_secs(5));
+    assert_eq!(shared.availability(), member::Availability::Available);
+}
+
+#[test]
+fn a_member_that_cannot_renew_leases_delays_their_expiry_but_not_for_ever() {
+    let mut cluster = Cluster::of(2);
+    cluster.call(0, grant(1, 8)).unwrap();
+    cluster.nodes[1].is_read_only = true;
+    cluster.nodes[1].driver.ask_renewal(1);
+    let lifetime = cluster.until(|cluster| !cluster.has_lease(0, 1));
+    assert!((18..26).contains(&lifetime.as_secs()), "{lifetime:?}");
+}
+
+#[test]
+fn a_leader_that_only_resumes_is_replaced() {
+    let mut cluster = Cluster::of(2);
+    cluster.nodes[1].is_cut_off = true;
+    cluster.fill_log();
+    let journal = cluster.tables.describe().unwrap();
+    journal
+        .snapshots
+        .iter()
+        .for_each(|it| cluster.tables.damage(it.position.row, true));
+    cluster.nodes[1].is_cut_off = false;
+    let to = cluster.id(1);
+    cluster.nodes[0]
+        .driver
+        .queues
+        .to_raft(ToRaft::Requests(vec![member::RaftRequest::TransferLeader { to }]));
+    cluster.wait(20);
+    let last = cluster.tables.describe().unwrap().last;
+    assert_eq!(
+        (last.leader, last.term.0),
+        (cluster.id(0), journal.last.term.0 + 2)
+    );
+    let attempts = cluster.nodes[1]
+        .driver
+        .log_texts()
+        .into_iter()
+        .filter(|it| it.contains("trying the older"));
+    assert!(attempts.count() <= 3);
+}
+
+#[test]
+fn a_leader_stops_instead_of_storing_a_damaged_snapshot() {
+    let mut cluster = Cluster::of(1);
+    cluster.call(0, put("k", vec![7; 9000])).unwrap();
+    cluster.wait(3);
+    let stored = cluster.tables.describe().unwrap().snapshots;
+    let file = cluster.nodes[0]
+        .disk
+        .open(&settings().db_path(), Open::Write)
+        .unwrap();
+    let bytes = cluster.nodes[0].driver.member.views.load().db.size();
+    file.write_at(&vec![0; bytes as usize - 8192], 8192).unwrap();
+    cluster.nodes[0].driver.propose(filler());
+    cluster.until(|cluster| cluster.fatal(0).is_some_and(|fatal| fatal.contains("is damaged")));
+    assert_eq!(cluster.tables.describe().unwrap().snapshots, stored);
+}
+
+#[test]
+fn the_list_of_removed_members_stays_short() {
+    let mut cluster = Cluster::of(2);
+    for _ in 0..110 {
+        let disk = cluster.kill(1);
+        cluster.join(disk);
+    }
+    cluster.wait(2);
+    let member = &mut cluster.nodes[0].driver.member;
+    let stored = mvcc::schema::removed_members(&member.views.load().db).unwrap();
+    assert_eq!(
+        (member.shared.cluster_info().removed.len(), stored.len()),
+        (10, 10)
+    );
+}
+
+#[test]
+fn an_outdated_cache_makes_room_for_the_snapshot() {
+    let (mut cluster, disk) = (Cluster::of(1), MemDisk::new());
+    cluster.join(disk.shared());
+    cluster.call(1, put("k", vec![7; 50_000])).unwrap();
+    cluster.wait(3);
+    cluster.nodes[1].is_cut_off = true;
+    cluster.fill_log();
+    disk.set_space(Some(disk.used_bytes() + 60_000));
+    cluster.nodes[1].is_cut_off = false;
+    cluster.until(|cluster| cluster.fatal(1).is_some_and(|fatal| fatal.contains("no room")));
+    let disk = cluster.kill(1);
+    cluster.start(disk).unwrap();
+    assert!(cluster.has_logged(1, "deleted the old cache"));
+    cluster.until(|cluster| cluster.revision(0) == cluster.revision(1));
 }
 
 #[test]
@@ -480,6 +651,16 @@ fn a_cache_with_lost_writes_survives_whatever_keeps_it_from_halting_the_journal(
             Reason::ReplacedJournal => found(&mut cluster.tables, 9),
             Reason::Damaged => spoil("member/snap/db"),
             _ => spoil("member/journal"),
+        }
+        if reason == Reason::Damaged {
+            assert!(
+                cluster
+                    .start(disk.clone())
+                    .unwrap_err()
+                    .to_string()
+                    .contains("has lost writes")
+            );
+            found(&mut cluster.tables, 9);
         }
         cluster.join(disk);
         assert_eq!(cluster.copies(0), [reason]);

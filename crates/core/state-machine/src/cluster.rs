@@ -21,6 +21,9 @@ use crate::machine::Machine;
 use crate::membership::{Change, Membership};
 use crate::storage;
 
+/// See [`Machine::forget_removed_members`].
+const REMOVED_MAX: usize = 100;
+
 impl Machine {
     pub(crate) fn apply_cluster(
         &mut self,
@@ -52,7 +55,7 @@ impl Machine {
                 let attributes = set.member_attributes.unwrap_or_default();
                 let cluster = self.cluster_mut();
                 let Some(member) = cluster.members.get_mut(&id) else {
-                    return match cluster.removed.contains(&id) {
+                    return match cluster.removed.contains(&id) || self.forgets_removed {
                         true => Ok(effects),
                         false => Err(Error::UnknownMember { index, id }),
                     };
@@ -79,6 +82,12 @@ impl Machine {
         }
         effects.push(Effect::MembershipChanged(self.shared.membership.clone()));
         Ok(effects)
+    }
+
+    /// Empties the list of removed members whenever it has grown long. This is for a journal, where every start adds a
+    /// random ID that is never used again. With Raft, the list keeps removed members out, and must stay as etcd has it.
+    pub fn forget_removed_members(&mut self) {
+        self.forgets_removed = true;
     }
 
     /// Rejects a cluster version above this member's (etcd: version/downgrade.go, MustDetectDowngrade).
@@ -125,6 +134,11 @@ impl Machine {
             logged.node_id = Some(0);
             effects.push(Effect::ConfChange(logged));
         } else {
+            if self.forgets_removed && self.shared.membership.removed.len() >= REMOVED_MAX {
+                for id in std::mem::take(&mut self.cluster_mut().removed) {
+                    schema::forget_removed_member(self.store.backend(), id);
+                }
+            }
             self.cluster_mut().make(&change);
             self.write_change(&change);
             effects.push(Effect::ConfChange(logged));

@@ -81,6 +81,8 @@ pub struct Machine {
     pub(crate) shared: Shared,
     /// Whether replayed membership changes are applied too, to rebuild the membership from `Options::seed`.
     pub(crate) rebuilds_membership: bool,
+    /// See [`Machine::forget_removed_members`].
+    pub(crate) forgets_removed: bool,
     /// Whether `shared` has changed since the last publication.
     pub(crate) shared_changed: bool,
     /// The maximum size of the keys and values in a response.

@@ -50,6 +50,7 @@ impl Machine {
                 auth: Arc::new(auth),
             },
             rebuilds_membership,
+            forgets_removed: false,
             shared_changed: true,
             response_bytes_max: RESPONSE_BYTES_MAX,
         };

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use api::clock::Instant;
 use api::error;
 use types::{LeaseId, MemberId, Revision, Term};
 
@@ -28,6 +29,10 @@ pub(super) struct JournalProgress {
     interruption: u64,
     /// The last term in which this member has taken up the leader's duties.
     led_in: Term,
+    /// The members that we have told how much time the leases have left.
+    told: Vec<MemberId>,
+    /// When that may be tried again after a failure.
+    tell_at: Instant,
     /// The lease requests that wait for a round, by ID. The journal stage answers or refuses each of them.
     pub(super) pending: BTreeMap<u64, PendingRequest>,
 }
@@ -41,17 +46,20 @@ impl ApplyStage {
         match event {
             Event::Advanced {
                 row,
+                appended_after,
                 renewals,
                 answers,
             } => {
                 for lease in renewals {
                     self.replica.lessor.renewed(lease, self.now);
                 }
+                self.replica.lessor.promise(appended_after);
                 self.journal.row = row;
+                self.take_up_leadership(router);
+                self.announce_leases(router);
                 for id in answers {
                     self.answer_lease_request(id);
                 }
-                self.take_up_leadership(router);
             }
             Event::Refused { id, status } => {
                 if let Some(pending) = self.journal.pending.remove(&id) {
@@ -91,6 +99,34 @@ impl ApplyStage {
             self.journal.led_in = term;
             self.begin_to_lead(router);
         }
+    }
+
+    /// A new member can't tell from the log how long ago a lease was granted or renewed.
+    fn announce_leases(&mut self, router: &dyn Router) {
+        let others = self
+            .replica
+            .machine
+            .membership()
+            .members
+            .keys()
+            .filter(|id| **id != self.shared.member_id);
+        if self.replica.lessor.is_primary()
+            && self.journal.tell_at <= self.now
+            && others.clone().any(|id| !self.journal.told.contains(id))
+        {
+            self.journal.told = others.copied().collect();
+            for leases in self.replica.lessor.announcements(self.now) {
+                self.propose(
+                    InternalProposal::Checkpoint,
+                    super::leases::checkpoint(&leases),
+                    router,
+                );
+            }
+        }
+    }
+
+    pub(super) fn announcement_failed(&mut self) {
+        (self.journal.told, self.journal.tell_at) = (Vec::new(), self.now + self.config.request_timeout());
     }
 
     pub(super) fn ask_journal(&mut self, pending: PendingRequest, router: &dyn Router) {

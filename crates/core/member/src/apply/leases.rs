@@ -190,7 +190,7 @@ impl ApplyStage {
     }
 }
 
-fn checkpoint(leases: &[(LeaseId, i64)]) -> InternalRaftRequest {
+pub(super) fn checkpoint(leases: &[(LeaseId, i64)]) -> InternalRaftRequest {
     let checkpoints = leases.iter().map(|&(id, remaining_ttl)| LeaseCheckpoint {
         id: id.0,
         remaining_ttl,

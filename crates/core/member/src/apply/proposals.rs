@@ -151,6 +151,7 @@ impl ApplyStage {
                 }
                 self.replica.lessor.revoke_finished(lease);
             }
+            (InternalProposal::Checkpoint, Err(_)) => self.announcement_failed(),
             (
                 InternalProposal::Checkpoint
                 | InternalProposal::CorruptAlarm(_)

@@ -32,7 +32,7 @@ pub(super) struct Replica {
 
 impl Replica {
     pub(super) fn new(
-        machine: Machine,
+        mut machine: Machine,
         window: VersionWindow,
         storage_version: Option<Version>,
         config: &Config,
@@ -50,6 +50,7 @@ impl Replica {
         );
         if shared.journal.is_some() {
             lessor.share_timers(now, config.election_timeout());
+            machine.forget_removed_members();
         }
         Replica {
             lessor,

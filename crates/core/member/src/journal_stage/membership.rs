@@ -3,6 +3,8 @@
 //! A member is *listed* in the engine from its first resume, and has *joined* once the log has the entry that adds it.
 //! It disappears in the same order, so a member that has joined but isn't listed is gone for good.
 
+use std::time::Duration;
+
 use api::clock::Instant;
 use api::raftpb::{ConfChange, ConfChangeType};
 use bytes::Bytes;
@@ -19,6 +21,9 @@ use crate::ids::unused_id;
 use crate::message::{FrontendEvent, Leadership, ToApply};
 use crate::router::Router;
 use crate::shared::{ClusterInfo, MemberInfo};
+
+/// How long a leader with a bad disk keeps the leadership when that comes back to it, because all disks are bad.
+const HANDOVER_PAUSE: Duration = Duration::from_secs(10);
 
 impl JournalStage {
     pub(super) fn leads(&self) -> bool {
@@ -63,11 +68,32 @@ impl JournalStage {
         }
     }
 
-    /// The member that should lead instead of this one, and its applied index.
-    pub(super) fn successor(&self) -> Option<(LogIndex, MemberId)> {
+    /// The members that could lead instead of this one, each after its applied index.
+    fn candidates(&self) -> impl Iterator<Item = (LogIndex, MemberId)> {
         let info = self.shared.cluster_info();
         self.roster
-            .successor(|id| info.members.iter().any(|member| member.id == id))
+            .living()
+            .filter(move |(_, id)| info.members.iter().any(|member| member.id == *id))
+    }
+
+    /// The member to which we should hand over, because we can't do the leader's duties.
+    fn deputy(&mut self, now: Instant) -> Option<MemberId> {
+        let best = self.candidates().max();
+        if let Some((_, best)) =
+            best.filter(|(applied, _)| self.lags(now) && *applied > self.shared.applied())
+        {
+            return Some(best);
+        }
+        let has_bad_disk =
+            self.file_full || self.shared.raft_status.data_file_is_stalled() || self.snapshots.keep_failing();
+        if !has_bad_disk || self.handed_over_at.is_some_and(|at| now < at + HANDOVER_PAUSE) {
+            return None;
+        }
+        // We know nothing of the others' disks, so the leadership goes round in the order of IDs until it finds a good one.
+        let ids = self.candidates().map(|(_, id)| id);
+        let next = ids.min_by_key(|id| id.0.wrapping_sub(self.shared.member_id.0))?;
+        (self.handed_over_at, self.snapshots.failures) = (Some(now), 0);
+        Some(next)
     }
 
     /// The member to which a leader hands over when it stops. The roster is up to a second old, so if it has no
@@ -76,7 +102,7 @@ impl JournalStage {
         let info = self.shared.cluster_info();
         let mut ids = info.members.iter().map(|member| member.id);
         let newcomer = ids.find(|id| *id != self.shared.member_id && !self.roster.is_listed(*id));
-        self.successor().map(|(_, id)| id).or(newcomer)
+        self.candidates().max().map(|(_, id)| id).or(newcomer)
     }
 
     /// Acts on a new list of members. `joined` is the membership from before the list was requested.
@@ -99,17 +125,13 @@ impl JournalStage {
         router.to_apply(ToApply::PeerVersions(self.roster.versions()));
         let leader = self.last.leader;
         if leader != own {
-            if !self.roster.is_up(leader) && !self.lacks_memory() {
+            if !self.roster.can_lead(leader) && !self.lags(now) {
                 self.election = Some((self.last.term, own));
             }
             return;
         }
-        // A leader that can't keep up would expire leases late.
-        if self.lacks_memory()
-            && let Some((applied, successor)) = self.successor()
-            && applied > self.shared.applied()
-        {
-            self.election = Some((self.last.term, successor));
+        if let Some(deputy) = self.deputy(now) {
+            self.election = Some((self.last.term, deputy));
         }
         let ids = joined.members.iter().map(|member| member.id);
         let gone: Vec<MemberId> = ids

@@ -18,6 +18,12 @@ const DOWN_AFTER: Duration = Duration::from_millis(2500);
 /// The leader removes a member that is silent for this long.
 const EVICT_AFTER: Duration = Duration::from_secs(60);
 
+/// A member counts as failing while it has to resume at least this often, although it gets rounds through in between.
+/// That is how it looks from outside when its appends fail.
+const FAILING_WITHIN: Duration = Duration::from_secs(5);
+/// For this long, no lease expires while a member is failing. By then, its clients should have moved to another one.
+const SPARE_LEASES_FOR: Duration = Duration::from_secs(20);
+
 /// The other members that the journal lists.
 #[derive(Default)]
 pub(super) struct Roster {
@@ -27,7 +33,12 @@ pub(super) struct Roster {
 
 struct Seen {
     heartbeat: u64,
+    epoch: u64,
     silence: Duration,
+    /// Like `silence`, but resumes don't count, since a member that is waiting for a snapshot makes those too.
+    without_rounds: Duration,
+    /// When we saw the first and the latest of its recent resumes.
+    resumes: Option<(Instant, Instant)>,
     /// Whether we have ever seen a sign of life: a heartbeat that moved, or the member's arrival.
     has_moved: bool,
     /// Whether a member with the same name and URLs has appeared since the last heartbeat. That is most likely a new
@@ -41,6 +52,15 @@ struct Seen {
 impl Seen {
     fn is_up(&self) -> bool {
         self.silence < DOWN_AFTER
+    }
+
+    fn failing_for(&self) -> Duration {
+        self.resumes
+            .map_or(Duration::ZERO, |(first, latest)| latest - first)
+    }
+
+    fn can_lead(&self) -> bool {
+        self.without_rounds < DOWN_AFTER && self.failing_for() < DOWN_AFTER
     }
 }
 
@@ -60,7 +80,22 @@ impl Roster {
                 let is_later = before.is_some() || new.id == own;
                 is_later && ours.name == theirs.name && ours.client_urls == theirs.client_urls
             };
+            // Each resume raises both numbers, and a report only the heartbeat.
+            let has_no_round = |seen: &&Seen| {
+                row.heartbeat.saturating_sub(seen.heartbeat) <= row.epoch.saturating_sub(seen.epoch)
+            };
+            let resumes = before
+                .and_then(|seen| seen.resumes)
+                .filter(|(_, latest)| now < *latest + FAILING_WITHIN);
             let seen = Seen {
+                epoch: row.epoch,
+                without_rounds: before
+                    .filter(has_no_round)
+                    .map_or(Duration::ZERO, |seen| seen.without_rounds + watched),
+                resumes: match before.is_some_and(|seen| seen.epoch != row.epoch) {
+                    true => Some((resumes.map_or(now, |(first, _)| first), now)),
+                    false => resumes,
+                },
                 has_successor: still.is_some_and(|seen| seen.has_successor) || arrivals.iter().any(succeeds),
                 heartbeat: row.heartbeat,
                 silence: still.map_or(Duration::ZERO, |seen| seen.silence + watched),
@@ -86,8 +121,17 @@ impl Roster {
         self.members.contains_key(&id)
     }
 
-    pub(super) fn is_up(&self, id: MemberId) -> bool {
-        self.members.get(&id).is_some_and(Seen::is_up)
+    pub(super) fn can_lead(&self, id: MemberId) -> bool {
+        self.members.get(&id).is_some_and(Seen::can_lead)
+    }
+
+    /// Whether a member has begun to fail recently, so that renewals may be stuck there.
+    pub(super) fn has_new_failures(&self) -> bool {
+        let mut working = self
+            .members
+            .values()
+            .filter(|seen| seen.without_rounds < DOWN_AFTER);
+        working.any(|seen| !seen.failing_for().is_zero() && seen.failing_for() < SPARE_LEASES_FOR)
     }
 
     /// The members that are up, and since when.
@@ -112,13 +156,12 @@ impl Roster {
         overdue.map(|(id, _)| *id).collect()
     }
 
-    /// The living member that has applied the most, among those for which `has_joined` holds, with its index.
-    pub(super) fn successor(&self, has_joined: impl Fn(MemberId) -> bool) -> Option<(LogIndex, MemberId)> {
+    /// The members that are known to be working, in ascending order of ID, each after its applied index.
+    pub(super) fn living(&self) -> impl Iterator<Item = (LogIndex, MemberId)> {
         let living = self
             .members
             .iter()
-            .filter(|(_, seen)| seen.is_up() && seen.has_moved);
-        let candidates = living.map(|(id, seen)| (seen.applied, *id));
-        candidates.filter(|(_, id)| has_joined(*id)).max()
+            .filter(|(_, seen)| seen.can_lead() && seen.has_moved);
+        living.map(|(id, seen)| (seen.applied, *id))
     }
 }

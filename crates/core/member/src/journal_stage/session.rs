@@ -3,29 +3,32 @@
 use std::time::Duration;
 
 use api::clock::Instant;
-use journal_protocol::BATCH_BYTES_MAX;
+use journal_protocol::{BATCH_BYTES_MAX, retry_pause};
 
-/// The deadline of a resume, which includes the time to connect. It never grows, because a member that is waiting for one
-/// server can't show its position to another.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// The usual deadline of a round. A member whose round hangs on a replaced primary must still show its position to the
-/// new one within [`GATE`], even if it was idle for a second before that round and has to connect after it.
-const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The shortest deadline of a round. On a slow server, it is three times what rounds take there.
+const TIMEOUT_MIN: Duration = Duration::from_millis(1500);
+/// The shortest deadline of a resume, which may have to wait a second for a lock.
+const RESUME_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// The deadline that a slow server or a thin connection gets in the end.
 const TIMEOUT_MAX: Duration = Duration::from_secs(8);
-/// How long a closed gate waits for members that haven't shown their position.
+/// How long a closed gate waits for members that haven't shown their position, besides their time to connect. A member
+/// may be idle for a second, and then need [`journal_protocol::OVERDUE_AFTER`] to suspect a failover.
 const GATE: Duration = Duration::from_secs(3);
-/// The pause before another attempt grows in these steps, up to five of them.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How often to ask at a closed gate.
+const GATE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A member's standing with the engine.
 pub(super) struct Session {
     epoch: u64,
     /// When to send the next resume. `None` while rounds are allowed.
     resume_at: Option<Instant>,
-    /// The failures since the last confirmed round.
-    failures: u32,
-    round_timeout: Duration,
+    /// The first failure since the last confirmed round.
+    failing_since: Option<Instant>,
+    timeout: Duration,
+    /// A moving average of how long rounds take.
+    usual: Duration,
+    /// How long the last connection took to open.
+    pub(super) connect_time: Duration,
     read_bytes: usize,
     gate_closed_at: Option<Instant>,
 }
@@ -41,8 +44,10 @@ impl Session {
         Session {
             epoch: 0,
             resume_at: Some(now),
-            failures: 0,
-            round_timeout: ROUND_TIMEOUT,
+            failing_since: None,
+            timeout: TIMEOUT_MIN,
+            usual: Duration::ZERO,
+            connect_time: Duration::ZERO,
             read_bytes: BATCH_BYTES_MAX,
             gate_closed_at: None,
         }
@@ -57,7 +62,7 @@ impl Session {
     }
 
     pub(super) fn round_timeout(&self) -> Duration {
-        self.round_timeout
+        self.timeout
     }
 
     /// How much a round may read.
@@ -70,8 +75,10 @@ impl Session {
         self.resume_at.filter(|at| *at <= now)?;
         self.epoch += 1;
         Some(Resumption {
-            opens_gate: self.gate_closed_at.is_some_and(|at| at + GATE <= now),
-            timeout: TIMEOUT,
+            opens_gate: self
+                .gate_closed_at
+                .is_some_and(|at| at + GATE + self.connect_time <= now),
+            timeout: self.timeout.max(RESUME_TIMEOUT_MIN),
         })
     }
 
@@ -81,7 +88,7 @@ impl Session {
 
     pub(super) fn gate_is_closed(&mut self, now: Instant) {
         self.gate_closed_at.get_or_insert(now);
-        self.resume_at = Some(now + PAUSE);
+        self.resume_at = Some(now + GATE_PAUSE);
     }
 
     /// Resumes again at `at`, after a response that allows no rounds.
@@ -91,21 +98,27 @@ impl Session {
 
     /// Records a failure. The next server may be another one, so the wait at its gate starts over.
     pub(super) fn failed(&mut self, now: Instant) {
-        self.wait_until(now + PAUSE * self.failures.min(5));
-        self.failures = self.failures.saturating_add(1);
+        let pause = self
+            .failing_since
+            .map_or(Duration::ZERO, |since| retry_pause(now - since));
+        self.failing_since.get_or_insert(now);
+        self.wait_until(now + pause);
     }
 
-    /// Allows more time for the next round and lets it read less, in case the connection is too thin for megabytes.
-    pub(super) fn round_timed_out(&mut self) {
-        self.round_timeout = (self.round_timeout * 2).min(TIMEOUT_MAX);
-        self.read_bytes = (self.read_bytes / 4).max(1);
+    /// Allows more time for the next request. A round also reads less, in case the connection is too thin for megabytes.
+    pub(super) fn timed_out(&mut self, is_round: bool) {
+        self.timeout = (self.timeout * 2).min(TIMEOUT_MAX);
+        if is_round {
+            self.read_bytes = (self.read_bytes / 4).max(1);
+        }
     }
 
     pub(super) fn confirmed(&mut self, took: Duration) {
-        self.failures = 0;
-        if took < ROUND_TIMEOUT / 2 {
-            self.round_timeout = ROUND_TIMEOUT;
+        if took < self.timeout / 2 {
             self.read_bytes = (self.read_bytes * 2).clamp(64 << 10, BATCH_BYTES_MAX);
         }
+        self.failing_since = None;
+        self.usual = (self.usual * 3 + took) / 4;
+        self.timeout = (self.usual.max(took) * 3).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use api::version::Version;
 use gocompat::log::LogLine;
-use journal_protocol::Position;
+use journal_protocol::{ErrorKind, Position};
 use types::LogIndex;
 
 use super::JournalStage;
@@ -14,7 +14,7 @@ use crate::journal_transfer;
 use crate::message::{Event, ToApply};
 use crate::router::{Router, ToJournal};
 
-/// The pause after a failed attempt to store a snapshot.
+/// The pause after a failed attempt to store a snapshot, or to load one for another reason than a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 pub(super) struct Snapshots {
@@ -24,6 +24,10 @@ pub(super) struct Snapshots {
     version: (Option<Version>, u64),
     /// The ID of the next upload.
     next_id: u64,
+    /// The earliest time for loading one.
+    load_at: Instant,
+    /// How many attempts in a row have failed to store one.
+    pub(super) failures: u32,
     /// Whether a snapshot is being loaded or installed.
     pub(super) is_loading: bool,
 }
@@ -34,8 +38,15 @@ impl Snapshots {
             store_at: Some(now),
             version: (version, 0),
             next_id: seed,
+            load_at: now,
+            failures: 0,
             is_loading: false,
         }
+    }
+
+    /// Whether another member should try to store them, since our data file may be unreadable.
+    pub(super) fn keep_failing(&self) -> bool {
+        self.failures >= 3
     }
 }
 
@@ -71,6 +82,11 @@ impl JournalStage {
     }
 
     pub(super) fn stored(&mut self, result: Result<Position, String>, now: Instant, router: &dyn Router) {
+        self.snapshots.failures = if result.is_ok() {
+            0
+        } else {
+            self.snapshots.failures.saturating_add(1)
+        };
         let counters = &self.state().counters;
         match result {
             Ok(position) => {
@@ -94,7 +110,7 @@ impl JournalStage {
     }
 
     pub(super) fn load_snapshot(&mut self, now: Instant, router: &dyn Router) {
-        if !std::mem::replace(&mut self.snapshots.is_loading, true) {
+        if self.snapshots.load_at <= now && !std::mem::replace(&mut self.snapshots.is_loading, true) {
             let (disk, config, views) = (self.disk.clone(), self.config.clone(), self.views.clone());
             let unix_ms = self.started.1 + now.saturating_since(self.started.0).as_millis() as u64;
             let transfer = journal_transfer::load(
@@ -118,9 +134,13 @@ impl JournalStage {
                               another name and load the journal's data";
                 return self.fail(reason, router);
             }
+            Err(Error::NoRoomForBoth) => return self.fail(&Error::NoRoomForBoth.to_string(), router),
             Err(error) => {
                 // The next resume will find that we still need a snapshot.
                 self.snapshots.is_loading = false;
+                if !matches!(&error, Error::Journal(error) if error.kind != ErrorKind::Damaged) {
+                    self.snapshots.load_at = now + RETRY_PAUSE;
+                }
                 return self.note_problem(error.to_string(), now, router);
             }
         };

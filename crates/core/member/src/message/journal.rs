@@ -1,5 +1,7 @@
 //! The messages that only exist when the log is in a journal.
 
+use std::time::Duration;
+
 use api::clock::Instant;
 use api::error::Status;
 use journal_protocol::{Error, Position, Response};
@@ -12,6 +14,11 @@ use super::RaftRequest;
 pub enum FromJournal {
     /// The outcome of the request in flight.
     Response(Result<Response, Error>),
+    /// A new connection has been opened.
+    Connected {
+        /// How long that took.
+        took: Duration,
+    },
     /// Another member has probably appended this row. Notifications may be lost, late or wrong.
     Notified {
         /// The number of the row.
@@ -30,6 +37,8 @@ pub(crate) enum Task {
     Expire(RaftRequest, Expiry),
     /// The reply to [`Event::Pin`]: the data file and its index, or `None` if the disk is full.
     Pinned(Option<Box<(LogIndex, bbolt::Stream)>>),
+    /// The data file that was to be stored has this damage.
+    Damaged(String),
     /// A snapshot has been stored at this position, or couldn't be.
     Stored(Result<Position, String>),
     /// A snapshot at this position is ready to be installed, or couldn't be loaded.
@@ -54,6 +63,8 @@ pub(crate) enum Event {
     /// are the lease requests that were waiting for them.
     Advanced {
         row: u64,
+        /// A time before which none of the new rows existed, if we know one.
+        appended_after: Option<Instant>,
         renewals: Vec<LeaseId>,
         answers: Vec<u64>,
     },

@@ -14,7 +14,7 @@ use api::version::ReleaseLine;
 use aside::{Comparison, Folder, Reason};
 use disk::Disk;
 use gocompat::log::{Log, LogLine};
-use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
+use journal_protocol::{Description, Engine, ErrorKind, ID_BITS, Located, Position};
 use mvcc::schema;
 use types::{LogIndex, Lookup, MemberId};
 
@@ -29,6 +29,12 @@ use crate::journal_stage::{JournalStage, Start};
 use crate::journal_state::State;
 use crate::journal_transfer::{Loader, compare, judge, log_kept};
 use crate::stages::{ConsensusStage, LogStage};
+
+/// We can't halt the journal without data to offer, but mustn't help it to use revisions twice either.
+const LOST_AND_DAMAGED: &str = "the database has lost writes that this member had confirmed, and its cache of them is \
+    damaged. If another member has them, start that one. Otherwise, give them up with `mainstay journal snapshot \
+    journal.db` and `mainstay journal import --replace --bump-revision 1000000000 journal.db`, so that no revision is \
+    used twice";
 
 /// A data directory that is ready for [`open`]. It stays locked while this value or the member exists.
 pub struct Cache {
@@ -66,6 +72,19 @@ enum Found {
     Dispensable,
 }
 
+impl Found {
+    /// Whether the data file should be deleted, because `error` says that a snapshot doesn't fit beside it.
+    fn may_make_room(self, error: &Error, loader: &Loader, engine: &mut dyn Engine) -> bool {
+        match self {
+            Found::Dispensable => matches!(error, Error::Io { source, .. } if aside::lacks_room(source)),
+            Found::Trimmed { confirmed, index } => {
+                index <= confirmed.index && loader.may_replace_cache(error, engine, &confirmed)
+            }
+            Found::Usable(..) | Found::Replaced | Found::Unknown => false,
+        }
+    }
+}
+
 impl Cache {
     /// The etcd release line that the cluster is on, or `None` if it has never had a member.
     pub fn release_line(&self) -> Option<ReleaseLine> {
@@ -79,7 +98,7 @@ impl Cache {
 /// # Errors
 ///
 /// After [`Error::Locked`], and after an [`Error::Journal`] whose kind isn't `Misconfigured`, wait and try again.
-/// The same goes for a full disk, since the old data file is never deleted to make room.
+/// The same goes for a full disk, since a data file is only deleted to make room if the journal has all of its writes.
 pub fn prepare(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -109,7 +128,14 @@ pub fn prepare(
                 journal.cluster_id
             )));
         }
-        found = examine(disk, config, engine, &record.position, log)?;
+        found = examine(
+            disk,
+            config,
+            engine,
+            &record.position,
+            journal.halt.is_some(),
+            log,
+        )?;
     }
     let predecessor = record
         .map(|record| record.member)
@@ -117,13 +143,24 @@ pub fn prepare(
     let (position, origin) = match found {
         Found::Usable(position, origin) => (position, origin),
         _ => {
-            let mut loader = Loader::new(disk, config, std::mem::take(&mut journal.snapshots));
+            let (path, snapshots) = (config.db_path(), std::mem::take(&mut journal.snapshots));
+            let mut loader = Loader::new(disk, config, snapshots.clone());
             let position = loop {
-                if let Some(position) = loader.step(engine, None, log)? {
-                    break position;
+                match loader.step(engine, None, log) {
+                    Ok(None) => {}
+                    Ok(Some(position)) => break position,
+                    Err(error)
+                        if found.may_make_room(&error, &loader, engine)
+                            && disk.remove_file(&path).is_ok() =>
+                    {
+                        log.log(LogLine::warn(
+                            "deleted the old cache to make room; the journal has all of its writes",
+                        ));
+                        loader = Loader::new(disk, config, snapshots.clone());
+                    }
+                    Err(error) => return Err(error),
                 }
             };
-            let path = config.db_path();
             if let Some(reason) = reason_to_keep(disk, engine, &path, found, &loader.path, &position)? {
                 set_aside(disk, config, reason, unix_ms, log)?;
             }
@@ -173,6 +210,7 @@ fn examine(
     config: &Config,
     engine: &mut dyn Engine,
     confirmed: &Position,
+    is_halted: bool,
     log: &dyn Log,
 ) -> Result<Found, Error> {
     let index = match index_of_intact_file(disk, config) {
@@ -185,6 +223,12 @@ fn examine(
                     .map_err(Error::Journal)?
                 {
                     Located::At(_) => Found::Dispensable,
+                    Located::Missing if !is_halted => {
+                        return Err(Error::Journal(journal_protocol::Error::new(
+                            ErrorKind::Damaged,
+                            LOST_AND_DAMAGED,
+                        )));
+                    }
                     Located::Missing | Located::Trimmed => Found::Unknown,
                 },
             );

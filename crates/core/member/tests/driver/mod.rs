@@ -335,6 +335,29 @@ impl Driver {
         })
     }
 
+    pub fn ask_remaining(&mut self, lease: i64) -> u64 {
+        self.ask(|id| ApplyRequest::Leader {
+            id,
+            request: LeaderRequest::TimeToLive {
+                lease: LeaseId(lease),
+                keys: false,
+            },
+            origin: Origin::Peer,
+            caller: state_machine::Caller::default(),
+            auth_token: None,
+        })
+    }
+
+    /// The reply to [`Driver::ask_remaining`], if it has arrived: the seconds, unless the lease doesn't exist.
+    pub fn remaining(&self, asked: u64) -> Option<Option<i64>> {
+        self.events.iter().find_map(|event| match event {
+            FrontendEvent::Lease(id, result) if *id == asked => {
+                Some(result.clone().unwrap().map(|info| info.remaining_seconds))
+            }
+            _ => None,
+        })
+    }
+
     /// The reply to the lease renewal `asked`, or `None` if it hasn't arrived yet. A successful reply holds the new
     /// TTL, or `None` if the lease doesn't exist.
     pub fn renewal(&self, asked: u64) -> Option<Result<Option<i64>, String>> {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use api::clock::Instant;
 use api::etcdserverpb::InternalRaftRequest;
 use disk::mem::MemDisk;
-use member::frontend::{ApplyRequest, FrontendEvent, LeaderRequest, Origin, RaftRequest};
+use member::frontend::{FrontendEvent, RaftRequest};
 use member::{Config, InitialMember, Router, ToApply, ToPeer, ToRaft};
-use types::{LeaseId, LogIndex, MemberId};
+use types::{LogIndex, MemberId};
 
 use super::Driver;
 
@@ -287,23 +287,9 @@ impl Trio {
 
     /// Asks member `at`, which must be the leader, how many seconds a lease has left.
     pub fn remaining(&mut self, at: usize, lease: i64) -> Option<i64> {
-        let asked = self.members[at].ask(|id| ApplyRequest::Leader {
-            id,
-            request: LeaderRequest::TimeToLive {
-                lease: LeaseId(lease),
-                keys: false,
-            },
-            origin: Origin::Peer,
-            caller: state_machine::Caller::default(),
-            auth_token: None,
-        });
+        let asked = self.members[at].ask_remaining(lease);
         self.settle();
-        self.members[at].events.iter().find_map(|event| match event {
-            FrontendEvent::Lease(id, result) if *id == asked => {
-                Some(result.clone().unwrap().map(|info| info.remaining_seconds))
-            }
-            _ => None,
-        })?
+        self.members[at].remaining(asked)?
     }
 }
 

@@ -278,6 +278,7 @@ mod tests {
                 version: api::version::Version::new(3, 7, 0),
             },
             heartbeat: 0,
+            epoch: 0,
             applied: LogIndex::ZERO,
             compaction: Some(CompactionHash {
                 revision: Revision(revision),

@@ -26,6 +26,7 @@ impl JournalLink {
             let Some(driver) = weak.upgrade() else { return };
             driver.to_raft(ToRaft::Journal(match event {
                 Event::Response(result) => FromJournal::Response(result),
+                Event::Connected { took } => FromJournal::Connected { took },
                 Event::Notified { row } => FromJournal::Notified { row },
             }));
             driver.run_stages();

@@ -120,6 +120,11 @@ pub fn delete_member(backend: &mut Backend, id: MemberId) {
     backend.put(MEMBERS_REMOVED, key.as_bytes(), REMOVED);
 }
 
+/// Deletes an ID from the `members_removed` bucket.
+pub fn forget_removed_member(backend: &mut Backend, id: MemberId) {
+    backend.delete(MEMBERS_REMOVED, member_id_text(id).as_bytes());
+}
+
 /// The cluster version. A new cluster has none.
 pub fn cluster_version(rows: &impl Rows) -> Result<Option<Version>, Error> {
     super::version_row(rows, CLUSTER, CLUSTER_VERSION)

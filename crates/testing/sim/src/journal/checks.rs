@@ -19,8 +19,8 @@ use crate::linearizability::Outcome;
 const RECOVERY: Duration = Duration::from_secs(30);
 /// The leader removes a member that has been silent for a minute.
 const EVICTION: Duration = Duration::from_secs(65);
-/// How long a lease may outlive its TTL while all is well.
-const LEASE_GRACE: Duration = Duration::from_secs(2);
+/// How long a lease may outlive its TTL while all is well, although a member has only just stopped failing.
+const LEASE_GRACE: Duration = Duration::from_secs(6);
 
 fn put() -> Op {
     Op::Put(pb::PutRequest {
@@ -222,6 +222,13 @@ impl World {
         // Give all members the time to see those writes and to commit them to their caches.
         let wait = self.millis(2000..3000);
         self.run_for(wait);
+        // A member that has just had to give up on a round waits longer for the next.
+        if self.rng.bool() {
+            let node_index = self.any_node();
+            self.links[node_index].cut_until = self.now + Duration::from_millis(1200);
+            self.run_for(Duration::from_millis(1200));
+            self.wait_until("it is back", RECOVERY, |world| world.links[node_index].is_idle())?;
+        }
         // The worst moment is right after a round, because its member then takes longest to notice.
         let requests = self.requests;
         self.wait_until("a round begins", RECOVERY, |world| world.requests > requests)?;

@@ -15,7 +15,7 @@ use journal_protocol::{Batch, Request, Round};
 use member::frontend::{Context, Outcome, Token};
 use member::{Shared, ToJournal};
 use prost::Message;
-use types::LeaseId;
+use types::{LeaseId, MemberId, Term};
 
 use super::World;
 use crate::actor::{Actor, Caller};
@@ -53,6 +53,8 @@ struct Call {
     sent_at: Instant,
     /// What the holder had been promised by then.
     promised_until: Instant,
+    /// The term and the leader that the member knew of then.
+    leadership: Option<(Term, MemberId)>,
 }
 
 fn id_of(holder: usize) -> LeaseId {
@@ -100,8 +102,10 @@ impl World {
             None => self.call_lease(holder, Method::LeaseGrant),
             Some(_) => {
                 self.call_lease(holder, Method::LeaseKeepAlive);
-                if holder == FAITHFUL && self.rng.u8(..3) == 0 {
-                    self.call_lease(holder, Method::LeaseTimeToLive);
+                if self.rng.u8(..3) == 0 {
+                    self.within(0..3000, move |world| {
+                        world.call_lease(holder, Method::LeaseTimeToLive)
+                    });
                 }
             }
         }
@@ -137,6 +141,7 @@ impl World {
             method,
             sent_at: self.now,
             promised_until: self.leases.holders[holder].promised_until,
+            leadership: self.leadership_on(node_index),
         });
         let Some((running, local)) = self.serving(node_index) else {
             return;
@@ -160,6 +165,11 @@ impl World {
         self.process_output(node_index);
     }
 
+    fn leadership_on(&self, node_index: usize) -> Option<(Term, MemberId)> {
+        let status = &self.nodes[node_index].running.as_ref()?.member.shared.raft_status;
+        Some((status.term(), status.leader())).filter(|(_, leader)| *leader != MemberId::NONE)
+    }
+
     pub(super) fn lease_call_answered(
         &mut self,
         call: usize,
@@ -172,13 +182,23 @@ impl World {
             method,
             sent_at,
             promised_until,
+            leadership,
         } = self.leases.calls[call];
+        let leadership = leadership.filter(|then| Some(*then) == self.leadership_on(node_index));
+        let leads = leadership.map(|(_, leader)| Some(leader) == self.nodes[node_index].id());
         match (method, output) {
-            (Method::LeaseGrant, FromFront::Reply(Ok(_))) => self.promise(holder, sent_at),
+            (Method::LeaseGrant, FromFront::Reply(Ok(_))) => self.promise(holder, sent_at + TTL),
             (Method::LeaseTimeToLive, FromFront::Reply(Ok(answer))) => {
                 let left = pb::LeaseTimeToLiveResponse::decode(answer).map_or(-1, |answer| answer.ttl);
                 let promised = promised_until.saturating_since(self.now);
-                if !promised.is_zero() && left < promised.as_secs() as i64 {
+                // A follower may understate the time that is left, but the lease must last as long as it says.
+                if leads == Some(false) && left > 0 {
+                    self.promise(holder, sent_at + Duration::from_secs(left.unsigned_abs()));
+                } else if leads == Some(true)
+                    && holder == FAITHFUL
+                    && !promised.is_zero()
+                    && left < promised.as_secs() as i64
+                {
                     self.fail(format!(
                         "m{node_index} gives a lease {left} s, but it was promised {promised:?}"
                     ));
@@ -200,7 +220,7 @@ impl World {
             let message: Vec<u8> = frame.parts.iter().flat_map(|part| part.iter().copied()).collect();
             if pb::LeaseKeepAliveResponse::decode(&message[..]).is_ok_and(|answer| answer.ttl > 0) {
                 self.count(Counter::JournalRenewals);
-                self.promise(holder, sent_at);
+                self.promise(holder, sent_at + TTL);
             } else if self.leases.holders[holder]
                 .granted_at
                 .is_some_and(|at| at < sent_at)
@@ -216,9 +236,9 @@ impl World {
         }
     }
 
-    fn promise(&mut self, holder: usize, sent_at: Instant) {
+    fn promise(&mut self, holder: usize, until: Instant) {
         let promised_until = &mut self.leases.holders[holder].promised_until;
-        *promised_until = (sent_at + TTL).max(*promised_until);
+        *promised_until = until.max(*promised_until);
         self.check_promise(holder);
     }
 

@@ -7,7 +7,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use api::clock::Instant;
-use journal_protocol::{Appended, Caller, Confirmed, Error, ErrorKind, Request, Response, Round};
+use journal_protocol::{
+    Appended, Caller, Confirmed, Error, ErrorKind, OVERDUE_AFTER, Request, Response, Round,
+};
 use member::{FromJournal, ToJournal, ToRaft, Transfer};
 use types::MemberId;
 
@@ -39,6 +41,11 @@ pub struct Link {
 }
 
 impl Link {
+    /// Whether it is connected, and waits for no response.
+    pub fn is_idle(&self) -> bool {
+        self.server.is_some() && self.in_flight.is_none()
+    }
+
     /// Closes the main connection, and prefers another server than `server` for the next one.
     pub fn leave(&mut self, server: usize) {
         (self.server, self.failed_on) = (None, Some(server));
@@ -114,7 +121,7 @@ impl World {
         let Link {
             server, failed_on, ..
         } = self.links[node_index];
-        let mut delay = self.latency();
+        let (mut delay, is_connecting) = (self.latency(), server.is_none());
         let server = server.unwrap_or_else(|| {
             delay += self.millis(0..CONNECT_MS_MAX);
             self.connect(failed_on)
@@ -137,12 +144,12 @@ impl World {
             mishap: link.mishap.take_if(|_| append.is_some()),
         };
         let is_cut = self.now < link.cut_until;
-        self.after(timeout, move |world| {
-            world.deliver(
-                call,
-                Err(Error::new(ErrorKind::TimedOut, "the request timed out")),
-            );
-        });
+        let error = match is_connecting && (is_cut || self.servers[server].state == State::Vanished) {
+            true => Error::new(ErrorKind::Unavailable, "no server answers"),
+            false => Error::new(ErrorKind::TimedOut, "the request timed out"),
+        };
+        self.after(timeout, move |world| world.deliver(call, Err(error)));
+        self.look_for_successor(call);
         if call.mishap == Some(Mishap::LateRequest) {
             self.respond(call, Err(broken()));
             delay += self.millis(1..500);
@@ -154,6 +161,28 @@ impl World {
             let until = self.now + delay + LOCK_TIMEOUT;
             self.after(delay, move |world| world.arrive(call, request, None, until));
         }
+    }
+
+    /// Ends an overdue request as soon as its member can reach a later primary.
+    fn look_for_successor(&mut self, call: Call) {
+        let delay = OVERDUE_AFTER + self.millis(0..CONNECT_MS_MAX);
+        self.after(delay, move |world| {
+            let (primary, link) = (world.primary(), &world.links[call.node_index]);
+            if link.in_flight != Some(call.number) {
+                return;
+            }
+            if primary == call.server
+                || world.servers[primary].state != State::Running
+                || world.now < link.cut_until
+            {
+                return world.look_for_successor(call);
+            }
+            world.deliver(
+                call,
+                Err(Error::new(ErrorKind::Unavailable, "the server has been replaced")),
+            );
+            world.links[call.node_index].server = Some(primary);
+        });
     }
 
     /// Whether a waiting commit has locked the row of `member`.

@@ -503,7 +503,8 @@ impl World {
         } else if !(reason.contains("out of date") && process.has_stale_start
             // An upgrade doesn't wait for a process of the old release that hasn't joined yet.
             || reason.contains("invalid downgrade") && !is_listed
-            || reason.contains("similar ID"))
+            || reason.contains("similar ID")
+            || reason.contains("will delete the cache first"))
         {
             return self.fail(text);
         }

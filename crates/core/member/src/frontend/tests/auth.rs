@@ -1080,7 +1080,7 @@ fn a_member_that_has_not_caught_up_reveals_only_its_status() {
     rig.shared.set_readable(false);
     let refusal = rig.shared.withholds_data().unwrap();
     assert_eq!(read(&mut rig, Context::default(), "a", ""), Err(refusal.clone()));
-    for method in [Method::Put, Method::DeleteRange, Method::Txn] {
+    for method in [Method::Txn, Method::Compact] {
         assert_eq!(rig.call(1, method, &()), Outcome::Done(Err(error::NO_CONNECTION)));
     }
     for method in [

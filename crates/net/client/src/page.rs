@@ -16,6 +16,9 @@ use crate::{BoxFuture, Config, Error, Io, open};
 /// How a server without data begins its explanation of why it serves no requests.
 pub const WAITING: &str = "this member has no data, and is waiting for its cluster";
 
+/// The same for the member of a journal that can't serve yet.
+pub const WAITING_FOR_JOURNAL: &str = "this member is starting, and is waiting for its journal";
+
 /// The maximum size of a response body.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
@@ -52,9 +55,14 @@ impl Page {
         self.status == StatusCode::OK
     }
 
-    /// Whether the page comes from a server without data, which waits for its cluster with `--auto-cluster`.
+    /// Whether the page comes from a server that is still waiting for its cluster or its journal.
     pub fn is_from_waiting_server(&self) -> bool {
-        self.status == StatusCode::SERVICE_UNAVAILABLE && self.body.starts_with(WAITING)
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+            && [WAITING, WAITING_FOR_JOURNAL]
+                .iter()
+                .any(|it| self.body.starts_with(it))
+            || self.body.contains("\nmainstay_journal_connected 0")
+                && !self.body.contains("\netcd_server_id{")
             || self.body.contains("\nmainstay_auto_cluster_waiting 1")
     }
 }

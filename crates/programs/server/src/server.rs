@@ -31,11 +31,12 @@ use crate::accept::{self, CommandSender, FrontCommand};
 use crate::auto_cluster::{self, Lobby};
 use crate::backups::{self, Source};
 use crate::bootstrap::StartError::Settings;
-use crate::bootstrap::{self, Once, SelfJoin, StartError, discovery, initial_cluster};
+use crate::bootstrap::{self, Once, SelfJoin, StandIn, StartError, discovery, initial_cluster};
 use crate::clock::{Clock, unix_ms};
 use crate::driver::{Driver, DriverOptions, Event, LONG_THREADS, Mailbox, Pool, READ_THREADS};
 use crate::fencing::{FIRST_LOOK_MAX, Fencing};
 use crate::front_thread::Common;
+use crate::journal_start::Starting;
 use crate::metrics::{MeasuredDisk, Metrics};
 use crate::peer_kinds::PeerKinds;
 use crate::root_user::RootPassword;
@@ -57,6 +58,8 @@ pub struct Server {
     fronts: Arc<Vec<CommandSender>>,
     /// The client listeners, which are bound but don't accept connections until `accept_clients` takes them.
     client_listeners: Mutex<Vec<Listener>>,
+    /// Answers on those listeners meanwhile, if the member has a journal.
+    stand_in: Mutex<Option<StandIn>>,
     events: Receiver<Event>,
     /// Keeps the channel of `events` open.
     _sender: Sender<Event>,
@@ -149,19 +152,24 @@ impl Server {
 
     /// Waits for the next event. Returns `None` if none arrives within `time`.
     pub fn next_event_within(&self, time: Duration) -> Option<Event> {
-        event_until(&self.events, Instant::now() + time)
+        event_until(&self.events, Instant::now() + time).map(|event| self.note(event))
     }
 
     pub fn next_event(&self) -> Event {
-        self.events.recv().expect("the server itself holds a sender")
+        self.note(self.events.recv().expect("the server itself holds a sender"))
+    }
+
+    /// Ends the stand-in before anybody can hear that the member is ready.
+    fn note(&self, event: Event) -> Event {
+        lock(&self.stand_in).take_if(|_| matches!(event, Event::Ready | Event::Readable));
+        event
     }
 
     /// Explains what is keeping the member from becoming ready.
     pub fn why_not_ready(&self) -> String {
         let shared = self.driver.shared();
         if let Some(journal) = &shared.journal {
-            let problem = journal.status().problem.clone();
-            return problem.unwrap_or_else(|| "it is replaying the journal".to_owned());
+            return journal_start::why_not_ready(&journal.status());
         }
         let reason = shared
             .availability()
@@ -215,21 +223,29 @@ enum Bootstrap {
     Join,
     AutoCluster(config::AutoCluster),
     /// The journal has the membership, so there are neither peers nor a WAL.
-    Journal(config::Journal),
+    Journal(config::Journal, Arc<Starting>),
 }
 
 impl Bootstrap {
     fn of(config: &Config) -> Bootstrap {
         match (&config.journal, &config.auto_cluster) {
-            (Some(journal), _) => Bootstrap::Journal(journal.clone()),
+            (Some(journal), _) => Bootstrap::Journal(journal.clone(), Starting::now()),
             (None, Some(settings)) => Bootstrap::AutoCluster(settings.clone()),
             (None, None) if config.join.is_asked_for() => Bootstrap::Join,
             (None, None) => Bootstrap::Static,
         }
     }
 
+    /// A journal's member can wait for any time, both before it is open and after, so something has to answer for it.
+    fn stand_in(&self, listeners: &[Listener], log: &Log) -> std::io::Result<Option<StandIn>> {
+        match self {
+            Bootstrap::Journal(_, starting) => StandIn::start(listeners, starting.clone(), log).map(Some),
+            _ => Ok(None),
+        }
+    }
+
     fn has_peers(&self) -> bool {
-        !matches!(self, Bootstrap::Journal(_))
+        !matches!(self, Bootstrap::Journal(..))
     }
 }
 
@@ -377,7 +393,7 @@ impl Resolved {
                 log,
             }
             .before_opening(member)?,
-            Bootstrap::Journal(_) => {}
+            Bootstrap::Journal(..) => {}
         }
         // Check again, because a new member has only now learned its cluster's release line.
         (given.check_leftovers(member.line, self.has_data)).map_err(Settings)?;
@@ -481,7 +497,7 @@ impl Opened {
             events: sender.clone(),
             request_timeout: setup.member.request_timeout(),
             tick: match &setup.bootstrap {
-                Bootstrap::Journal(journal) => JOURNAL_TICK.min(journal.poll_interval),
+                Bootstrap::Journal(journal, _) => JOURNAL_TICK.min(journal.poll_interval),
                 _ => Duration::from_millis(config.heartbeat_ms),
             },
             journal: config.journal.clone(),
@@ -573,6 +589,7 @@ impl Opened {
         let server = Server {
             driver,
             fronts: Arc::new(commands),
+            stand_in: Mutex::new(setup.bootstrap.stand_in(&listeners, &log)?),
             client_listeners: Mutex::new(listeners),
             events,
             _sender: sender,
@@ -655,8 +672,19 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
 fn open_member(setup: &mut Resolved) -> Result<member::Member, StartError> {
     let (config, disk, clock, log) = (&setup.config, &setup.disk, setup.clock, &setup.log);
     let member = &mut setup.member;
-    if let Bootstrap::Journal(settings) = &setup.bootstrap {
-        let open = || journal_start::open(disk, member, settings, config.emulated_is_given, clock, log);
+    if let Bootstrap::Journal(settings, starting) = &setup.bootstrap {
+        let _stand_in = setup.bootstrap.stand_in(&setup.listeners, log)?;
+        let open = || {
+            journal_start::open(
+                disk,
+                member,
+                settings,
+                config.emulated_is_given,
+                starting,
+                clock,
+                log,
+            )
+        };
         return Ok(wait_for_directory(log, open)?);
     }
     // Every retry would log the same lines again, so filter out the duplicates.

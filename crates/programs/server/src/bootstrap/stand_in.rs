@@ -1,5 +1,5 @@
-//! A small HTTP server that takes the member's place while the process waits without data. Without it, connections would
-//! hang, and neither a probe nor `doctor` could tell a waiting server from a frozen one.
+//! A small HTTP server that takes the member's place while the process waits for its cluster or its journal. Without it,
+//! connections would hang, and neither a probe nor `doctor` could tell a waiting server from a frozen one.
 
 use std::convert::Infallible;
 use std::io;
@@ -28,24 +28,30 @@ const CONNECTION_MAX: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 128;
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// The gauges of a waiting server, with their help texts and values.
-const GAUGES: [(&str, &str, u8); 2] = [
-    (
-        "etcd_server_has_leader",
-        "Whether this member knows of a leader.",
-        0,
-    ),
-    (
-        "mainstay_auto_cluster_waiting",
-        "1 while a member without data waits for its cluster.",
-        1,
-    ),
-];
+/// A gauge's name, help text and value.
+pub type Gauge = (&'static str, &'static str, u8);
+
+const NO_LEADER: Gauge = (
+    "etcd_server_has_leader",
+    "Whether this member knows of a leader.",
+    0,
+);
 
 /// The process that waits.
 pub trait Waiter: Send + Sync {
     /// What it is waiting for.
     fn reason(&self) -> String;
+
+    /// The words with which clients recognize the kind of wait, and the gauge for its alert.
+    fn kind(&self) -> (&'static str, Gauge) {
+        let help = "1 while a member without data waits for its cluster.";
+        (WAITING, ("mainstay_auto_cluster_waiting", help, 1))
+    }
+
+    /// How much longer clients should stay in the backlog, because the wait is likely to be over by then.
+    fn delay(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Replies to a question of `--auto-cluster`, if it takes part in that.
     fn reply(&self, _question: &[u8]) -> Option<HttpResponse> {
@@ -90,7 +96,7 @@ impl Drop for StandIn {
 }
 
 fn reason(waiter: &dyn Waiter) -> String {
-    format!("{WAITING}: {}", waiter.reason())
+    format!("{}: {}", waiter.kind().0, waiter.reason())
 }
 
 fn duplicate(listener: &Listener) -> io::Result<Listener> {
@@ -108,6 +114,7 @@ fn duplicate(listener: &Listener) -> io::Result<Listener> {
 
 /// Serves one HTTP/1 request on each connection. A gRPC client is disconnected at once, so it tries another member.
 async fn accept(listener: Listener, waiter: Arc<dyn Waiter>, log: Log) {
+    tokio::time::sleep(waiter.delay()).await;
     let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     listener::accept_all(&log, listener, |incoming, acceptor| {
         let Ok(permit) = room.clone().try_acquire_owned() else {
@@ -175,7 +182,7 @@ async fn respond(
         (_, "/metrics") => {
             let gauge =
                 |(name, help, value)| format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
-            HttpResponse::error(200, &GAUGES.map(gauge).join("\n"))
+            HttpResponse::error(200, &[NO_LEADER, waiter.kind().1].map(gauge).join("\n"))
         }
         (_, "/health") => HttpResponse::error(
             503,

@@ -136,7 +136,11 @@ impl Check {
         let is_hopeless = match self {
             Check::DataCorruption => availability == Availability::JournalHalted,
             Check::LinearizableRead => {
-                availability.lacks_journal() || availability == Availability::WalStalled
+                availability.lacks_journal()
+                    || matches!(
+                        availability,
+                        Availability::JournalReadOnly | Availability::WalStalled
+                    )
             }
             Check::SerializableRead | Check::NonLearner => false,
         };
@@ -144,6 +148,10 @@ impl Check {
             return Err(failure.to_owned());
         }
         match self {
+            // Any other member of the journal can take its clients.
+            Check::LinearizableRead if availability == Availability::DiskFull && shared.journal.is_some() => {
+                Err("the disk of this member's cache is full".to_owned())
+            }
             Check::DataCorruption => {
                 let corrupt = shared
                     .cluster_info()

@@ -12,7 +12,7 @@ use crate::front_thread::Common;
 const DATABASE_AGE_MAX: Duration = Duration::from_secs(30);
 /// The same for facts that show a standby to be missing, since the operator is probably fixing that right now.
 const OUTAGE_AGE_MAX: Duration = Duration::from_secs(1);
-/// How long the checks wait for new facts about the database, before they go on with the old ones.
+/// How long the checks wait for new facts about the database, before they go on without them.
 const DATABASE_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// Returns `None` in Raft mode. This may block for [`DATABASE_WAIT_MAX`].
@@ -74,7 +74,11 @@ fn database(common: &Common, settings: &config::Journal) -> Option<Database> {
             let _ = reply.send(found.clone());
             Some((Instant::now(), found))
         });
-    answer.recv_timeout(DATABASE_WAIT_MAX).unwrap_or(known.flatten())
+    // The check then says that it couldn't be made, which is better than passing on facts that may be hours old.
+    let recent = known
+        .flatten()
+        .filter(|_| at.is_some_and(|at| at.elapsed() < DATABASE_AGE_MAX));
+    answer.recv_timeout(DATABASE_WAIT_MAX).unwrap_or(recent)
 }
 
 fn query(settings: &config::Journal) -> Option<Database> {
@@ -85,9 +89,12 @@ fn query(settings: &config::Journal) -> Option<Database> {
         version: server.version,
         is_encrypted: server.is_encrypted,
         synchronous_standby_names: server.synchronous_standby_names,
-        standbys: server.standbys.into_iter().map(|standby| standby.name).collect(),
+        standbys: (server.standbys.into_iter().map(|standby| standby.name))
+            .filter(|name| !["pg_receivewal", "pg_basebackup"].contains(&name.as_str()))
+            .collect(),
         table_bytes: server.table_bytes,
         snapshots: journal.snapshots.len(),
         warnings: server.warnings,
+        errors: server.errors,
     })
 }

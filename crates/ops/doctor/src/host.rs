@@ -190,6 +190,8 @@ pub struct Database {
     pub snapshots: usize,
     /// Problems with the server's setup, each with what to do about it.
     pub warnings: Vec<String>,
+    /// Like `warnings`, for problems that endanger the data or are about to stop all writes.
+    pub errors: Vec<String>,
 }
 
 /// The newest state that the backup target held before the member started.

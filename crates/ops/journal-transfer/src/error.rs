@@ -140,8 +140,8 @@ impl Error {
             }
             Error::WouldDiscard { on_member: true, .. } => {
                 "start that member if it has stopped, and import its data as 'mainstay journal status' explains. \
-                 To go on without those writes, or if this file does come from that member, \
-                 add --discard-writes"
+                 If this is the data file of that member and it is still running, its disk may be full: free some space \
+                 first, or use 'mainstay snapshot save'. To go on without those writes, add --discard-writes"
             }
             Error::WouldDiscard { on_member: false, .. } => {
                 "only one history can go on. To choose this file's, add --discard-writes, which first saves \

@@ -145,6 +145,7 @@ pub(super) const DOWN: Check = Check {
             .filter(|member| member.has_started() || cluster.has_journal)
             .map(|member| {
                 let state = match cluster.is_waiting(member) {
+                    true if cluster.has_journal => "is waiting for the journal",
                     true => "is waiting without data",
                     false if has_lost_its_data(cluster, member) => "belongs to a separate cluster",
                     false => "doesn't respond",

@@ -5,7 +5,7 @@
 use installation::Kind;
 
 use super::{Check, each, megabytes, milliseconds, quoted};
-use crate::facts::{Cluster, Member};
+use crate::facts::{Cluster, Found, Member, Silence};
 use crate::finding::{Action, Finding, Impact, Severity};
 use crate::host::{Journal, JournalHalt};
 use crate::metrics::Metrics;
@@ -110,7 +110,7 @@ pub(super) const CONNECTION: Check = Check {
     about: "Reports an error if a member has been unable to read from PostgreSQL or write to it for three seconds, \
             for example because the database is down, is full or has no synchronous standby.",
     run: |cluster| {
-        each(cluster.measured(), |(member, metrics)| {
+        let of_members = each(cluster.measured(), |(member, metrics)| {
             if metrics.now("mainstay_journal_connected")? > 0.0
                 || metrics.now("mainstay_journal_halted")? > 0.0
             {
@@ -137,9 +137,32 @@ pub(super) const CONNECTION: Check = Check {
                          them. See docs/runbooks/journal.md.",
                     ),
             )
-        })
+        });
+        let strangers = cluster
+            .strangers
+            .iter()
+            .filter_map(|stranger| match &stranger.found {
+                Found::Silent(Silence::Waiting, reason) => Some(starting(&stranger.url, reason)),
+                _ => None,
+            });
+        Some(of_members?.into_iter().chain(strangers).collect())
     },
 };
+
+/// The finding for a process that waits for the journal. `reason` is what it says about that.
+fn starting(name: &str, reason: &str) -> Finding {
+    Finding::new(
+        Severity::Warning,
+        "",
+        format!("{name} says: {}.", reason.trim_end_matches('.')),
+    )
+    .causes(Impact::Reduced, format!("{name} is waiting for the journal."))
+    .run(
+        STATUS,
+        format!("{WITH_SETTINGS}, to see the primary and its standbys"),
+    )
+    .advise("It continues by itself once it can, so don't restart it. See docs/runbooks/journal.md.")
+}
 
 pub(super) const BEHIND: Check = Check {
     name: "journal-behind",
@@ -227,8 +250,8 @@ pub(super) const SNAPSHOTS: Check = Check {
 
 pub(super) const DATABASE: Check = Check {
     name: "journal-database",
-    about: "Reports problems with the setup of the PostgreSQL server as warnings. Having only one standby, or none \
-            with --journal-durability=server, is a note.",
+    about: "Checks PostgreSQL's standbys, its transaction IDs and the size of the journal's tables, and looks for a second \
+            primary. Having only one standby, or none with --journal-durability=server, is a note.",
     run: |cluster| {
         let (journal, database) = journals(cluster).find_map(|it| Some((it, it.database.as_ref()?)))?;
         let note = match database.standbys.len() {
@@ -241,13 +264,15 @@ pub(super) const DATABASE: Check = Check {
             }
             _ => None,
         };
-        let warnings = database.warnings.iter().map(|warning| {
+        let errors = database.errors.iter().map(|text| (Severity::Error, text));
+        let warnings = database.warnings.iter().map(|text| (Severity::Warning, text));
+        let warnings = errors.chain(warnings).map(|(severity, warning)| {
             let text = format!(
                 "PostgreSQL at {} needs attention: {}.",
                 database.host,
                 warning.trim_end_matches('.')
             );
-            (Severity::Warning, text)
+            (severity, text)
         });
         let all = warnings.chain(note.map(|text| (Severity::Note, text.to_owned())));
         let findings = all.map(|(severity, text)| {
@@ -293,6 +318,9 @@ pub(super) const SINGLE: Check = Check {
 
 /// The finding of `member-down`. Without a quorum to lose, it is never more than a warning.
 pub(super) fn member_down(cluster: &Cluster, member: &Member) -> Finding {
+    if cluster.is_waiting(member) {
+        return starting(&member.label(), &member.error);
+    }
     let (effect, advice) = match cluster.running().any(|(_, status)| status.leader != 0) {
         true => (
             "The other members don't depend on it.",

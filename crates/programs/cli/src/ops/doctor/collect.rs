@@ -103,6 +103,10 @@ fn failure(error: Error, member: Option<&Installation>) -> Failure {
         Some(member) if recovery::check::has_met_other_history(&member.config.data_dir) => {
             "the member on this machine may have the only copy of the data: run 'mainstay recover --dry-run' here".to_owned()
         }
+        _ if urls.iter().any(|url| url.reason.contains(client::page::WAITING_FOR_JOURNAL)) => {
+            "a member that is waiting for its journal continues by itself, so don't restart it. Run 'mainstay journal \
+             status' with its settings, and see docs/runbooks/journal.md".to_owned()
+        }
         _ if has(Silence::Waiting) && !has(Silence::Closed) => {
             "servers that wait without data are running already, and each says above what it is waiting for. If no \
              member has data any more, run 'mainstay recover --dry-run' on one of them, which looks for backups".to_owned()

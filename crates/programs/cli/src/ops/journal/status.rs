@@ -154,6 +154,9 @@ fn to_text(
             members.collect(),
         ),
     };
+    for error in &server.errors {
+        text += &format!("\n\nError: {error}.");
+    }
     for warning in &server.warnings {
         text += &format!("\n\nWarning: {}.", warning.trim_end_matches('.'));
     }

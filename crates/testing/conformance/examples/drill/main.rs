@@ -9,6 +9,7 @@
 
 mod checks;
 mod client;
+mod database;
 mod limits;
 mod machine;
 mod operator;

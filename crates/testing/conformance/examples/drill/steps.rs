@@ -1,12 +1,10 @@
 //! What each step of a story does. Any step may come in any state, because shrinking removes the steps before it.
 
-use local_postgres::OldPrimary;
-
 use crate::client::writes_in;
 use crate::operator::SNAPSHOT;
 use crate::story::Step;
 use crate::world::{World, count};
-use crate::{operator, repair};
+use crate::{database, operator, repair};
 
 pub fn take(world: &mut World, step: &Step) {
     let chosen = Vec::from_iter(step.args.iter().filter_map(|name| world.find(name)));
@@ -59,23 +57,7 @@ pub fn take(world: &mut World, step: &Step) {
                 }
             }
         }
-        "fail-over-postgres" => {
-            let postgres = world.postgres.as_mut().expect("a journal");
-            let old = postgres.fail_over(OldPrimary::Killed).expect("a failover");
-            postgres.rebuild(old).expect("a new standby");
-        }
-        // The database goes back by two seconds.
-        "restore-postgres" => {
-            let postgres = world.postgres.as_mut().expect("a journal");
-            let standby = postgres.standbys()[0];
-            postgres.detach(standby).expect("detached");
-            std::thread::sleep(std::time::Duration::from_secs(2));
-            postgres.fail_over_to_lagging(standby).expect("a failover");
-            world.record_loss(
-                0..=world.client.sent(),
-                "the drill has restored PostgreSQL to an earlier state",
-            );
-        }
+        verb if verb.ends_with("-postgres") || verb == "promote-standby" => database::take(world, verb),
         "repair" => {
             take(
                 world,
@@ -88,6 +70,7 @@ pub fn take(world: &mut World, step: &Step) {
         }
         // Wrong settings and moved names stay, since they don't go away by themselves.
         "end-faults" => {
+            database::take(world, "mend-postgres");
             for verb in [
                 "boot-with-volume",
                 "free-disk",

@@ -72,6 +72,8 @@ const fn verb(
     }
 }
 
+const AFTER_POSTGRES: &[&str] = &["restart", "lose-volume", "mend-postgres"];
+
 pub const VERBS: &[Verb] = &[
     // The world.
     verb("wait", 0, "", Takes::Seconds, &[]),
@@ -108,8 +110,13 @@ pub const VERBS: &[Verb] = &[
         12,
         "journal",
         Takes::Nothing,
-        &["follow-doctor", "import"],
+        &["follow-doctor", "import", "restart"],
     ),
+    verb("fill-postgres", 5, "journal", Takes::Nothing, AFTER_POSTGRES),
+    verb("lock-postgres", 5, "journal", Takes::Nothing, AFTER_POSTGRES),
+    verb("slow-postgres", 5, "journal", Takes::Nothing, AFTER_POSTGRES),
+    verb("promote-standby", 5, "journal", Takes::Nothing, AFTER_POSTGRES),
+    verb("mend-postgres", 0, "journal", Takes::Nothing, &[]),
     verb("end-faults", 0, "", Takes::Nothing, &[]),
     // The careless operator.
     verb("force", 4, "raft", Takes::One, &["restart", "correct-settings"]),

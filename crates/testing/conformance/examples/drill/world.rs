@@ -24,6 +24,7 @@ pub struct World {
     /// The machine that each DNS name points to.
     pub names: BTreeMap<String, usize>,
     pub postgres: Option<local_postgres::Cluster>,
+    pub database_fault: Option<crate::database::Fault>,
     pub client: Arc<Client>,
     /// The writes whose last copy the drill has destroyed, and how.
     pub losses: BTreeMap<u64, &'static str>,
@@ -66,6 +67,7 @@ impl World {
                 .collect(),
             names: names.into_iter().zip(0..).collect(),
             postgres,
+            database_fault: None,
             client: Arc::default(),
             losses: BTreeMap::new(),
             empty_starts: Vec::new(),
@@ -250,7 +252,7 @@ impl World {
                 "journal",
                 "snapshot",
                 "--journal",
-                &postgres.url(),
+                &postgres.url_of(&[postgres.primary()]),
                 &export.to_string_lossy(),
             ];
             if let (false, text) = conformance::run(&self.harness.mainstay, &args) {

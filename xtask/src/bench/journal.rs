@@ -126,6 +126,17 @@ const ROWS: &[Row] = &[
         ],
     },
     Row {
+        name: "neighbours",
+        work: "one client writes beside {SIZE} idle clusters of two members",
+        size: Some(workloads::TENANTS),
+        measure: workloads::neighbours,
+        lines: &[
+            ("PostgreSQL's CPU time", " µs", Target::None),
+            ("the same over that without neighbours", "×", Target::AtMost(1.5)),
+            ("p99 of an event at another member", " ms", Target::AtMost(25.0)),
+        ],
+    },
+    Row {
         name: "join",
         work: "a new member joins {SIZE} MB under load",
         size: Some(workloads::JOIN_MEGABYTES),

@@ -78,6 +78,8 @@ pub struct Deployment<'a> {
     /// A primary and two synchronous standbys, if the system uses PostgreSQL.
     pub postgres: Option<Cluster>,
     pub dir: Scratch,
+    /// The database that new journals and their members use.
+    database: String,
     system: System,
     programs: &'a Programs,
     tuning: Tuning,
@@ -107,6 +109,7 @@ impl Deployment<'_> {
             servers: Vec::new(),
             postgres: postgres.transpose().map_err(|error| error.to_string())?,
             dir: Scratch::under(Path::new(PARENT))?,
+            database: "postgres".to_owned(),
             system,
             programs,
             tuning,
@@ -124,14 +127,26 @@ impl Deployment<'_> {
                 self.servers.extend(servers);
                 return Ok(());
             }
-            Some(postgres) if self.system == System::Journal => succeed(
+            Some(_) if self.system == System::Journal => succeed(
                 Command::new(self.program())
                     .args(["journal", "create", "--journal-schema", &tenant])
-                    .env("ETCD_JOURNAL", postgres.url()),
+                    .env("ETCD_JOURNAL", self.journal_url()),
             )?,
             Some(_) => drop(self.sql(&format!("CREATE SCHEMA {tenant} AUTHORIZATION mainstay"))?),
         }
         (0..members).try_for_each(|_| self.add_instance(&tenant))
+    }
+
+    /// Starts a journal with two members in a database of its own, as the guide recommends.
+    pub fn add_neighbour(&mut self) -> Result<(), String> {
+        self.database = format!("neighbour{}", self.servers.len());
+        self.sql(&format!("CREATE DATABASE {} OWNER mainstay", self.database))?;
+        self.add_cluster(2)
+    }
+
+    fn journal_url(&self) -> String {
+        let url = self.postgres.as_ref().map(Cluster::url).unwrap_or_default();
+        format!("{url}?dbname={}", self.database)
     }
 
     /// Adds a member with an empty directory to the only cluster. Returns the time from its start until it serves.
@@ -173,7 +188,7 @@ impl Deployment<'_> {
         let mut command = Command::new(self.program());
         let server = if self.system == System::Journal {
             command
-                .env("ETCD_JOURNAL", postgres.url())
+                .env("ETCD_JOURNAL", self.journal_url())
                 .args(["--journal-schema", schema])
                 .args(
                     self.tuning
@@ -245,16 +260,13 @@ impl Deployment<'_> {
 
     /// The CPU time that the servers and all of PostgreSQL's processes have used so far.
     pub fn cpu_seconds(&self) -> f64 {
-        let postgres =
-            (self.postgres.iter()).flat_map(|cluster| (0..3).flat_map(|server| cluster.pids(server)));
-        let pids = postgres.chain(self.servers.iter().map(|server| server.child.id()));
-        // Fields 14 to 17 are the user and system time of the process and of its finished children, in ticks of 10 ms.
-        let ticks = pids.filter_map(|pid| {
-            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-            let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(4);
-            times.map(|ticks| ticks.parse::<f64>().ok()).sum::<Option<f64>>()
-        });
-        ticks.sum::<f64>() / 100.0
+        self.postgres_cpu_seconds() + cpu_seconds_of(self.servers.iter().map(|server| server.child.id()))
+    }
+
+    pub fn postgres_cpu_seconds(&self) -> f64 {
+        cpu_seconds_of(
+            (self.postgres.iter()).flat_map(|cluster| (0..3).flat_map(|server| cluster.pids(server))),
+        )
     }
 
     /// Starts the tool's `apiserver` command with these flags against all servers, and lets it warm up.
@@ -329,6 +341,16 @@ impl Drop for Load {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+fn cpu_seconds_of(pids: impl Iterator<Item = u32>) -> f64 {
+    // Fields 14 to 17 are the user and system time of the process and of its finished children, in ticks of 10 ms.
+    let ticks = pids.filter_map(|pid| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(4);
+        times.map(|ticks| ticks.parse::<f64>().ok()).sum::<Option<f64>>()
+    });
+    ticks.sum::<f64>() / 100.0
 }
 
 /// Runs a command without showing its output, unless it fails.

@@ -232,6 +232,38 @@ pub fn tenants(bench: &Bench, system: System) -> Result<Figures, String> {
     Ok(figures)
 }
 
+/// The neighbours' heartbeats cost the same with and without our writes, so we subtract what PostgreSQL uses while idle.
+pub fn neighbours(bench: &Bench, system: System) -> Result<Figures, String> {
+    if system != System::Journal {
+        return Ok(Figures::new());
+    }
+    let mut deployment = bench.start(system)?;
+    let urls = [0, 1].map(|at| deployment.servers[at].url.clone());
+    let start = |flags| {
+        let mut load = Load::start(&bench.programs.peers, &[&urls[0], &urls[1]], flags)?;
+        load.run_for(Duration::from_secs(1)).map(|_| load)
+    };
+    let cost = |deployment: &Deployment<'_>| {
+        let before = deployment.postgres_cpu_seconds();
+        sleep(bench.period);
+        let idle = (deployment.postgres_cpu_seconds() - before) / bench.period.as_secs_f64();
+        let mut load = start("-keys=100")?;
+        let before = deployment.postgres_cpu_seconds();
+        let report = load.run_for(bench.period)?;
+        let used = deployment.postgres_cpu_seconds() - before - idle * report.seconds;
+        Ok::<f64, String>(used * 1e6 / report.requests)
+    };
+    let alone = cost(&deployment)?;
+    (0..scaled(TENANTS, bench.scale) as usize).try_for_each(|_| deployment.add_neighbour())?;
+    let beside = cost(&deployment)?;
+    let events = start("-work=watch -rate=10")?.run_for(bench.period.max(Duration::from_secs(10)))?;
+    Ok(Figures::from([
+        ("PostgreSQL's CPU time", beside),
+        ("the same over that without neighbours", beside / alone),
+        ("p99 of an event at another member", events.p99_ms),
+    ]))
+}
+
 /// kine has no data of its own to load.
 pub fn join(bench: &Bench, system: System) -> Result<Figures, String> {
     if system == System::Kine {

@@ -4,7 +4,7 @@ use journal_protocol::Error;
 use tokio_postgres::types::Type;
 
 use crate::connection::WITH_LOCK_TIMEOUT;
-use crate::errors::{NO_STANDBY, explain, two_primaries};
+use crate::errors::{LOCK_NOT_AVAILABLE, NO_STANDBY, code_of, explain, two_primaries};
 use crate::reports::{ServerStatus, Standby};
 use crate::session::{COMMITS_ALONE, Session};
 use crate::settings::Settings;
@@ -75,6 +75,16 @@ pub(crate) async fn server_status(session: &Session, settings: &Settings) -> Res
             "the server refuses writes. Turn default_transaction_read_only off, unless its disk is full"
                 .to_owned(),
         );
+    }
+    // Idle members don't notice a lock that only keeps writers out.
+    let no_write = format!(
+        "SET LOCAL lock_timeout = '2s'; DELETE FROM {}.log WHERE false",
+        settings.quoted_schema()
+    );
+    if let Err(error) = client.batch_execute(&no_write).await
+        && code_of(&error) == LOCK_NOT_AVAILABLE
+    {
+        errors.push(failed(error).to_string());
     }
     for rival in &session.rivals {
         let can_commit = rival.server.has_standbys || rival.server.commits_alone && !settings.needs_standby;

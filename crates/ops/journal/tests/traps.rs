@@ -142,11 +142,23 @@ fn a_login_may_take_longer_than_a_request() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
-fn a_lock_that_keeps_readers_out_is_named() {
+fn a_lock_on_the_log_is_named() {
     let cluster = start(0);
     let mut engine = create(&single(&cluster.url())).unwrap();
     let mut holder = cluster.session(0).unwrap();
-    holder.sql("BEGIN; LOCK TABLE mainstay.log").unwrap();
+    assert_eq!(engine.server_status().unwrap().errors, [""; 0]);
+    holder
+        .sql("BEGIN; LOCK TABLE mainstay.log IN SHARE MODE")
+        .unwrap();
+    assert!(
+        engine
+            .server_status()
+            .unwrap()
+            .errors
+            .concat()
+            .contains("pg_locks")
+    );
+    holder.sql("LOCK TABLE mainstay.log").unwrap();
     assert_fails(engine.describe(), "pg_locks");
     assert_fails(engine.server_status(), "pg_locks");
 }

@@ -27,6 +27,9 @@ const FORMAT: i32 = 1;
 /// own. PostgreSQL evaluates this condition before anything else.
 pub(crate) const WITH_LOCK_TIMEOUT: &str = " WHERE (SELECT set_config('lock_timeout', '3s', true)) <> ''";
 
+/// How often a member looks for a second primary, if nothing else would keep its own from accepting writes.
+const LOOK_AROUND_EVERY: Duration = Duration::from_secs(30);
+
 /// The call of one function, which is one transaction.
 pub(crate) struct Call<'a> {
     pub(crate) function: &'static str,
@@ -47,6 +50,8 @@ pub(crate) struct Connection {
     /// The search for a primary. It outlasts a request's deadline, so that a slow login succeeds in the end.
     search: Option<Task<Result<Session, Error>>>,
     session: Option<Session>,
+    /// Ends once a new connection would be refused, or would lead to another server than the session's.
+    lookout: Option<Task<()>>,
     /// Whether the session has been found to have a journal's schema in our format.
     is_checked: bool,
     /// How long the last successful request took.
@@ -65,6 +70,7 @@ impl Connection {
             settings,
             search: None,
             session: None,
+            lookout: None,
             is_checked: false,
             last_took: Duration::ZERO,
             opened_in: None,
@@ -81,12 +87,19 @@ impl Connection {
         let session = match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => session,
             None => {
+                self.lookout = None;
                 let found = timeout(if is_main { limit } else { Duration::MAX }, self.connect()).await;
                 let session = found.unwrap_or_else(|_| Err(self.dialer.problem()))?;
                 (self.is_checked, self.opened_in) = (false, Some(session.connect_time));
                 session
             }
         };
+        if is_main && !settings.needs_standby && self.lookout.is_none() {
+            self.lookout = Some(Task(tokio::spawn(look_around(
+                self.dialer.clone(),
+                session.server.started,
+            ))));
+        }
         let (began, host) = (Instant::now(), &session.host);
         let result = tokio::select! {
             biased;
@@ -106,6 +119,7 @@ impl Connection {
             self.dialer.failures.fill(0);
             (self.session, self.search, self.last_took) = (Some(session), None, began.elapsed());
         } else {
+            self.lookout = None;
             for (host, failures) in settings.hosts.iter().zip(&mut self.dialer.failures) {
                 *failures = failures.saturating_add((*host == session.host).into());
             }
@@ -147,6 +161,9 @@ impl Connection {
         commit: Commit,
         limit: Duration,
     ) -> Result<Vec<Row>, Error> {
+        if self.lookout.take_if(|lookout| lookout.0.is_finished()).is_some() {
+            self.session = None;
+        }
         let is_open = self
             .session
             .as_ref()
@@ -170,6 +187,18 @@ impl Connection {
         let result = self.with_session(limit, work).await;
         self.is_checked = result.is_ok();
         result
+    }
+}
+
+/// Returns once the hosts no longer lead to the one primary that has `started` at that time.
+async fn look_around(dialer: Dialer, started: SystemTime) {
+    loop {
+        sleep(LOOK_AROUND_EVERY).await;
+        if let Ok(found) = dialer.clone().primary().await
+            && (found.server.started != started || check_server(&found, &dialer.settings).is_err())
+        {
+            return;
+        }
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) fn explain(error: &tokio_postgres::Error, host: &dyn std::fmt::Displa
     match code_of(error) {
         "MS001" | "3F000" | "42883" | "42P01" => misconfigured(format!(
             "there is no journal in the schema {schema:?} at {host}. Check --journal and --journal-schema. For a new \
-             cluster, run `mainstay journal create` first"
+             cluster, run `mainstay journal create` first, but restore a journal that has been dropped"
         )),
         "MS002" => refusal("A crash would then destroy the journal, so set fsync=on"),
         "MS003" => unavailable(NO_STANDBY),

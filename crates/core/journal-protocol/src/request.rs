@@ -223,10 +223,23 @@ pub enum Halt {
 }
 
 impl Halt {
-    /// The member that has the most of the lost rows. The journal may have newer writes that this member lacks.
+    /// The member that has the most of the lost rows, or the last of several. The journal may have newer writes that this
+    /// member lacks.
     pub fn member_with_most_data(members: &[MemberRow]) -> Option<&MemberRow> {
         let ahead = members.iter().filter(|member| member.has_lost_rows);
         ahead.max_by_key(|member| member.applied)
+    }
+
+    /// The names of all members that have as much as [`Halt::member_with_most_data`], as in `a and b`.
+    pub fn holders(members: &[MemberRow]) -> Option<String> {
+        let most = Halt::member_with_most_data(members)?.applied;
+        let holders = members
+            .iter()
+            .rev()
+            .filter(|member| member.has_lost_rows && member.applied == most);
+        let mut names = Vec::from_iter(holders.map(|member| member.profile.name.as_str()));
+        names.dedup();
+        Some(names.join(" and "))
     }
 
     /// Says what has happened and what to do about it. The log, `doctor` and `journal status` all show this text.
@@ -237,20 +250,19 @@ impl Halt {
                 .to_owned();
         };
         let best = Halt::member_with_most_data(members).map(|member| &member.profile);
-        let name = best.map_or("the member that has halted the journal", |best| &best.name);
+        let name =
+            Halt::holders(members).unwrap_or_else(|| "the member that has halted the journal".to_owned());
         let url = best.and_then(|best| best.client_urls.first());
         format!(
             "the database has lost writes that it had confirmed, as happens after an asynchronous failover or a restore: \
-             a member had reached entry {} (row {}), but the journal ended at entry {} (row {}). The lost writes are on \
-             {name}, so keep its data directory. To bring them back, run `mainstay snapshot save --endpoints={} \
+             a member had reached entry {}, but the journal lacks that and ends at entry {}. The lost writes are on \
+             {name}, so delete no data directory. To bring them back, run `mainstay snapshot save --endpoints={} \
              rescue.db` and then, with the members' journal settings, `mainstay journal import --replace --bump-revision \
              1000000000 rescue.db`. Nobody can log in with a password while the journal is halted, so if you need one, \
-             import the file member/snap/db from that data directory instead of rescue.db. If the journal has taken \
-             other writes since the loss, the import refuses to discard them, and explains your choices",
+             import the file member/snap/db from that member's data directory instead of rescue.db. If the journal has \
+             taken other writes since the loss, the import refuses to discard them, and explains your choices",
             member.1,
-            member.0,
             journal.1,
-            journal.0,
             url.map_or("URL", String::as_str),
         )
     }

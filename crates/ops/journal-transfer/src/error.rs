@@ -62,9 +62,9 @@ pub enum Error {
         "another command or member has stored a snapshot in this schema in the meantime, so nothing was changed"
     )]
     Overtaken,
-    /// The last step of an import has failed, or only its response was lost.
-    #[error("{0}")]
-    Unconfirmed(journal_protocol::Error),
+    /// The last step of an import has failed, or only its response was lost. The number is the new cluster ID.
+    #[error("cannot tell whether the journal of cluster {1:x} was created: {0}")]
+    Unconfirmed(journal_protocol::Error, u64),
     /// A rescue lacks these writes. `on_member` is set if a member has some of them.
     #[error("this import would discard {writes}. Nothing was changed")]
     WouldDiscard { writes: String, on_member: bool },
@@ -135,8 +135,9 @@ impl Error {
                 "choose another schema with --journal-schema, or add --replace to discard that journal's data"
             }
             Error::Overtaken => "look at 'mainstay journal status', and then try again",
-            Error::Unconfirmed(_) => {
-                "the import may have succeeded nevertheless. Run the same command again to make sure"
+            Error::Unconfirmed(..) => {
+                "once the database works, run 'mainstay journal status'. If it shows that cluster, the import has \
+                 succeeded, and repeating it would discard the writes since then. Otherwise, repeat it"
             }
             Error::WouldDiscard { on_member: true, .. } => {
                 "start that member if it has stopped, and import its data as 'mainstay journal status' explains. \

@@ -95,7 +95,7 @@ pub(crate) fn import(
     match engine.found(&founding) {
         Ok(true) => Ok(founded(engine, &founding)),
         Ok(false) => Err(Error::Overtaken),
-        Err(error) => Err(Error::Unconfirmed(error)),
+        Err(error) => Err(Error::Unconfirmed(error, cluster_id)),
     }
 }
 

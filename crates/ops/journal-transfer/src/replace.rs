@@ -3,6 +3,7 @@
 //! comparison only decides what we say and whether we refuse.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use aside::{Comparison, History};
@@ -139,7 +140,7 @@ impl Replacement<'_> {
         };
         if is_in_use {
             // Otherwise, a write that is acknowledged from now on would be in no file.
-            host.note("Sealing the old journal. If this command fails now, run it again.");
+            host.note("Sealing the old journal. If this command fails and leaves it halted, run it again.");
             drop(old);
             old = export::export(engine, true, host)?;
         }
@@ -157,6 +158,11 @@ impl Replacement<'_> {
     pub(crate) fn losses(&self, journal: &Description, old: Option<&Exported>) -> Result<Losses, Error> {
         let (mut losses, data) = (Losses::default(), self.data);
         let Some(old) = old else {
+            if data.revision == data.source_revision && !self.ends_like(journal) {
+                let warning =
+                    "revisions and fencing tokens may repeat. A large --bump-revision prevents that";
+                losses.warnings.push(warning.to_owned());
+            }
             self.check_members(journal, None, &mut losses);
             return Ok(losses);
         };
@@ -237,12 +243,15 @@ impl Replacement<'_> {
                     self.data.index
                 ),
             };
+            let holders = Halt::holders(&journal.members)
+                .map_or(name.to_owned(), |names| names.replace(" and ", " or "));
             losses.on_member = Some(format!(
-                "the writes that the journal has lost and {name} still has ({why})"
+                "the writes that the journal has lost and {holders} still has ({why})"
             ));
         }
-        let ahead = journal.members.iter().filter(|member| member.has_lost_rows);
-        let names: Vec<&str> = ahead.map(|member| member.profile.name.as_str()).collect();
+        // A listed member that hasn't reported a loss may only be down.
+        let names = BTreeSet::from_iter(journal.members.iter().map(|member| member.profile.name.as_str()));
+        let names = Vec::from_iter(names);
         if names.len() > 1 || self.data.index != index || !is_beyond_journal {
             losses.warnings.push(format!(
                 "this import may discard lost writes on {}, whose data it can't read. A member with such writes sets its \

@@ -538,6 +538,7 @@ fn a_rescue_goes_ahead_but_names_what_it_cannot_rule_out() {
         (&[][..], None, "compaction hides"),
         (&["x", "s"], None, "the key \"x\""),
         (&[], Some("y"), "m2 or m3"),
+        (&[], None, "on m1 or m2"),
     ] {
         let mut tables = journal_with(&["a"]);
         let (mut member, mut other) = (tables.clone(), tables.clone());

@@ -25,7 +25,11 @@ pub struct BackendStage {
 impl BackendStage {
     /// Drains `inputs`, commits each batch and reports the result to the apply stage. This blocks on disk I/O.
     pub fn handle(&mut self, inputs: &mut Vec<ToBackend>, router: &dyn Router) {
-        for ToBackend::Commit(job) in inputs.drain(..) {
+        for input in inputs.drain(..) {
+            let ToBackend::Commit(job) = input else {
+                self.record_position(router);
+                continue;
+            };
             let index = job.index();
             invariant!(
                 index >= self.last_index,
@@ -54,10 +58,14 @@ impl BackendStage {
         let (Some(marker), Some(journal)) = (&self.marker, &self.shared.journal) else {
             return;
         };
+        let status = journal.status();
+        let (cluster_id, position) = status
+            .evidence
+            .unwrap_or((self.shared.cluster_id, status.position));
         let record = Record {
-            cluster_id: self.shared.cluster_id,
+            cluster_id,
             member: self.shared.member_id,
-            position: journal.position(),
+            position,
         };
         if let Err(error) = marker.write(&record) {
             router.log(

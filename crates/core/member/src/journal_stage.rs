@@ -46,7 +46,7 @@ use crate::journal_state::State;
 use crate::measure::Measure;
 use crate::message::{
     CommittedBatch, Event, Expiry, FromJournal, FrontendEvent, JournalEvent, JournalTask, Leadership,
-    RaftRequest, Task, ToApply, ToFront, ToRaft,
+    RaftRequest, Task, ToApply, ToBackend, ToFront, ToRaft,
 };
 use crate::raft_stage::{Unapplied, answer_read, refuse};
 use crate::router::{Router, ToJournal, fail};
@@ -59,8 +59,8 @@ use snapshots::Snapshots;
 
 /// A member without a confirmed round for this long reports that it has no leader.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
-/// A reconnection counts as an outage if the last contact is longer ago than this. Shorter breaks don't give leases
-/// their full time again, or a load balancer that closes connections now and then would keep long leases alive for ever.
+/// A reconnection counts as an outage if the last contact is longer ago than this. Shorter breaks only postpone the
+/// leases that are about to expire, or a load balancer that often closes connections would keep them alive for ever.
 const OUTAGE_AFTER: Duration = Duration::from_secs(2);
 /// A round that takes longer than this may have held up renewals.
 const SLOW_ROUND: Duration = Duration::from_millis(500);
@@ -82,6 +82,8 @@ pub(crate) struct Start {
     /// Whether `position` is missing from the log. It is then only evidence, and the data file may end before it.
     pub(crate) is_lost: bool,
     pub(crate) predecessor: Option<MemberId>,
+    /// The cluster IDs of the journals that ours has replaced, oldest first.
+    pub(crate) replaced: Vec<u64>,
     pub(crate) seed: u64,
     pub(crate) unix_ms: u64,
 }
@@ -96,6 +98,10 @@ pub struct JournalStage {
     /// The previous process on this data directory.
     predecessor: Option<MemberId>,
     is_lost: bool,
+    /// The journals that ours has replaced, and that we haven't looked for yet.
+    replaced: Vec<u64>,
+    /// The one that we are looking for, because ours is gone. It is back if the database has lost an import.
+    earlier_journal: Option<u64>,
     /// When the stage started, on both clocks.
     started: (Instant, u64),
     /// The last row that we have confirmed.
@@ -197,6 +203,8 @@ impl JournalStage {
             },
             predecessor: start.predecessor,
             is_lost: start.is_lost,
+            replaced: start.replaced,
+            earlier_journal: None,
             started: (now, start.unix_ms),
             position: start.position,
             last: start.position,
@@ -433,10 +441,16 @@ impl JournalStage {
 
     fn caller(&self) -> Caller {
         Caller {
-            cluster_id: self.shared.cluster_id,
+            cluster_id: self.earlier_journal.unwrap_or(self.shared.cluster_id),
             member: self.shared.member_id,
             epoch: self.session.epoch(),
-            position: self.position,
+            // All our rows come after those of an earlier journal, so showing it our position halts it.
+            position: Position {
+                row: self
+                    .earlier_journal
+                    .map_or(self.position.row, |_| i64::MAX as u64),
+                ..self.position
+            },
         }
     }
 
@@ -502,6 +516,7 @@ impl JournalStage {
             report,
             bytes_max: if can_read { self.session.read_bytes() } else { 0 },
         };
+        let timeout = self.session.round_timeout(round.append.is_some());
         (self.notified, self.poll_at) = (0, now + self.config.journal_poll_interval);
         self.in_flight = Some(InFlight {
             sent_at: now,
@@ -513,7 +528,6 @@ impl JournalStage {
             joined: reports.then(|| self.shared.cluster_info()),
             is_last,
         });
-        let timeout = self.session.round_timeout();
         router.to_journal(ToJournal::Request(Box::new(Request::Round(round)), timeout));
     }
 
@@ -576,7 +590,7 @@ impl JournalStage {
         if let Ok(Response::Confirmed(confirmed)) = result {
             if let Err(damage) = self.confirmed(request, *confirmed, now, router) {
                 let advice = "Take a snapshot from a member that still runs with `mainstay snapshot save`, or from \
-                              your backups, and run `mainstay journal import --replace` with it";
+                              your backups, and run `mainstay journal import --replace --bump-revision 1000000000` with it";
                 self.fail(&format!("{damage}. {advice}"), router);
             }
             return;
@@ -591,7 +605,7 @@ impl JournalStage {
             Err(error) => {
                 self.state().counters.failures.add(1);
                 if error.kind == ErrorKind::TimedOut {
-                    self.session.timed_out(request.is_round);
+                    self.session.timed_out(request.is_round, request.appends);
                 }
                 self.session.failed(now);
                 if request.appends {
@@ -607,11 +621,7 @@ impl JournalStage {
                               started on a copy of its data directory. Start it again, and it will rejoin";
                 self.fail(reason, router);
             }
-            Ok(Response::Replaced) => {
-                let reason =
-                    "the journal has been replaced. Start this member again, and it will load the new data";
-                self.fail(reason, router);
-            }
+            Ok(Response::Replaced) => self.journal_replaced(now, router),
             Ok(Response::IdTaken) => self.fail(
                 "another member has picked a similar ID. Start this one again",
                 router,
@@ -655,12 +665,42 @@ impl JournalStage {
         self.tell_fronts(&FrontendEvent::FirstCommitInTerm, router);
     }
 
-    fn halted(&mut self, halt: Halt, members: Vec<MemberRow>, now: Instant, router: &dyn Router) {
+    fn journal_replaced(&mut self, now: Instant, router: &dyn Router) {
+        // Being listed took a synchronous commit, so only then do we know that our journal had been confirmed.
+        if let Some(earlier) = self.replaced.pop().filter(|_| self.is_listed) {
+            self.earlier_journal = Some(earlier);
+            self.session.wait_until(now);
+        } else if self.file_full {
+            self.session.wait_until(now + WAIT);
+            let problem = "the journal has been replaced, and may lack this member's last writes, which its full disk can't \
+                           hold. Free some space, or save them with `mainstay snapshot save` and then restart this member";
+            self.note_problem(problem.to_owned(), now, router);
+            self.lose_touch(router);
+        } else {
+            self.fail(
+                "the journal has been replaced. Start this member again, and it will load the new data",
+                router,
+            );
+        }
+    }
+
+    fn halted(&mut self, halt: Halt, mut members: Vec<MemberRow>, now: Instant, router: &dyn Router) {
         self.session.wait_until(now + WAIT);
         self.halt = Some(halt);
+        let (own, evidence) = (
+            self.shared.member_id,
+            self.earlier_journal.map(|id| (id, self.caller().position)),
+        );
+        if self.state().status().evidence != evidence {
+            self.state().update(|status| status.evidence = evidence);
+            router.to_backend(ToBackend::RecordPosition);
+        }
         tell_apply(Event::Halted, router);
-        let own = members.iter().find(|row| row.id == self.shared.member_id);
-        let has_lost_rows = own.is_some_and(|own| own.has_lost_rows);
+        let has_lost_rows = members.iter().any(|row| row.id == own && row.has_lost_rows);
+        // Of the members with the same data, the advice should name one that is running.
+        self.roster.update(&members, own, now);
+        let running = self.roster.active();
+        members.sort_by_key(|row| row.id == own || running.contains_key(&row.id));
         let problem = format!("the journal is halted: {}", halt.explain(&members));
         if self.state().status().problem.as_ref() != Some(&problem) {
             router.log(LogLine::new(Level::Error, problem.clone()));
@@ -685,7 +725,7 @@ impl JournalStage {
         now: Instant,
         router: &dyn Router,
     ) -> Result<(), Damage> {
-        self.note_round(request.sent_at, now, router);
+        self.note_round(&request, now, router);
         match &confirmed.appended {
             None | Some(Appended::Row(_)) => {}
             // The proposals for the old term are dropped before the next batch, because `last` has the new one.
@@ -711,6 +751,7 @@ impl JournalStage {
         if let Some(FailedAppends { since, .. }) = self.failed_appends.take_if(|_| has_own_row) {
             self.state().update(|status| status.write_problem = None);
             if since + OUTAGE_AFTER < now {
+                self.interruptions.contact_at = since;
                 self.interrupted(true, now, router);
             }
         }
@@ -817,12 +858,12 @@ impl JournalStage {
     }
 
     /// Records a confirmed round, and makes up for any time in which leases couldn't be renewed.
-    fn note_round(&mut self, sent_at: Instant, now: Instant, router: &dyn Router) {
-        let took = now.saturating_since(sent_at);
+    fn note_round(&mut self, request: &InFlight, now: Instant, router: &dyn Router) {
+        let took = now.saturating_since(request.sent_at);
         router.measure(Measure::JournalRound { took });
         self.state().counters.rounds.add(1);
         self.state().update(|status| status.problem = None);
-        self.session.confirmed(took);
+        self.session.confirmed(took, request.appends);
         if self.failed_appends.is_none() && self.warned_at.take().is_some() {
             router.log(LogLine::info("the journal answers again"));
         }

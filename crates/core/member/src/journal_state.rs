@@ -26,12 +26,15 @@ pub struct Status {
     pub position: Position,
     /// The end of the log.
     pub last: Position,
-    /// The listed members in ascending order of ID. The list is refreshed about once a second.
+    /// The listed members. The list is refreshed about once a second.
     pub members: Vec<MemberRow>,
     /// [`Position::bytes`] of the newest snapshot.
     pub snapshot_bytes: u64,
     /// Why the journal is halted, if it is.
     pub halt: Option<Halt>,
+    /// If the database has gone back to a journal that ours had replaced, the cluster ID of that journal and the position
+    /// that has halted it. The next process on this data directory must show the same.
+    pub evidence: Option<(u64, Position)>,
     /// Why the last request didn't lead to a confirmed round. It is cleared by the next one that does.
     pub problem: Option<String>,
     /// Why appends have been failing for several seconds. It is cleared by the next one that succeeds.
@@ -59,11 +62,6 @@ impl State {
     /// A copy of the current status.
     pub fn status(&self) -> Arc<Status> {
         Arc::new(lock(&self.status).clone())
-    }
-
-    /// The last row that this member has confirmed.
-    pub fn position(&self) -> Position {
-        lock(&self.status).position
     }
 
     /// When the last confirmed round was sent, and an index that covers every write acknowledged before then.

@@ -227,7 +227,8 @@ impl Loader {
 fn unusable(reason: &str) -> Error {
     let message = format!(
         "no snapshot of the journal can be loaded ({reason}). If this persists, take one from a running member with \
-         `mainstay snapshot save`, or from your backups, and run `mainstay journal import --replace` with it"
+         `mainstay snapshot save`, or from your backups, and run \
+         `mainstay journal import --replace --bump-revision 1000000000` with it"
     );
     Error::Journal(journal_protocol::Error::new(ErrorKind::Damaged, message))
 }

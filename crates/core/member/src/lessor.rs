@@ -5,8 +5,8 @@
 //! [`Lessor::revoked`] and [`Lessor::checkpointed`]. A checkpoint records a lease's remaining time, so that a new
 //! leader does not have to restart it with the full TTL.
 //!
-//! With a journal, every member sees all renewals and runs the timers, so a new primary needs no checkpoints and extends
-//! no lease.
+//! With a journal, every member sees all renewals and runs the timers, so a new primary extends no lease. Checkpoints only
+//! serve as [`Lessor::announcements`], which bring the timers of the other members into line with the primary's.
 //!
 //! The lessor only decides. The apply stage supplies the time and makes the proposals.
 //!
@@ -35,6 +35,11 @@ const CHECKPOINT_ENTRIES_PER_BEAT: usize = 500;
 
 /// How long an announcement may take to reach the journal: the usual request timeout, and the longest round.
 const ANNOUNCEMENT_AGE_MAX: Duration = Duration::from_secs(15);
+/// An announcement has the seconds in this many bits, which hold 48 days, and the row above them.
+const ANNOUNCED_BITS: u32 = 22;
+const ANNOUNCED_SECONDS_MAX: i64 = (1 << ANNOUNCED_BITS) - 1;
+/// After an outage, a lease has at least this long or its TTL. We may only have noticed the outage near its end.
+const AFTER_OUTAGE_MIN: Duration = Duration::from_secs(10);
 
 /// The default interval between two checkpoints of a lease. A checkpoint records its remaining time.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -101,6 +106,8 @@ struct Lease {
     look: Option<Instant>,
     /// With shared timers, a time before which the lease expires on no member, if we know one.
     promised: Option<Instant>,
+    /// Whether the timer was started without knowing when the lease had last been renewed.
+    is_guessed: bool,
     /// Whether [`Lessor::excuse_delay`] has moved the expiry since the last renewal.
     is_excused: bool,
 }
@@ -140,10 +147,12 @@ pub struct Lessor<W> {
     waiting: usize,
     /// The time of the latest grant or renewal, and all the leases granted or renewed at that instant.
     latest: (Instant, Vec<LeaseId>),
-    /// With shared timers, the leases granted or renewed since the last [`Lessor::promise`].
+    /// With shared timers, the leases granted or renewed since the last [`Lessor::advanced`].
     begun: Vec<LeaseId>,
-    /// The same for the leases in [`Lessor::announcements`], each with its seconds.
+    /// The same for the leases in [`Lessor::announcements`], each with its number.
     announced: Vec<(LeaseId, i64)>,
+    /// With shared timers, a row after which we have seen all renewals.
+    first_row: Option<u64>,
 }
 
 fn seconds(seconds: i64) -> Duration {
@@ -169,6 +178,7 @@ impl<W> Lessor<W> {
             latest: Default::default(),
             begun: Vec::new(),
             announced: Vec::new(),
+            first_row: None,
         };
         for (id, ttl, remaining) in leases {
             lessor.insert(id, ttl, remaining);
@@ -183,6 +193,7 @@ impl<W> Lessor<W> {
             expiry: None,
             look: None,
             promised: None,
+            is_guessed: true,
             is_excused: false,
         };
         self.leases.insert(id, lease);
@@ -212,34 +223,71 @@ impl<W> Lessor<W> {
         self.begin(id, now);
     }
 
-    /// Records that no member has seen the grants and renewals since the last call before `after`.
-    pub fn promise(&mut self, after: Option<Instant>) {
+    /// Records that the rows up to `row` have been applied, and that no member has seen those since the last call before
+    /// `after`.
+    pub fn advanced(&mut self, row: u64, after: Option<Instant>, now: Instant) {
+        let first_row = *self.first_row.get_or_insert(row);
         for id in self.begun.drain(..) {
             if let Some(lease) = self.leases.get_mut(&id) {
                 lease.promised = lease.promised.max(after.map(|after| after + seconds(lease.ttl)));
+                lease.is_guessed = false;
             }
         }
-        for (id, left) in self.announced.drain(..) {
-            if let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.promised.is_none()) {
-                let left = seconds(left.min(lease.ttl)).saturating_sub(ANNOUNCEMENT_AGE_MAX);
-                lease.promised = after.map(|after| after + left);
+        for (id, number) in std::mem::take(&mut self.announced) {
+            let Some(lease) = self.leases.get_mut(&id) else {
+                continue;
+            };
+            let (as_of_row, announced) = ((number >> ANNOUNCED_BITS) as u64, number & ANNOUNCED_SECONDS_MAX);
+            let left = seconds(announced.min(lease.ttl));
+            let certain = left.saturating_sub(ANNOUNCEMENT_AGE_MAX);
+            lease.promised = lease.promised.or(after.map(|after| after + certain));
+            // A timer may only get shorter if we would have seen any renewal that the primary didn't know of.
+            let replaces_guess =
+                lease.is_guessed && as_of_row >= first_row && announced < ANNOUNCED_SECONDS_MAX;
+            lease.is_guessed &= !replaces_guess;
+            if replaces_guess || lease.expiry < Some(now + left) && !self.is_primary {
+                lease.expiry = Some(now + left);
+                self.look_at(id, now + left);
             }
         }
     }
 
-    /// The checkpoints with which the primary tells new members how much time the longer leases have left, one list per
-    /// entry. The times are negated, which makes etcd and version 1.1.0 ignore them.
-    pub fn announcements(&self, now: Instant) -> Vec<Vec<(LeaseId, i64)>> {
-        let left = |id: &LeaseId| Some((*id, -self.time_to_live(*id, now)?.remaining_seconds));
+    /// The checkpoints with which the primary tells the others how much time the longer leases have left as of `row`, one
+    /// list per entry. The numbers are negated, which makes etcd and version 1.1.0 ignore them.
+    pub fn announcements(&self, row: u64, now: Instant) -> Vec<Vec<(LeaseId, i64)>> {
+        let row = row.min(i64::MAX as u64 >> ANNOUNCED_BITS) as i64;
         let long = self
             .leases
-            .keys()
-            .filter_map(left)
-            .filter(|(_, left)| seconds(-left) > ANNOUNCEMENT_AGE_MAX);
-        Vec::from_iter(long)
+            .iter()
+            .filter(|(_, lease)| seconds(lease.ttl) > ANNOUNCEMENT_AGE_MAX);
+        let running = long.filter_map(|(id, lease)| {
+            let left = (lease.expiry.filter(|expiry| now < *expiry)? - now).as_secs() + 1;
+            Some((
+                *id,
+                -(row << ANNOUNCED_BITS | left.min(ANNOUNCED_SECONDS_MAX as u64) as i64),
+            ))
+        });
+        Vec::from_iter(running)
             .chunks(CHECKPOINTS_PER_ENTRY)
             .map(<[_]>::to_vec)
             .collect()
+    }
+
+    /// Lets the timers stand still from `since` to `now`, because nobody could renew. Restarting them instead would keep
+    /// long leases alive for ever on a database that stalls now and then.
+    pub fn excuse_outage(&mut self, since: Instant, now: Instant, grace: Duration) {
+        for id in Vec::from_iter(self.leases.keys().copied()) {
+            let Some(lease) = self.leases.get_mut(&id) else {
+                continue;
+            };
+            let (ttl, before) = (seconds(lease.ttl), lease.expiry.unwrap_or(now));
+            let least = now + grace + ttl.min(AFTER_OUTAGE_MIN);
+            let expiry = (before + (now - since))
+                .clamp(least, now + grace + ttl)
+                .max(before);
+            (lease.expiry, lease.is_excused) = (Some(expiry), false);
+            self.look_at(id, expiry);
+        }
     }
 
     /// Takes back the decision that a lease has expired. If its timer isn't restarted, it will be found expired again.

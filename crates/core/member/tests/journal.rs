@@ -347,6 +347,46 @@ fn no_member_gives_a_lease_more_time_than_the_leader() {
 }
 
 #[test]
+fn neither_outages_nor_restarts_keep_a_long_lease_alive() {
+    for restarts in [false, true] {
+        let mut cluster = Cluster::of(2);
+        cluster.call(0, grant(1, 60)).unwrap();
+        for round in 0..6 {
+            cluster.wait(12);
+            assert!(round > 2 || cluster.has_lease(1, 1), "{restarts} {round}");
+            if restarts {
+                cluster.kill(0);
+                cluster.join(MemDisk::new().shared());
+            } else {
+                cluster.nodes.iter_mut().for_each(|node| node.is_cut_off = true);
+                cluster.wait(4);
+                cluster.nodes.iter_mut().for_each(|node| node.is_cut_off = false);
+            }
+        }
+        assert!(!cluster.has_lease(1, 1), "{restarts}");
+    }
+}
+
+#[test]
+fn a_lease_outlasts_the_answer_of_a_leader_that_has_seen_an_outage() {
+    let mut cluster = Cluster::of(2);
+    cluster.call(0, grant(1, 100)).unwrap();
+    cluster.wait(30);
+    cluster.nodes[1].is_cut_off = true;
+    cluster.wait(20);
+    cluster.nodes[1].is_cut_off = false;
+    cluster.wait(5);
+    cluster.nodes[0].is_cut_off = true;
+    cluster.until(|cluster| cluster.leader(1) == cluster.id(1));
+    cluster.nodes[0].is_cut_off = false;
+    cluster.wait(3);
+    let left = cluster.remaining(1, 1).unwrap();
+    cluster.kill(1);
+    let lifetime = cluster.until(|cluster| !cluster.has_lease(0, 1)).as_secs() as i64;
+    assert!((left..left + 5).contains(&lifetime), "{left} {lifetime}");
+}
+
+#[test]
 fn a_leader_that_cannot_do_its_duties_is_replaced_by_one_that_can() {
     type Trouble = fn(&mut Node, &MemDisk);
     let troubles: [(&str, Trouble); 4] = [
@@ -594,6 +634,80 @@ fn lost_rows_halt_the_journal_and_stay_readable_after_a_restart() {
 }
 
 #[test]
+fn a_database_that_loses_imports_is_halted() {
+    let mut cluster = Cluster::of(0);
+    let standby = cluster.tables.clone();
+    [8, 9].into_iter().for_each(|id| found(&mut cluster.tables, id));
+    cluster.join(MemDisk::new().shared());
+    cluster.call(0, put("k", "v")).unwrap();
+    cluster.tables = standby;
+    for _ in 0..2 {
+        cluster.until(|cluster| cluster.has_logged(0, "The lost writes are on m0"));
+        cluster.wait(1);
+        assert_eq!((cluster.revision(0), cluster.fatal(0)), (2, None));
+        let disk = cluster.kill(0);
+        cluster.start(disk).unwrap();
+    }
+    found(&mut cluster.tables, 10);
+    cluster.until(|cluster| cluster.fatal(0).is_some());
+    let disk = cluster.kill(0);
+    cluster.join(disk);
+    assert_eq!(cluster.copies(0), [Reason::ReplacedJournal]);
+}
+
+#[test]
+fn a_replaced_member_stays_until_its_last_writes_are_on_its_disk() {
+    let (mut cluster, disk) = (Cluster::of(0), MemDisk::new());
+    cluster.join(disk.shared());
+    cluster.wait(3);
+    disk.set_copy_on_write(true);
+    disk.set_space(Some(disk.used_bytes()));
+    cluster.call(0, put("k", vec![1; 1_000_000])).unwrap();
+    cluster.wait(3);
+    found(&mut cluster.tables, 8);
+    cluster.wait(10);
+    assert_eq!(cluster.fatal(0), None);
+    disk.set_space(None);
+    cluster.until(|cluster| cluster.fatal(0).is_some());
+    let disk = cluster.kill(0);
+    cluster.join(disk);
+    assert_eq!(cluster.copies(0), [Reason::ReplacedJournal]);
+}
+
+#[test]
+fn the_advice_for_a_rescue_begins_with_a_member_that_is_running() {
+    for dead in 0..2 {
+        let mut cluster = Cluster::of(2);
+        cluster.wait(3);
+        let standby = cluster.tables.clone();
+        cluster.call(0, put("k", "v")).unwrap();
+        cluster.wait(2);
+        cluster.tables = standby;
+        cluster.wait(3);
+        cluster.kill(dead);
+        cluster.start(MemDisk::new().shared()).unwrap();
+        cluster.wait(5);
+        for node in &cluster.nodes {
+            let problem = node
+                .driver
+                .member
+                .shared
+                .journal
+                .as_ref()
+                .unwrap()
+                .status()
+                .problem
+                .clone()
+                .unwrap();
+            assert!(
+                problem.contains(&format!("are on m{} and m{dead}", 1 - dead)),
+                "{problem}"
+            );
+        }
+    }
+}
+
+#[test]
 fn the_data_file_of_a_halted_member_has_the_index_that_it_reports() {
     let mut cluster = Cluster::of(1);
     cluster.wait(3);
@@ -653,13 +767,12 @@ fn a_cache_with_lost_writes_survives_whatever_keeps_it_from_halting_the_journal(
             _ => spoil("member/journal"),
         }
         if reason == Reason::Damaged {
-            assert!(
-                cluster
-                    .start(disk.clone())
-                    .unwrap_err()
-                    .to_string()
-                    .contains("has lost writes")
-            );
+            // The first process dies before it can show its evidence.
+            cluster.start(disk.clone()).unwrap();
+            cluster.kill(0);
+            cluster.start(disk.clone()).unwrap();
+            cluster.until(|cluster| cluster.has_logged(0, "the journal is halted"));
+            cluster.kill(0);
             found(&mut cluster.tables, 9);
         }
         cluster.join(disk);

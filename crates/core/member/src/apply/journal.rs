@@ -53,7 +53,7 @@ impl ApplyStage {
                 for lease in renewals {
                     self.replica.lessor.renewed(lease, self.now);
                 }
-                self.replica.lessor.promise(appended_after);
+                self.replica.lessor.advanced(row, appended_after, self.now);
                 self.journal.row = row;
                 self.take_up_leadership(router);
                 self.announce_leases(router);
@@ -82,7 +82,10 @@ impl ApplyStage {
                 let (lessor, grace) = (&mut self.replica.lessor, self.config.election_timeout());
                 lessor.reconsider_all();
                 match is_outage {
-                    true => lessor.restart_timers(self.now, grace),
+                    true => {
+                        lessor.excuse_outage(since, self.now, grace);
+                        self.journal.told.clear();
+                    }
                     false => lessor.excuse_delay(since, self.now, grace),
                 }
             }
@@ -97,11 +100,13 @@ impl ApplyStage {
         let term = self.leadership.term;
         if self.is_leader() && !(self.replica.lessor.is_primary() && self.journal.led_in == term) {
             self.journal.led_in = term;
+            self.journal.told.clear();
             self.begin_to_lead(router);
         }
     }
 
-    /// A new member can't tell from the log how long ago a lease was granted or renewed.
+    /// A new member can't tell from the log how long ago a lease was granted or renewed, and no member knows which
+    /// outages another has seen.
     fn announce_leases(&mut self, router: &dyn Router) {
         let others = self
             .replica
@@ -115,7 +120,7 @@ impl ApplyStage {
             && others.clone().any(|id| !self.journal.told.contains(id))
         {
             self.journal.told = others.copied().collect();
-            for leases in self.replica.lessor.announcements(self.now) {
+            for leases in self.replica.lessor.announcements(self.journal.row, self.now) {
                 self.propose(
                     InternalProposal::Checkpoint,
                     super::leases::checkpoint(&leases),

@@ -24,13 +24,19 @@ pub(super) struct Session {
     resume_at: Option<Instant>,
     /// The first failure since the last confirmed round.
     failing_since: Option<Instant>,
-    timeout: Duration,
-    /// A moving average of how long rounds take.
-    usual: Duration,
+    /// For all requests, and for those that append, which a slow disk can hold up while reads stay fast.
+    paces: [Pace; 2],
     /// How long the last connection took to open.
     pub(super) connect_time: Duration,
     read_bytes: usize,
     gate_closed_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+struct Pace {
+    timeout: Duration,
+    /// A moving average of how long rounds take.
+    usual: Duration,
 }
 
 /// The variable parts of a resume.
@@ -45,8 +51,10 @@ impl Session {
             epoch: 0,
             resume_at: Some(now),
             failing_since: None,
-            timeout: TIMEOUT_MIN,
-            usual: Duration::ZERO,
+            paces: [Pace {
+                timeout: TIMEOUT_MIN,
+                usual: Duration::ZERO,
+            }; 2],
             connect_time: Duration::ZERO,
             read_bytes: BATCH_BYTES_MAX,
             gate_closed_at: None,
@@ -61,8 +69,10 @@ impl Session {
         self.resume_at.is_none()
     }
 
-    pub(super) fn round_timeout(&self) -> Duration {
-        self.timeout
+    pub(super) fn round_timeout(&self, appends: bool) -> Duration {
+        self.paces[0]
+            .timeout
+            .max(self.paces[usize::from(appends)].timeout)
     }
 
     /// How much a round may read.
@@ -78,7 +88,7 @@ impl Session {
             opens_gate: self
                 .gate_closed_at
                 .is_some_and(|at| at + GATE + self.connect_time <= now),
-            timeout: self.timeout.max(RESUME_TIMEOUT_MIN),
+            timeout: self.round_timeout(false).max(RESUME_TIMEOUT_MIN),
         })
     }
 
@@ -106,19 +116,23 @@ impl Session {
     }
 
     /// Allows more time for the next request. A round also reads less, in case the connection is too thin for megabytes.
-    pub(super) fn timed_out(&mut self, is_round: bool) {
-        self.timeout = (self.timeout * 2).min(TIMEOUT_MAX);
+    pub(super) fn timed_out(&mut self, is_round: bool, appends: bool) {
+        for pace in &mut self.paces[..=usize::from(appends)] {
+            pace.timeout = (pace.timeout * 2).min(TIMEOUT_MAX);
+        }
         if is_round {
             self.read_bytes = (self.read_bytes / 4).max(1);
         }
     }
 
-    pub(super) fn confirmed(&mut self, took: Duration) {
-        if took < self.timeout / 2 {
+    pub(super) fn confirmed(&mut self, took: Duration, appends: bool) {
+        if took < self.round_timeout(appends) / 2 {
             self.read_bytes = (self.read_bytes * 2).clamp(64 << 10, BATCH_BYTES_MAX);
         }
         self.failing_since = None;
-        self.usual = (self.usual * 3 + took) / 4;
-        self.timeout = (self.usual.max(took) * 3).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
+        for pace in &mut self.paces[..=usize::from(appends)] {
+            pace.usual = (pace.usual * 3 + took) / 4;
+            pace.timeout = (pace.usual.max(took) * 3).clamp(TIMEOUT_MIN, TIMEOUT_MAX);
+        }
     }
 }

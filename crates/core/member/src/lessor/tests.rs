@@ -312,6 +312,30 @@ fn the_longest_lease_does_not_overflow() {
 }
 
 #[test]
+fn an_announcement_only_shortens_a_timer_if_no_renewal_can_have_been_missed() {
+    let shared = |now| {
+        let mut lessor = Lessor::<u32>::new(config(false), [(LeaseId(7), 100, 0)]);
+        lessor.share_timers(at(now), Duration::ZERO);
+        lessor
+    };
+    // The primary's timer has 40 seconds left, and the other's starts at row 5.
+    for (as_of_row, is_renewed, expected) in [(5, false, 41), (4, false, 100), (5, true, 100)] {
+        let (mut other, now) = (shared(60_000), at(60_000));
+        other.advanced(5, None, now);
+        if is_renewed {
+            other.renewed(LeaseId(7), now);
+        }
+        other.checkpointed(LeaseId(7), shared(0).announcements(as_of_row, now)[0][0].1, now);
+        other.advanced(7, None, now);
+        other.promote(now, Duration::ZERO);
+        assert_eq!(
+            other.time_to_live(LeaseId(7), now).unwrap().remaining_seconds,
+            expected
+        );
+    }
+}
+
+#[test]
 fn the_minimum_ttl_is_rounded_up_to_seconds() {
     assert_eq!(min_ttl_seconds(10, Duration::from_millis(100)), 2);
     assert_eq!(min_ttl_seconds(10, Duration::from_millis(200)), 3);

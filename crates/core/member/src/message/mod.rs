@@ -300,6 +300,8 @@ pub(crate) struct Hashed {
 pub enum ToBackend {
     /// One transaction.
     Commit(mvcc::CommitJob),
+    /// Records the position in a journal now, instead of before the next transaction.
+    RecordPosition,
 }
 
 /// A message for a front thread.

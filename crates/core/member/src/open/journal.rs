@@ -13,8 +13,8 @@ use api::etcdserverpb::AlarmType;
 use api::version::ReleaseLine;
 use aside::{Comparison, Folder, Reason};
 use disk::Disk;
-use gocompat::log::{Log, LogLine};
-use journal_protocol::{Description, Engine, ErrorKind, ID_BITS, Located, Position};
+use gocompat::log::{Level, Log, LogLine};
+use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
 use mvcc::schema;
 use types::{LogIndex, Lookup, MemberId};
 
@@ -30,11 +30,12 @@ use crate::journal_state::State;
 use crate::journal_transfer::{Loader, compare, judge, log_kept};
 use crate::stages::{ConsensusStage, LogStage};
 
-/// We can't halt the journal without data to offer, but mustn't help it to use revisions twice either.
 const LOST_AND_DAMAGED: &str = "the database has lost writes that this member had confirmed, and its cache of them is \
     damaged. If another member has them, start that one. Otherwise, give them up with `mainstay journal snapshot \
-    journal.db` and `mainstay journal import --replace --bump-revision 1000000000 journal.db`, so that no revision is \
-    used twice";
+    journal.db` and `mainstay journal import --replace --discard-writes --bump-revision 1000000000 journal.db`";
+
+/// How many of the journals that ours has replaced a member looks for when ours is gone.
+const EARLIER_JOURNALS_MAX: usize = 8;
 
 /// A data directory that is ready for [`open`]. It stays locked while this value or the member exists.
 pub struct Cache {
@@ -70,6 +71,9 @@ enum Found {
     Unknown,
     /// The data file is damaged, but the log still has the last row that it may hold.
     Dispensable,
+    /// The data file is damaged, and the log lacks this position. We have no writes to give back, but must still halt the
+    /// journal, so that no revision is used twice.
+    OnlyEvidence(Position),
 }
 
 impl Found {
@@ -80,7 +84,7 @@ impl Found {
             Found::Trimmed { confirmed, index } => {
                 index <= confirmed.index && loader.may_replace_cache(error, engine, &confirmed)
             }
-            Found::Usable(..) | Found::Replaced | Found::Unknown => false,
+            Found::Usable(..) | Found::Replaced | Found::Unknown | Found::OnlyEvidence(_) => false,
         }
     }
 }
@@ -122,10 +126,13 @@ pub fn prepare(
         if record.cluster_id != journal.cluster_id {
             return Err(Error::Refused(format!(
                 "{} has the data of cluster {:x}, but the journal belongs to cluster {:x}. Check --journal and \
-                 --journal-schema. If they are right, move the directory away: it may be the only copy of that data",
+                 --journal-schema. If they are right, the database may have been restored, and this may be the only copy \
+                 of that data. To go on with it, run `mainstay journal import --replace --bump-revision 1000000000 {}`. \
+                 In any case, move the directory away before you start this member again",
                 config.data_dir.display(),
                 record.cluster_id,
-                journal.cluster_id
+                journal.cluster_id,
+                config.db_path().display()
             )));
         }
         found = examine(
@@ -164,7 +171,10 @@ pub fn prepare(
             if let Some(reason) = reason_to_keep(disk, engine, &path, found, &loader.path, &position)? {
                 set_aside(disk, config, reason, unix_ms, log)?;
             }
-            marker.clear()?;
+            let (recorded, origin) = match found {
+                Found::OnlyEvidence(confirmed) => (confirmed, Origin::Lost),
+                _ => (marker.clear().map(|()| position)?, Origin::Loaded),
+            };
             let renamed = disk
                 .rename(&loader.path, &path)
                 .and_then(|()| disk::sync_parent(&**disk, &path));
@@ -172,12 +182,18 @@ pub fn prepare(
             let record = Record {
                 cluster_id: journal.cluster_id,
                 member: predecessor.unwrap_or(MemberId::NONE),
-                position,
+                position: recorded,
             };
             marker
                 .write(&record)
                 .map_err(|error| Error::io(&marker.path, error))?;
-            (position, Origin::Loaded)
+            (
+                Position {
+                    index: position.index,
+                    ..recorded
+                },
+                origin,
+            )
         }
     };
     Ok(Cache {
@@ -224,10 +240,8 @@ fn examine(
                 {
                     Located::At(_) => Found::Dispensable,
                     Located::Missing if !is_halted => {
-                        return Err(Error::Journal(journal_protocol::Error::new(
-                            ErrorKind::Damaged,
-                            LOST_AND_DAMAGED,
-                        )));
+                        log.log(LogLine::new(Level::Error, LOST_AND_DAMAGED));
+                        Found::OnlyEvidence(*confirmed)
                     }
                     Located::Missing | Located::Trimmed => Found::Unknown,
                 },
@@ -407,10 +421,12 @@ fn assemble(
         position: recorded,
     };
     (cache.marker.write(&record)).map_err(|error| Error::io(&cache.marker.path, error))?;
+    let replaced = &cache.journal.replaced;
     let start = Start {
         position,
         is_lost: cache.origin == Origin::Lost,
         predecessor: cache.predecessor,
+        replaced: replaced[replaced.len().saturating_sub(EARLIER_JOURNALS_MAX)..].to_vec(),
         seed: scatter(member_id.0),
         unix_ms: startup.unix_ms,
     };

@@ -71,6 +71,12 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
                 "here, to bring it back, unless it is joining right now",
             ));
         }
+        // It is joining, has been removed and is about to exit, or can't join because the journal is halted.
+        Found::Unlisted(_) if cluster.has_journal => {
+            let text = format!("{url} has not joined the cluster.");
+            let finding = Finding::new(Severity::Warning, "", &text).causes(Impact::Reduced, text);
+            return Some(finding.advise("It does so by itself once it can write to the journal."));
+        }
         Found::Unlisted(id) => {
             let text =
                 format!("{url} leads to {id:x}, which is not a member of this cluster and was not checked.");

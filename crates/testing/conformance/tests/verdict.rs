@@ -170,7 +170,7 @@ fn status_doctor_and_the_console_agree() {
             (&|c| raise(c, "CORRUPT"), "unavailable", "alarm CORRUPT"),
             (&|c| { ctl(c, &["alarm disarm"]); fill(c) }, "degraded", "nearly full"),
             (&|c| drop(c.try_ctl(0, &["put", "more"], &"x".repeat(900_000))), "unavailable", "alarm NOSPACE"),
-            (&|c| { restart(c, &[]); ctl(c, &["alarm disarm"]) }, "healthy", ""),
+            (&|c| { restart(c, &["--bcrypt-cost=4"]); ctl(c, &["alarm disarm"]) }, "healthy", ""),
             (&add_replica, "healthy", ""),
             (&|c| c.stop(1, Stop::Kill), "degraded", "m1 doesn't respond"),
             (&|c| { add_users(c); c.client_flags = vec!["--user=alice:pw".to_owned()] }, "degraded", "m1 doesn't respond"),
@@ -277,7 +277,7 @@ fn they_agree_on_a_full_disk() {
     };
     let fill = |cluster: &mut Cluster<'_>| {
         fs::write(filler(cluster), vec![0; 32 << 20]).expect_err("the disk is smaller");
-        let value = "x".repeat(100_000);
+        let value = "x".repeat(1_000_000);
         eventually("a write is refused", || {
             (!cluster.try_ctl(0, &["put", "a"], &value).0).then_some(())
         });

@@ -110,6 +110,8 @@ pub enum Refusal {
     // The cluster to rejoin.
     #[error("no other member is known")]
     NobodyToJoin,
+    #[error("{0} and {1} belong to separate clusters")]
+    SeveralToJoin(String, String),
     #[error("{urls} {response}")]
     NoLeaderToJoin { urls: String, response: String },
     #[error("{0} has no quorum without this member, or refuses writes")]

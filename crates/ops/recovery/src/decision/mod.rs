@@ -29,6 +29,8 @@ pub struct Situation {
     pub members: Members,
     /// The result of probing each URL at which an old member may be listening.
     pub probes: Vec<Probe>,
+    /// The peer URLs that have the old cluster's ID and a leader, but don't list this member.
+    pub unlisting_urls: BTreeSet<String>,
     /// The commit index of the leader that was found at one of [`Situation::urls_with_leader`], read after a
     /// linearizable read.
     pub leader_commit: Option<LogIndex>,
@@ -258,10 +260,15 @@ impl Situation {
     }
 
     /// Whether the old cluster is running with a leader. A member that has founded another cluster keeps its ID, so a
-    /// client URL only counts if it is one of [`Situation::urls_with_leader`].
+    /// client URL only counts if it is one of [`Situation::urls_with_leader`]. And `--force-new-cluster` keeps the cluster
+    /// ID, so a peer URL only counts if it lists this member.
     pub fn old_cluster_has_leader(&self) -> bool {
         let is_peer = |found: &&Response| matches!(found, Response::Member { member_id: None, .. });
-        let mut peers = self.probes.iter().map(|probe| &probe.response).filter(is_peer);
+        let listing = self
+            .probes
+            .iter()
+            .filter(|probe| !self.unlisting_urls.contains(&probe.url));
+        let mut peers = listing.map(|probe| &probe.response).filter(is_peer);
         peers.any(|found| self.is_old_member(found) && found.has_leader())
             || self.urls_with_leader().next().is_some()
     }

@@ -86,7 +86,7 @@ impl Recovery<'_> {
             Refusal::HasLeader if needs_data => {
                 format!("the other members are running. To move the files here aside and copy the data from them, run: {join}")
             }
-            Refusal::HasLeader if self.is_unlisted => format!(
+            Refusal::HasLeader if !self.seen.unlisting_urls.is_empty() => format!(
                 "the cluster no longer lists this member, so it cannot start with these files. If --force-new-cluster has \
                  removed it, they may have writes that the cluster lacks. Once you have checked that, move them aside and join \
                  again: {confirmed_join}"
@@ -209,6 +209,10 @@ impl Recovery<'_> {
             Refusal::NobodyToJoin => format!(
                 "give the client URL of a running member after --rejoin. If this was the only member, run: {}",
                 self.installation.command("recover --dry-run")
+            ),
+            Refusal::SeveralToJoin(one, other) => format!(
+                "choose one of them, and give only its client URLs after --rejoin. To compare them, run: {}",
+                self.client_command(vec![one.clone(), other.clone()], "doctor")
             ),
             Refusal::NoLeaderToJoin { .. } | Refusal::NoQuorumToJoin(_) => {
                 "give the client URL of a member that has a leader. If half or more of the members are lost, first run \

@@ -60,8 +60,6 @@ pub struct Recovery<'a> {
     successor_members: Vec<MemberId>,
     /// The client URLs in the member list of each peer that has a leader, by its peer URL.
     listed_urls: BTreeMap<String, Vec<String>>,
-    /// Whether this member's cluster is running but no longer lists it.
-    is_unlisted: bool,
     sources: Sources,
 }
 
@@ -190,7 +188,6 @@ impl<'a> Recovery<'a> {
             },
             successor_members: Vec::new(),
             listed_urls: BTreeMap::new(),
-            is_unlisted: false,
             sources: Sources::default(),
         }
     }

@@ -63,8 +63,9 @@ impl Recovery<'_> {
                 }
                 if self.seen.is_old_member(&probe.response) {
                     let lacks = |id| !members.is_empty() && members.iter().all(|member| member.id != id);
-                    self.is_unlisted |=
-                        probe.response.has_leader() && self.seen.local.member_id.is_some_and(lacks);
+                    if probe.response.has_leader() && self.seen.local.member_id.is_some_and(lacks) {
+                        self.seen.unlisting_urls.insert(probe.url.clone());
+                    }
                     members
                         .into_iter()
                         .for_each(|member| self.seen.members.add(member));

@@ -33,6 +33,7 @@ impl Recovery<'_> {
             });
         }
         self.probe();
+        self.check_one_cluster(url)?;
         if !self.is_fenced_by(response) {
             let is_given_up = self.is_confirmed() && self.options.gone.contains(&self.config().name);
             if let Some(refusal) = self.seen.check_leader().err().filter(|_| !is_given_up) {
@@ -50,6 +51,26 @@ impl Recovery<'_> {
             return Err(Refusal::NoQuorumToJoin(url.clone()));
         }
         Ok(url.clone())
+    }
+
+    /// Refuses if two of `urls` are listed by clusters that have no member in common. Both could add this member.
+    fn check_one_cluster(&self, urls: &str) -> Result<(), Refusal> {
+        let lists = self.listed_urls.values();
+        let named = lists.filter_map(|list| {
+            Some((
+                list,
+                list.iter().find(|url| urls.split(',').any(|it| it == *url))?,
+            ))
+        });
+        for (list, one) in named.clone() {
+            if let Some((_, other)) = named
+                .clone()
+                .find(|(others, _)| others.iter().all(|url| !list.contains(url)))
+            {
+                return Err(Refusal::SeveralToJoin(one.clone(), other.clone()));
+            }
+        }
+        Ok(())
     }
 
     /// Whether this member already refuses writes in favour of the cluster that it is about to join. The rightful cluster

@@ -37,6 +37,8 @@ enum Peer {
     Foreign,
     /// It leads a cluster that was recovered from ours.
     Recovered,
+    /// It has kept the cluster ID, but lists only itself.
+    Forced,
 }
 
 impl Peer {
@@ -59,6 +61,7 @@ impl Peer {
         );
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
+        let alone = format!(r#"[{{"id":{id},"peerURLs":["{url}"],"clientURLs":["{url}"]}}]"#);
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let lines = BufReader::new(&stream).lines().map_while(Result::ok);
@@ -66,6 +69,7 @@ impl Peer {
                 let (status, body) = match (self, request.split(' ').nth(1)) {
                     (Peer::Stranger, _) | (_, None) => continue,
                     (_, Some("/metrics")) => (200, metrics.as_str()),
+                    (Peer::Forced, Some("/members")) => (200, alone.as_str()),
                     (_, Some("/members")) => (200, "[]"),
                     (Peer::Leaderless | Peer::Deposed, _) => (503, ""),
                     _ => (200, ""),
@@ -501,6 +505,7 @@ fn every_refusal_has_its_cause_and_its_advice() {
         LossUnconfirmed, "" => Rig::member(&[]).rebuild(Base::Empty, Some(LogIndex(4)..=LogIndex(5)));
 
         NobodyToJoin, "only member" => Rig::member(&[]).rejoin().run();
+        SeveralToJoin(..), " doctor" => Rig::member(&[Forced; 2]).rejoin().run();
         NoLeaderToJoin { .. }, "has a leader" => Rig::member(&[Leaderless; 2]).rejoin().run();
         NoQuorumToJoin(_), "half or more" => Rig::empty(&[]).goal(Goal::Rejoin(vec![Deposed.serve(1, 2)])).run();
         LastFiles(_), "--confirm=" => Rig::survivor().goal(Goal::Rejoin(vec![Foreign.serve(0, 0)])).run();

@@ -78,7 +78,7 @@ pub(crate) async fn server_status(session: &Session, settings: &Settings) -> Res
     }
     // Idle members don't notice a lock that only keeps writers out.
     let no_write = format!(
-        "SET LOCAL lock_timeout = '2s'; DELETE FROM {}.log WHERE false",
+        "SET LOCAL lock_timeout = '100ms'; DELETE FROM {}.log WHERE false",
         settings.quoted_schema()
     );
     if let Err(error) = client.batch_execute(&no_write).await

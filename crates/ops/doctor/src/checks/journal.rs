@@ -33,7 +33,9 @@ pub(super) const HALTED: Check = Check {
             had confirmed, or because an export has sealed it.",
     run: |cluster| {
         let found = each(cluster.measured(), |(_, metrics)| {
-            let halt = journals(cluster).find_map(|journal| journal.halt.as_ref());
+            let halts = journals(cluster).filter_map(|journal| journal.halt.as_ref());
+            let halt = halts
+                .min_by_key(|halt| matches!(halt, JournalHalt::LostWrites { url, .. } if url.is_empty()));
             (metrics.now("mainstay_journal_halted")? > 0.0).then(|| halted(cluster, halt))
         });
         found.map(once)
@@ -99,10 +101,20 @@ fn rescue(finding: Finding, cluster: &Cluster, name: &str, url: &String) -> Find
         Some(journal) => (journal.data_dir.as_str(), ""),
         None => ("DATA_DIR", "DATA_DIR is its --data-dir. "),
     };
-    finding.run(
+    let finding = finding.run(
         format!("{import} {}", quoted(&format!("{dir}/member/snap/db"))),
         format!("on the machine or in the pod of {name}, {WITH_SETTINGS}. {hint}{then}"),
-    )
+    );
+    if !url.is_empty() {
+        return finding;
+    }
+    finding
+        .advise(
+            "The process that had the lost writes hasn't responded. If its data directory is gone for good, all \
+             that you can do is to give up those writes, and continue with what the journal has:",
+        )
+        .run("mainstay journal snapshot journal.db", WITH_SETTINGS)
+        .run(format!("{import} --discard-writes journal.db"), format!("{WITH_SETTINGS}. {then}"))
 }
 
 pub(super) const CONNECTION: Check = Check {

@@ -27,7 +27,11 @@ pub fn collect(common: &Common) -> Option<Journal> {
         applied: row.applied,
         is_up: row.id == shared.member_id || shared.active_since(row.id).is_some(),
     });
-    let best = Halt::member_with_most_data(&status.members).map(|row| &row.profile);
+    let best = Halt::member_with_most_data(&status.members);
+    // The address of a member that has gone may now belong to one that has started without its data.
+    let url = best
+        .filter(|best| best.id == shared.member_id)
+        .and_then(|best| best.profile.client_urls.first());
     Some(Journal {
         url: settings.shown_url(),
         schema: settings.schema.clone(),
@@ -45,8 +49,8 @@ pub fn collect(common: &Common) -> Option<Journal> {
         halt: status.halt.map(|halt| match halt {
             Halt::Sealed if best.is_none() => JournalHalt::Sealed,
             Halt::Sealed | Halt::LostRows { .. } => JournalHalt::LostWrites {
-                name: best.map(|best| best.name.clone()).unwrap_or_default(),
-                url: (best.and_then(|best| best.client_urls.first()).cloned()).unwrap_or_default(),
+                name: best.map(|best| best.profile.name.clone()).unwrap_or_default(),
+                url: url.cloned().unwrap_or_default(),
             },
         }),
         // While the database is in trouble, what we knew about it is probably no longer true.

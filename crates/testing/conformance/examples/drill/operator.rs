@@ -30,7 +30,8 @@ pub fn follow(world: &mut World, at: usize, advice: &str) {
     while done.len() < COMMANDS_MAX
         && let Some(line) = queue.pop_front()
     {
-        if !done.insert(line.clone()) {
+        // Giving up writes is advice for an operator who knows that they are gone, as the one in `repair.rs` does.
+        if !done.insert(line.clone()) || line.contains("--discard-writes journal.db") {
             continue;
         }
         // The drill stands in for systemd. It doesn't stop members on advice, because `recover` below does that.

@@ -38,6 +38,8 @@ pub struct Status {
     pub losses: Vec<Loss>,
     /// The newest data that the backup target held for this cluster before this process started.
     pub earlier: Option<doctor::EarlierData>,
+    /// When `earlier` was saved, in seconds since the Unix epoch.
+    pub earlier_time: i64,
     /// The newest data that the backup target holds under another cluster ID, if that is probably a former ID of this
     /// cluster.
     pub of_other_cluster: Option<doctor::EarlierData>,
@@ -108,6 +110,7 @@ impl Status {
             .chain(ends)
             .filter(|(_, time)| *time <= started_at)
             .max();
+        self.earlier_time = newest.map_or(0, |(_, time)| time);
         self.earlier = newest.map(|(revision, time)| doctor::EarlierData {
             revision: revision.0,
             was_emptied: backups().any(|(later, at)| later.0 <= 1 && at > time),
@@ -140,7 +143,11 @@ impl Status {
         let is_open = |earlier: &doctor::EarlierData| {
             let id = earlier.other_cluster.map_or(self.cluster_id, |other| other.id);
             !self.losses.iter().any(|loss| {
-                loss.is_accepted && (loss.cluster_id, loss.end.revision.0) == (id, earlier.revision)
+                // The last log file of a lost history may be dated after our start, and then `earlier` isn't its end.
+                let is_past = id == self.cluster_id && loss.end.time >= self.earlier_time;
+                let includes = loss.end.revision.0 == earlier.revision
+                    || is_past && loss.end.revision.0 > earlier.revision;
+                loss.is_accepted && loss.cluster_id == id && includes
             })
         };
         recorded

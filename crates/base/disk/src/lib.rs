@@ -135,6 +135,11 @@ pub trait File: Send + Sync {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Like `read_at`, but never waits for the device. Returns `None` if any of the data isn't in the page cache.
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>>;
+    /// Like `read_at`, but bypasses the page cache where the file system allows that, in order to see what a restart
+    /// of the machine would find. This is slow.
+    fn read_from_device(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.read_at(buf, offset)
+    }
     /// Returns the next offset at or after `offset` that may hold data, like `SEEK_DATA`. All skipped bytes are zero,
     /// and `None` means that only zeros remain. On file systems with sparse files, this lets callers avoid reading
     /// preallocated space.
@@ -157,6 +162,11 @@ pub trait File: Send + Sync {
 /// this means that the directory couldn't be opened, so the sync itself was never attempted.
 pub fn lacks_descriptor(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+}
+
+/// Whether a read has failed because the device or the file system can't recover the data.
+pub fn is_bad_sector(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EIO | libc::EBADMSG))
 }
 
 /// Makes the name of `path` durable: syncs its parent directory.

@@ -168,6 +168,13 @@ impl File for RealFile {
         Ok(Some(done))
     }
 
+    fn read_from_device(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        match read_direct(&self.0, buf, offset) {
+            Err(error) if !crate::is_bad_sector(&error) => self.read_at(buf, offset),
+            read => read,
+        }
+    }
+
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
         // Moving the file cursor is harmless, because all other operations use explicit offsets.
         match seek_data(&self.0, offset) {
@@ -248,6 +255,32 @@ fn skip_access_times(file: &fs::File) {
 
 #[cfg(not(target_os = "linux"))]
 fn skip_access_times(_file: &fs::File) {}
+
+/// Reads with direct I/O, which unlike `posix_fadvise` also works for a small part of a large folio, and leaves the page
+/// cache as it is. It needs a descriptor of its own, because the flag would apply to all users of `file`.
+#[cfg(target_os = "linux")]
+fn read_direct(file: &fs::File, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+    use std::os::fd::AsRawFd;
+    const ALIGNMENT: usize = 4096;
+    let mut options = fs::OpenOptions::new();
+    let direct = (options.read(true).custom_flags(libc::O_DIRECT))
+        .open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let skipped = (offset % ALIGNMENT as u64) as usize;
+    let length = (skipped + buf.len()).next_multiple_of(ALIGNMENT);
+    let mut room = vec![0; length + ALIGNMENT];
+    let start = room.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+    let aligned = &mut room[start..start + length];
+    if direct.read_at(aligned, offset - skipped as u64)? < skipped + buf.len() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    buf.copy_from_slice(&aligned[skipped..skipped + buf.len()]);
+    Ok(buf.len())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn read_direct(_file: &fs::File, _buf: &mut [u8], _offset: u64) -> io::Result<usize> {
+    Err(io::ErrorKind::Unsupported.into())
+}
 
 #[cfg(target_os = "linux")]
 fn seek_data(file: &fs::File, offset: u64) -> Result<u64, Errno> {

@@ -171,7 +171,7 @@ mod tests {
     fn page(id: u64, flags: u16) -> Page {
         let mut bytes = vec![0; 1024];
         write_header(&mut bytes, id, flags, 0, 0);
-        Page::trusted(Bytes::from(bytes))
+        Page::trusted(Bytes::from(bytes), 0)
     }
 
     #[test]
@@ -201,7 +201,7 @@ mod tests {
         cache.insert(5, page(5, LEAF));
         let mut large = vec![0; 4096];
         write_header(&mut large, 5, LEAF, 0, 3);
-        cache.insert(5, Page::trusted(Bytes::from(large)));
+        cache.insert(5, Page::trusted(Bytes::from(large), 0));
         assert!(cache.get(5).is_none());
     }
 }

@@ -1,14 +1,15 @@
 //! The consistency check, which reads every page in use as of one commit and reports violations of the file format.
 //!
 //! In addition to the checks in bbolt's tx_check.go, it looks for elements that are out of bounds, leaves at different
-//! depths and empty leaves. It bypasses the cache in order to see what is really in the file, and it never writes.
+//! depths, empty leaves and wrong checksums. It bypasses the cache in order to see what is really in the file, and it never writes.
 
 use bytes::Bytes;
 
 use crate::meta::Meta;
 use crate::open::read_freelist;
-use crate::page::{BucketRoot, Page, parse_bucket};
+use crate::page::{BucketRoot, Page};
 use crate::pager::Pager;
+use crate::seal::Link;
 use crate::space::{PageSet, Run};
 use crate::tree::DEPTH_MAX;
 use crate::{Error, Violation, Wait};
@@ -23,7 +24,7 @@ pub(crate) struct Checker<'a> {
     reached: PageSet,
     /// The roots of buckets that still have to be checked. We use a work list because a damaged file can nest buckets
     /// deeply enough for recursion to overflow the stack.
-    roots: Vec<u64>,
+    roots: Vec<Link>,
     violations: Vec<Violation>,
     /// Called with the size in bytes of each page that has been read.
     progress: &'a mut dyn FnMut(u64),
@@ -63,7 +64,7 @@ impl<'a> Checker<'a> {
         freelist: Option<Run>,
     ) -> Vec<Violation> {
         if let Some(start) = start {
-            self.roots = vec![start];
+            self.roots = vec![Link::unsealed(start)];
         }
         self.stored_meta();
         let stored = match (unreached, self.meta.freelist) {
@@ -116,7 +117,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that one of the two meta pages in the file matches the metadata that we have in memory.
     fn stored_meta(&mut self) {
-        let mut bytes = [0; crate::meta::META_BYTES];
+        let mut bytes = [0; crate::meta::SEALED_BYTES];
         let mut stored = Vec::new();
         for slot in 0..2 {
             let offset = slot * self.pager.page_size as u64;
@@ -142,12 +143,13 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks a subtree and returns its greatest key.
-    fn node(&mut self, id: u64, mut within: KeyBounds) -> Option<Bytes> {
+    fn node(&mut self, link: Link, mut within: KeyBounds) -> Option<Bytes> {
+        let id = link.id;
         if within.depth > DEPTH_MAX {
             self.report(id, "deeper than a tree can be");
             return None;
         }
-        let page = match self.pager.page_from_file(id, self.meta.high_water, Wait::Block) {
+        let page = match self.pager.page_from_file(link, self.meta.high_water, Wait::Block) {
             Ok(page) => page,
             Err(error) => {
                 self.report_error(id, &error);
@@ -204,7 +206,7 @@ impl<'a> Checker<'a> {
             self.report(id, "a leaf that is not as deep as the others");
         }
         for at in (0..page.len()).filter(|at| page.is_bucket(*at)) {
-            match parse_bucket(&page.value_shared(at), self.meta.high_water) {
+            match page.bucket(at, self.meta.high_water) {
                 Ok((BucketRoot::Tree(root), _)) => self.roots.push(root),
                 Ok((BucketRoot::Inline(inner), _)) => {
                     if (0..inner.len()).any(|at| inner.is_bucket(at)) {

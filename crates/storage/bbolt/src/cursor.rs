@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use crate::Error;
-use crate::page::{BucketRoot, Page, parse_bucket};
+use crate::page::{BucketRoot, Page};
 use crate::snapshot::{Snapshot, Wait};
 use crate::tree::DEPTH_MAX;
 
@@ -111,15 +111,12 @@ impl Cursor {
 
     /// Returns a cursor over the nested bucket at the current position, or `None` if the cursor is not at a bucket.
     pub fn bucket(&self) -> Result<Option<Cursor>, Error> {
-        if !self.is_at_bucket() {
-            return Ok(None);
-        }
-        let Some((_, value)) = self.row() else {
+        let Some(leaf) = self.frames.last().filter(|_| self.is_at_bucket()) else {
             return Ok(None);
         };
         let meta = &self.snapshot.pin.state.meta;
-        let (root, _) = parse_bucket(&value, meta.high_water)
-            .map_err(|what| self.snapshot.pin.inner.pager.corrupt(meta.root, what))?;
+        let (root, _) = (leaf.page.bucket(leaf.at, meta.high_water))
+            .map_err(|what| self.snapshot.pin.inner.pager.corrupt(meta.root.id, what))?;
         Ok(Some(Cursor::new(self.snapshot.clone(), Some(root), self.wait)))
     }
 
@@ -199,7 +196,8 @@ impl Cursor {
 
     /// Returns the leaf that is child `at` of `branch` during a forward scan, reading ahead where that helps.
     fn leaf_ahead(&mut self, branch: &Page, at: usize) -> Result<Page, Error> {
-        let id = branch.child(at);
+        let link = branch.child(at);
+        let id = link.id;
         self.ahead.run += 1;
         if let Some((next, page)) = self.ahead.pages.pop()
             && next == id
@@ -218,20 +216,20 @@ impl Cursor {
         // Read ahead for as long as the children's page numbers are ascending and close together, as they usually are
         // when keys were appended.
         let pages_max = AHEAD_PAGES_MAX.min(AHEAD_BYTES_MAX / page_bytes).max(1);
-        let mut ids = vec![id];
+        let mut links = vec![link];
         for next in (at + 1..branch.len()).map(|at| branch.child(at)) {
-            if next <= ids[ids.len() - 1] || next - id >= pages_max {
+            if next.id <= links[links.len() - 1].id || next.id - id >= pages_max {
                 break;
             }
-            ids.push(next);
+            links.push(next);
         }
         let high_water = self.snapshot.pin.state.meta.high_water;
-        if ids.len() > 1 {
-            self.ahead.pages = pager.pages_from_file(&ids, high_water)?;
+        if links.len() > 1 {
+            self.ahead.pages = pager.pages_from_file(&links, high_water)?;
         }
         let page = match self.ahead.pages.pop() {
             Some((_, page)) => page,
-            None => pager.page_from_file(id, high_water, self.wait)?,
+            None => pager.page_from_file(link, high_water, self.wait)?,
         };
         pager.check_child(branch, at, &page, high_water, self.wait)?;
         Ok(page)
@@ -251,7 +249,7 @@ impl Cursor {
                 return Ok(frames);
             }
             if frames.len() >= DEPTH_MAX {
-                return Err(self.snapshot.too_deep(page.child(at)));
+                return Err(self.snapshot.too_deep(page.child(at).id));
             }
             let child = self.snapshot.child(&page, at, self.wait)?;
             frames.push(Frame { page, at });

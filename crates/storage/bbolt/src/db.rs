@@ -25,12 +25,13 @@ use crate::free_pages;
 use crate::meta::{META_BYTES, Meta, write_stamp};
 use crate::node::Op;
 use crate::open::{self, FoundMeta};
-use crate::page::{BUCKET, Page};
+use crate::page::Page;
 use crate::pager::{Dirty, Pager};
+use crate::seal::{Link, Seal};
 use crate::snapshot::Snapshot;
 use crate::space::{Run, Space};
 use crate::stream::Stream;
-use crate::tree::Edit;
+use crate::tree::{Edit, Header};
 use crate::{Batch, Error, Violation, Wait};
 
 /// The maximum length of a key (bbolt: bucket.go, MaxKeySize).
@@ -134,6 +135,9 @@ pub(crate) struct Writer {
     /// The meta page that we found when opening the file, if a full disk has so far kept us from making it durable.
     /// This becomes `None` once the page is known to be durable.
     unsettled: Option<FoundMeta>,
+    /// Whether a commit may declare an unprotected file protected. Merely having rewritten all its pages isn't enough,
+    /// because their content may have been damaged before.
+    pub(crate) may_vouch: bool,
 }
 
 /// A reader's hold on one committed state of the file. Commits don't reuse that state's pages while the `Pin` exists.
@@ -147,6 +151,7 @@ impl Db {
     /// the file open; try again later.
     pub fn open(disk: &Arc<dyn Disk>, path: &Path, options: Options) -> Result<Db, Error> {
         let opened = open::open(disk, path, &options)?;
+        let is_new = opened.meta.txid <= 1;
         let free_pages_unknown = opened.meta.freelist.is_none() && !options.read_only;
         let mut space = Space::new(opened.meta.high_water);
         opened.free.iter().for_each(|id| space.add_free(*id));
@@ -172,6 +177,7 @@ impl Db {
                     old_freelist: opened.freelist_run,
                     free_pages_unknown,
                     unsettled: opened.unsettled,
+                    may_vouch: is_new,
                 }),
                 poisoned: AtomicBool::new(false),
                 settled: AtomicBool::new(settled),
@@ -363,7 +369,7 @@ impl Db {
             let read = file.read_at(&mut bytes, at);
             read.is_ok_and(|len| {
                 !Meta::decode(&bytes[..len])
-                    .is_ok_and(|found| (found.txid, found.root) == (own.txid, own.root))
+                    .is_ok_and(|found| (found.txid, found.root.id) == (own.txid, own.root.id))
             })
         };
         let how = if matches!(file.is_at(path), Ok(false)) {
@@ -379,14 +385,21 @@ impl Db {
         Err(Error::Displaced { file, how })
     }
 
+    /// The first damaged page that anybody has come across since the file was opened, whether in a read, a commit, a
+    /// copy or a check.
+    #[must_use]
+    pub fn damage(&self) -> Option<Error> {
+        self.inner.pager.damage()
+    }
+
     /// The page size in bytes.
     #[must_use]
     pub fn page_size(&self) -> u32 {
         self.inner.pager.page_size as u32
     }
 
-    /// Reads every page and returns all violations of the format: those that `bbolt check` finds, and
-    /// elements out of bounds. Commits wait until the check is done.
+    /// Reads every page and returns all violations of the format: those that `bbolt check` finds,
+    /// elements out of bounds and wrong checksums. Commits wait until the check is done.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
         self.check_from(None, &mut |_| ())
@@ -457,13 +470,18 @@ impl Inner {
         &self,
         writer: &mut Writer,
         snapshot: &Snapshot,
-        build: impl FnOnce(&mut Space) -> Result<(u64, Vec<Dirty>), Error>,
+        build: impl FnOnce(&mut Space) -> Result<(Link, Vec<Dirty>), Error>,
     ) -> Result<Commit, Error> {
         let before = &snapshot.pin.state.meta;
         let pins: Vec<u64> = lock(&self.current).pins.keys().copied().collect();
         writer.space.begin(before.txid, &pins);
         let written = build(&mut writer.space)
-            .and_then(|(root, dirty)| self.write_pages(writer, before, root, dirty))
+            .and_then(|(mut root, dirty)| {
+                if !writer.may_vouch && !before.root.seal.covers_tree() {
+                    root.seal = root.seal.sum().map_or(Seal::None, Seal::Page);
+                }
+                self.write_pages(writer, before, root, dirty)
+            })
             .and_then(|(meta, dirty)| self.make_durable(&meta).map(|()| (meta, dirty)));
         match written {
             Ok((meta, dirty)) => Ok(self.publish(writer, meta, dirty)),
@@ -479,7 +497,7 @@ impl Inner {
         &self,
         writer: &mut Writer,
         before: &Meta,
-        root: u64,
+        root: Link,
         mut dirty: Vec<Dirty>,
     ) -> Result<(Meta, Vec<Dirty>), Error> {
         if let Some(run) = writer.old_freelist
@@ -599,10 +617,10 @@ impl Inner {
             for id in run.id..run.id + (run.bytes.len() / self.pager.page_size) as u64 {
                 self.pager.cache.remove(id);
             }
-            let page = Page::trusted(run.bytes.freeze());
+            let page = Page::trusted(run.bytes.freeze(), run.sum);
             // Cache only the branches and the root, which is read after every commit. The leaves of a large commit
             // would flood the cache, and the kernel's page cache has them anyway.
-            if !page.is_leaf() || run.id == meta.root {
+            if !page.is_leaf() || run.id == meta.root.id {
                 self.pager.cache.insert(run.id, page);
             }
         }
@@ -658,15 +676,10 @@ fn build_tree(
     space: &mut Space,
     snapshot: &Snapshot,
     batch: &Batch,
-) -> Result<(u64, Vec<Dirty>), Error> {
+) -> Result<(Link, Vec<Dirty>), Error> {
     let before = snapshot.pin.state.meta;
-    let mut edit = Edit {
-        pager,
-        high_water: before.high_water,
-        space,
-        dirty: Vec::new(),
-    };
-    let mut headers: Vec<(&Bytes, Option<Bytes>)> = Vec::new();
+    let mut edit = Edit::new(pager, before.high_water, space);
+    let mut headers = Vec::new();
     for (name, pending) in batch.buckets() {
         if let Some(header) = change_bucket(&mut edit, snapshot, name, pending)? {
             headers.push((name, header));
@@ -679,17 +692,12 @@ fn build_tree(
 /// Returns the tree's new root page, and all pages that the commit has to write.
 pub(crate) fn build_top(
     mut edit: Edit,
-    root: u64,
-    headers: &[(&Bytes, Option<Bytes>)],
-) -> Result<(u64, Vec<Dirty>), Error> {
+    root: Link,
+    headers: &[(&Bytes, Option<Header>)],
+) -> Result<(Link, Vec<Dirty>), Error> {
     let ops: Vec<Op> = headers
         .iter()
-        .map(|(name, header)| Op {
-            key: name,
-            value: header.as_ref(),
-            flags: BUCKET,
-            rewrite: false,
-        })
+        .map(|(name, header)| Header::op(name, header.as_ref()))
         .collect();
     let root = edit.top(root, &ops)?;
     Ok((root, edit.dirty))
@@ -702,15 +710,15 @@ fn change_bucket(
     snapshot: &Snapshot,
     name: &Bytes,
     pending: &BucketBatch,
-) -> Result<Option<Option<Bytes>>, Error> {
+) -> Result<Option<Option<Header>>, Error> {
     let mut old = snapshot.bucket(name, Wait::Block)?;
     let mut cleared = false;
     if pending.clear
         && let Some((root, _)) = old.take()
     {
         cleared = true;
-        if let crate::page::BucketRoot::Tree(id) = root {
-            edit.free_tree(id)?;
+        if let crate::page::BucketRoot::Tree(root) = root {
+            edit.free_tree(root)?;
         }
     }
     if old.is_none() && !pending.create {
@@ -728,6 +736,7 @@ fn change_bucket(
             key,
             value,
             flags: 0,
+            seal: Seal::None,
             rewrite: false,
         })
         .collect();
@@ -785,7 +794,11 @@ mod tests {
         assert_eq!(db.stamp(), None);
         db.commit(&batch).unwrap();
         let copy = db.snapshot().stream().next_chunk().unwrap().unwrap();
-        assert!(copy[META_BYTES..].iter().all(|byte| *byte == 0));
+        assert!(
+            copy[META_BYTES..crate::meta::STAMPED_BYTES]
+                .iter()
+                .all(|byte| *byte == 0)
+        );
         drop(db);
         assert_eq!(open().stamp(), stamp);
         open().commit(&batch).unwrap();

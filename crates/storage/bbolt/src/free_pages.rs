@@ -8,10 +8,10 @@ use bytes::Bytes;
 
 use crate::meta::Meta;
 use crate::page::{
-    BRANCH, BUCKET, BucketRoot, ELEMENT_BYTES, HEADER_BYTES, LEAF, Page, parse_bucket, read_u16, read_u32,
-    read_u64,
+    BRANCH, BUCKET, BucketRoot, ELEMENT_BYTES, HEADER_BYTES, LEAF, read_u16, read_u32, read_u64,
 };
 use crate::pager::Pager;
+use crate::seal::Link;
 use crate::space::PageSet;
 use crate::{Error, Wait};
 
@@ -30,7 +30,7 @@ pub(crate) fn reached(pager: &Pager, meta: &Meta) -> Result<PageSet, Error> {
     };
     while !walk.next.is_empty() {
         let mut level = std::mem::take(&mut walk.next);
-        level.sort_unstable();
+        level.sort_unstable_by_key(|link| link.id);
         walk.level(&level)?;
     }
     Ok(walk.reached)
@@ -40,43 +40,41 @@ struct Walk<'a> {
     pager: &'a Pager,
     high_water: u64,
     reached: PageSet,
-    next: Vec<u64>,
+    next: Vec<Link>,
 }
 
 impl Walk<'_> {
-    fn level(&mut self, ids: &[u64]) -> Result<(), Error> {
+    fn level(&mut self, links: &[Link]) -> Result<(), Error> {
         let page_bytes = self.pager.page_size as u64;
         let mut window = Vec::new();
         let mut from = 0;
-        while from < ids.len() {
+        while from < links.len() {
             let mut to = from + 1;
-            while to < ids.len()
-                && (ids[to] - ids[to - 1]) * page_bytes <= GAP_BYTES_MAX
-                && (ids[to] - ids[from] + 1) * page_bytes <= WINDOW_BYTES_MAX
+            while to < links.len()
+                && (links[to].id - links[to - 1].id) * page_bytes <= GAP_BYTES_MAX
+                && (links[to].id - links[from].id + 1) * page_bytes <= WINDOW_BYTES_MAX
             {
                 to += 1;
             }
-            window.resize(((ids[to - 1] - ids[from] + 1) * page_bytes) as usize, 0);
+            window.resize(((links[to - 1].id - links[from].id + 1) * page_bytes) as usize, 0);
             self.pager
-                .read(&mut window, ids[from] * page_bytes, Wait::Block)?;
-            for id in &ids[from..to] {
-                let offset = ((id - ids[from]) * page_bytes) as usize;
-                self.page(*id, &window[offset..offset + self.pager.page_size])?;
+                .read(&mut window, links[from].id * page_bytes, Wait::Block)?;
+            for link in &links[from..to] {
+                let offset = ((link.id - links[from].id) * page_bytes) as usize;
+                self.page(*link, &window[offset..offset + self.pager.page_size])?;
             }
             from = to;
         }
         Ok(())
     }
 
-    /// Marks page `id` as reached and queues its children. `first` holds the page without its overflow pages.
-    fn page(&mut self, id: u64, first: &[u8]) -> Result<(), Error> {
+    /// Marks a page as reached and queues its children. `first` holds the page without its overflow pages.
+    fn page(&mut self, link: Link, first: &[u8]) -> Result<(), Error> {
+        let id = link.id;
         if read_u64(first, 0) != id {
             return Err(self.pager.corrupt(id, "it names another page number"));
         }
-        let pages = u64::from(read_u32(first, 12)) + 1;
-        if pages > self.high_water - id {
-            return Err(self.pager.corrupt(id, "overflow beyond the high-water mark"));
-        }
+        let pages = self.pager.pages_in_run(id, first, self.high_water)?;
         if !self.reached.insert_run((id, pages)) {
             return Err(self.pager.corrupt(id, "reached in two ways"));
         }
@@ -87,22 +85,22 @@ impl Walk<'_> {
                 } else {
                     self.pager.run(id, self.high_water, Wait::Block)?
                 };
-                let page =
-                    Page::parse(run, id, self.high_water).map_err(|what| self.pager.corrupt(id, what))?;
+                let page = self.pager.parse(run, link, self.high_water)?;
                 self.next.extend((0..page.len()).map(|at| page.child(at)));
                 Ok(())
             }
             LEAF if has_no_bucket(first) => Ok(()),
-            LEAF => self.buckets(id),
+            LEAF => self.buckets(link),
             _ => Err(self.pager.corrupt(id, "neither branch nor leaf")),
         }
     }
 
-    fn buckets(&mut self, id: u64) -> Result<(), Error> {
-        let page = self.pager.page_from_file(id, self.high_water, Wait::Block)?;
+    fn buckets(&mut self, link: Link) -> Result<(), Error> {
+        let page = self.pager.page_from_file(link, self.high_water, Wait::Block)?;
         for at in (0..page.len()).filter(|at| page.is_bucket(*at)) {
-            let (root, _) = parse_bucket(&page.value_shared(at), self.high_water)
-                .map_err(|what| self.pager.corrupt(id, what))?;
+            let (root, _) = page
+                .bucket(at, self.high_water)
+                .map_err(|what| self.pager.corrupt(link.id, what))?;
             if let BucketRoot::Tree(root) = root {
                 self.next.push(root);
             }

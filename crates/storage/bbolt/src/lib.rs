@@ -59,9 +59,14 @@
 //!
 //! Every page is validated when it is read. Invalid content leads to [`Error::Corrupt`], never to a panic, and never
 //! to an allocation larger than the file.
+//!
+//! bbolt's format has no checksums, so we add our own where bbolt doesn't look (`seal`). Every read verifies them, and so
+//! does a copy of the file (`audit`). A commit by another program voids them, until [`Protect`] has added them again.
+//! [`Scrub`] looks for damage in pages that nobody reads.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod audit;
 mod batch;
 mod buffers;
 mod cache;
@@ -76,7 +81,10 @@ mod node;
 mod open;
 mod page;
 mod pager;
+mod protect;
 pub mod raw;
+mod scrub;
+mod seal;
 mod shrink;
 mod snapshot;
 mod space;
@@ -90,7 +98,9 @@ pub use cursor::Cursor;
 pub use db::{Commit, Db, Options};
 pub use error::{Error, Violation};
 pub use meta::is_meta_page;
+pub use protect::Protect;
+pub use scrub::Scrub;
 pub use shrink::Shrink;
-pub use snapshot::{Snapshot, Wait};
+pub use snapshot::{Location, Snapshot, Wait};
 pub use stream::Stream;
 pub use usage::{BucketUsage, PageUsage};

@@ -11,17 +11,21 @@
 //! 56  high-water mark u64 | txid u64
 //! 72  FNV-1a 64 over bytes 16..72, u64            (all little-endian)
 //! 80  stamp u64 | stamp XOR checksum u64          (ours; bbolt writes zeros here, and never reads them)
+//! 96  the root's seal, 5 bytes | CRC-32C over bytes 16..80 and that seal, u32        (likewise)
 //! ```
 //! Source: bbolt internal/common/meta.go.
 
 use std::num::NonZeroU64;
 
 use crate::page::{FREELIST, HEADER_BYTES, LEAF, META, read_u32, read_u64, write_header};
+use crate::seal::{Link, SEAL_BYTES, Seal};
 
-/// The size of the part of a meta page that is in use.
+/// The size of the part of a meta page that bbolt uses.
 pub(crate) const META_BYTES: usize = 80;
 /// Like [`META_BYTES`], but including the stamp. See [`crate::Db::set_stamp`].
 pub(crate) const STAMPED_BYTES: usize = 96;
+/// Like [`STAMPED_BYTES`], but including the root's seal.
+pub(crate) const SEALED_BYTES: usize = STAMPED_BYTES + SEAL_BYTES + 4;
 /// The number of pages in a new file: two meta pages, an empty freelist and an empty leaf.
 pub(crate) const FRESH_PAGES: u64 = 4;
 
@@ -34,7 +38,7 @@ const NO_FREELIST: u64 = u64::MAX;
 pub(crate) struct Meta {
     pub(crate) page_size: u32,
     /// The root page of the top-level tree, which maps bucket names to buckets.
-    pub(crate) root: u64,
+    pub(crate) root: Link,
     pub(crate) sequence: u64,
     /// The first page of the stored freelist.
     pub(crate) freelist: Option<u64>,
@@ -50,7 +54,7 @@ pub fn is_meta_page(start: &[u8]) -> bool {
 }
 
 impl Meta {
-    /// Decodes a meta page. The error says what is wrong with it.
+    /// Decodes a meta page, or its first [`SEALED_BYTES`]. The error says what is wrong with it.
     pub(crate) fn decode(page: &[u8]) -> Result<Meta, &'static str> {
         if page.len() < META_BYTES {
             return Err("shorter than a meta page");
@@ -67,7 +71,10 @@ impl Meta {
         let freelist = read_u64(page, 48);
         Ok(Meta {
             page_size: read_u32(page, 24),
-            root: read_u64(page, 32),
+            root: Link {
+                id: read_u64(page, 32),
+                seal: read_seal(page),
+            },
             sequence: read_u64(page, 40),
             freelist: (freelist != NO_FREELIST).then_some(freelist),
             high_water: read_u64(page, 56),
@@ -82,15 +89,41 @@ impl Meta {
         page[16..20].copy_from_slice(&MAGIC.to_le_bytes());
         page[20..24].copy_from_slice(&VERSION.to_le_bytes());
         page[24..28].copy_from_slice(&self.page_size.to_le_bytes());
-        page[32..40].copy_from_slice(&self.root.to_le_bytes());
+        page[32..40].copy_from_slice(&self.root.id.to_le_bytes());
         page[40..48].copy_from_slice(&self.sequence.to_le_bytes());
         page[48..56].copy_from_slice(&self.freelist.unwrap_or(NO_FREELIST).to_le_bytes());
         page[56..64].copy_from_slice(&self.high_water.to_le_bytes());
         page[64..72].copy_from_slice(&self.txid.to_le_bytes());
         let sum = fnv1a(&page[HEADER_BYTES..72]);
         page[72..80].copy_from_slice(&sum.to_le_bytes());
+        if self.root.seal != Seal::None {
+            self.root.seal.encode(&mut page[STAMPED_BYTES..]);
+            let tie = seal_tie(&page);
+            page[SEALED_BYTES - 4..SEALED_BYTES].copy_from_slice(&tie.to_le_bytes());
+        }
         page
     }
+}
+
+/// Ties the seal to the rest of the meta page, so that a tool that edits the page voids it.
+fn seal_tie(page: &[u8]) -> u32 {
+    let fields = crc32c::crc32c(&page[HEADER_BYTES..META_BYTES]);
+    crc32c::crc32c_append(fields, &page[STAMPED_BYTES..][..SEAL_BYTES])
+}
+
+/// A seal that doesn't match was left behind by another program, unless one flipped bit explains it.
+fn read_seal(page: &[u8]) -> Seal {
+    let Some(found) = page.first_chunk::<SEALED_BYTES>() else {
+        return Seal::None;
+    };
+    let flipped = (8 * STAMPED_BYTES..8 * SEALED_BYTES).map(|bit| {
+        let mut page = *found;
+        page[bit / 8] ^= 1 << (bit % 8);
+        page
+    });
+    let mut candidates = std::iter::once(*found).chain(flipped);
+    let sealed = candidates.find(|page| read_u32(page, SEALED_BYTES - 4) == seal_tie(page));
+    sealed.map_or(Seal::None, |page| Seal::decode(&page[STAMPED_BYTES..]))
 }
 
 /// Adds a stamp to an encoded meta page. It is tied to the checksum, so that a tool that edits the page voids it.
@@ -116,7 +149,7 @@ pub(crate) fn fresh_file(page_size: u32) -> Vec<u8> {
     for txid in 0..2 {
         let meta = Meta {
             page_size,
-            root: 3,
+            root: Link::unsealed(3),
             sequence: 0,
             freelist: Some(2),
             high_water: FRESH_PAGES,
@@ -153,7 +186,10 @@ mod tests {
     fn meta_pages_round_trip_and_bit_flips_are_detected() {
         let meta = Meta {
             page_size: 1024,
-            root: 7,
+            root: Link {
+                id: 7,
+                seal: Seal::Tree(8),
+            },
             sequence: 9,
             freelist: None,
             high_water: 12,
@@ -165,6 +201,13 @@ mod tests {
             let mut flipped = page.clone();
             flipped[at] ^= 0x10;
             assert!(Meta::decode(&flipped).is_err(), "byte {at}");
+        }
+        for at in STAMPED_BYTES..SEALED_BYTES {
+            let mut flipped = page.clone();
+            flipped[at] ^= 0x10;
+            assert_eq!(Meta::decode(&flipped).unwrap().root, meta.root, "byte {at}");
+            flipped[at] ^= 0x03;
+            assert_eq!(Meta::decode(&flipped).unwrap().root, Link::unsealed(7));
         }
     }
 }

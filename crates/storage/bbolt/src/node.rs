@@ -7,8 +7,9 @@
 use bytes::Bytes;
 
 use crate::page::{
-    BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF, Page, pages_for, write_header,
+    BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF, Page, is_tree, pages_for, write_header,
 };
+use crate::seal::{self, Link, SEAL_BYTES, Seal};
 
 /// How full pages get, in tenths, when keys arrive in ascending order.
 const APPEND_FILL_TENTHS: usize = 9;
@@ -26,6 +27,8 @@ pub(crate) struct Op<'a> {
     pub(crate) value: Option<&'a Bytes>,
     /// The flags of the leaf element.
     pub(crate) flags: u32,
+    /// The seal of the root, if the value is the header of a bucket that has a tree.
+    pub(crate) seal: Seal,
     /// If set, no element changes, but the leaf that covers the key is moved to a new page. Adjacent leaves that are
     /// rewritten in this way are packed together.
     pub(crate) rewrite: bool,
@@ -38,6 +41,7 @@ impl<'a> Op<'a> {
             key,
             value: None,
             flags: 0,
+            seal: Seal::None,
             rewrite: true,
         }
     }
@@ -74,7 +78,7 @@ pub(crate) struct Leaf {
 #[derive(Clone, Debug)]
 pub(crate) struct Child {
     pub(crate) key: Bytes,
-    pub(crate) id: u64,
+    pub(crate) link: Link,
 }
 
 /// The children of one or more new branches.
@@ -181,11 +185,24 @@ impl Leaf {
 
     /// Whether the bucket is small enough to be stored inline, within its parent's leaf (bbolt: bucket.go inlineable).
     pub(crate) fn is_inlineable(&self, ops: &[Op], page_size: usize) -> bool {
-        HEADER_BYTES + self.bytes <= page_size / 4
-            && self
-                .elements
-                .iter()
-                .all(|element| self.flags(element, ops) & BUCKET == 0)
+        HEADER_BYTES + self.bytes <= page_size / 4 && !self.has_buckets(&self.elements, ops)
+    }
+
+    fn has_buckets(&self, elements: &[Element], ops: &[Op]) -> bool {
+        elements
+            .iter()
+            .any(|element| self.flags(element, ops) & BUCKET != 0)
+    }
+
+    /// The seal of an element, or `None` if it doesn't point to a page.
+    fn seal(&self, element: &Element, ops: &[Op]) -> Option<Seal> {
+        let at = element.at as usize;
+        if element.source == FROM_OPS {
+            let is_link = ops[at].flags & BUCKET != 0 && ops[at].value.is_some_and(|header| is_tree(header));
+            return is_link.then_some(ops[at].seal);
+        }
+        let page = &self.pages[element.source as usize];
+        page.is_link(at).then(|| page.seal(at))
     }
 
     /// Encodes this leaf as an inline bucket, whose keys are stored in the value of the bucket's entry in its parent.
@@ -210,7 +227,8 @@ impl Leaf {
         }
     }
 
-    fn fill(&self, page: &mut [u8], id: u64, overflow: usize, elements: &[Element], ops: &[Op]) {
+    /// Returns where the elements end.
+    fn fill(&self, page: &mut [u8], id: u64, overflow: usize, elements: &[Element], ops: &[Op]) -> usize {
         write_header(page, id, LEAF, elements.len(), overflow);
         let mut header = HEADER_BYTES;
         let mut data = HEADER_BYTES + ELEMENT_BYTES * elements.len();
@@ -242,17 +260,14 @@ impl Leaf {
             header += ELEMENT_BYTES;
             data += size;
         }
+        data
     }
 }
 
 impl Branch {
     pub(crate) fn from_page(page: &Page) -> Branch {
-        let child = |at| Child {
-            key: page.key_shared(at),
-            id: page.child(at),
-        };
         Branch {
-            children: (0..page.len()).map(child).collect(),
+            children: (0..page.len()).map(|at| Child::of(page, at)).collect(),
             ..Branch::default()
         }
     }
@@ -261,7 +276,8 @@ impl Branch {
         self.children.iter().map(Child::size).sum()
     }
 
-    fn fill(page: &mut [u8], id: u64, overflow: usize, children: &[Child]) {
+    /// Returns where the elements end.
+    fn fill(page: &mut [u8], id: u64, overflow: usize, children: &[Child]) -> usize {
         write_header(page, id, BRANCH, children.len(), overflow);
         let mut header = HEADER_BYTES;
         let mut data = HEADER_BYTES + ELEMENT_BYTES * children.len();
@@ -270,15 +286,23 @@ impl Branch {
             let key_bytes = u32::try_from(child.key.len()).expect("keys have at most 32,768 bytes");
             page[header..header + 4].copy_from_slice(&pos.to_le_bytes());
             page[header + 4..header + 8].copy_from_slice(&key_bytes.to_le_bytes());
-            page[header + 8..header + 16].copy_from_slice(&child.id.to_le_bytes());
+            page[header + 8..header + 16].copy_from_slice(&child.link.id.to_le_bytes());
             page[data..data + child.key.len()].copy_from_slice(&child.key);
             header += ELEMENT_BYTES;
             data += child.key.len();
         }
+        data
     }
 }
 
 impl Child {
+    pub(crate) fn of(branch: &Page, at: usize) -> Child {
+        Child {
+            key: branch.key_shared(at),
+            link: branch.child(at),
+        }
+    }
+
     fn size(&self) -> usize {
         ELEMENT_BYTES + self.key.len()
     }
@@ -325,26 +349,29 @@ impl Node {
         true
     }
 
-    /// Decides where to split the node. Returns the exclusive end index of each new page's elements.
-    pub(crate) fn cuts(&self, page_size: usize) -> Vec<usize> {
+    /// Decides where to split the node, leaving room for trailers. Returns the exclusive end index of each new page's
+    /// elements.
+    pub(crate) fn cuts(&self, page_size: usize, ops: &[Op]) -> Vec<usize> {
         match self {
             Node::Leaf(leaf) => {
-                let size = |at: usize| leaf.elements[at].size;
+                let seal = SEAL_BYTES * usize::from(leaf.has_buckets(&leaf.elements, ops));
+                let (size, count) = (|at: usize| leaf.elements[at].size + seal, leaf.elements.len());
                 let fill = match leaf.pack {
                     true => Fill::Pack,
                     false => Fill::new(leaf.append),
                 };
-                cuts(size, leaf.elements.len(), leaf.bytes, page_size, 1, fill)
+                cuts(size, count, leaf.bytes + seal * count, page_size, 1, fill)
             }
             Node::Branch(branch) => {
-                let size = |at: usize| branch.children[at].size();
+                let size = |at: usize| branch.children[at].size() + SEAL_BYTES;
+                let (count, fill) = (branch.children.len(), Fill::new(branch.append));
                 cuts(
                     size,
-                    branch.children.len(),
-                    branch.bytes(),
+                    count,
+                    branch.bytes() + SEAL_BYTES * count,
                     page_size,
                     2,
-                    Fill::new(branch.append),
+                    fill,
                 )
             }
         }
@@ -359,7 +386,8 @@ impl Node {
         pages_for(HEADER_BYTES + bytes, page_size)
     }
 
-    /// Encodes the elements `from..to` as page `id` with its overflow pages. `page` must contain only zeros.
+    /// Encodes the elements `from..to` as page `id` with its overflow pages, and returns its seal. `page` must contain
+    /// only zeros.
     pub(crate) fn encode(
         &self,
         from: usize,
@@ -368,11 +396,23 @@ impl Node {
         page: &mut [u8],
         overflow: usize,
         ops: &[Op],
-    ) {
-        match self {
-            Node::Leaf(leaf) => leaf.fill(page, id, overflow, &leaf.elements[from..to], ops),
-            Node::Branch(branch) => Branch::fill(page, id, overflow, &branch.children[from..to]),
-        }
+    ) -> Seal {
+        let mut below = Vec::new();
+        let used = match self {
+            Node::Leaf(leaf) => {
+                let elements = &leaf.elements[from..to];
+                if leaf.has_buckets(elements, ops) {
+                    below.extend(elements.iter().map(|element| leaf.seal(element, ops)));
+                }
+                leaf.fill(page, id, overflow, elements, ops)
+            }
+            Node::Branch(branch) => {
+                let children = &branch.children[from..to];
+                below.extend(children.iter().map(|child| Some(child.link.seal)));
+                Branch::fill(page, id, overflow, children)
+            }
+        };
+        seal::finish(page, used, &below)
     }
 
     /// Key of an element.

@@ -6,14 +6,14 @@
 //! and synced, because the previous process may not have made it durable.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use disk::{Disk, File, Lock, Open};
 
 use crate::buffers::PageBuffers;
 use crate::cache::Cache;
 use crate::error::is_out_of_space;
-use crate::meta::{FRESH_PAGES, META_BYTES, Meta, fresh_file, page_size_is_valid};
+use crate::meta::{FRESH_PAGES, META_BYTES, Meta, SEALED_BYTES, fresh_file, page_size_is_valid};
 use crate::page::{FREELIST, HEADER_BYTES, read_u16, read_u64};
 use crate::pager::Pager;
 use crate::space::{PageSet, Run};
@@ -93,6 +93,7 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
         page_size: page_size as usize,
         cache: Cache::new(options.cache_bytes_max),
         buffers: PageBuffers::new(page_size as usize),
+        first_damage: OnceLock::new(),
     };
     let mut opened = Opened {
         pager,
@@ -172,7 +173,7 @@ fn initialise_if_new(disk: &dyn Disk, file: &dyn File, path: &Path, page_size: u
 /// we try every possible page size (bbolt: db.go getPageSize).
 fn choose_meta(file: &dyn File, path: &Path, file_bytes: u64) -> Result<(u64, Meta), Error> {
     let read = |offset: u64| -> Result<Vec<u8>, Error> {
-        let mut bytes = [0; META_BYTES];
+        let mut bytes = [0; SEALED_BYTES];
         let n = file.read_at(&mut bytes, offset).map_err(|source| Error::Io {
             file: path.to_path_buf(),
             action: "read it",
@@ -238,7 +239,7 @@ fn check_meta(opened: &Opened) -> Result<(), Error> {
             has: *file_bytes,
         });
     }
-    if !(2..meta.high_water).contains(&meta.root) {
+    if !(2..meta.high_water).contains(&meta.root.id) {
         return corrupt("the root page is beyond the high-water mark");
     }
     if meta

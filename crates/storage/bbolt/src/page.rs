@@ -7,10 +7,13 @@
 //!       branch: pos u32 | ksize u32 | page u64
 //!       leaf:   flags u32 | pos u32 | ksize u32 | vsize u32
 //!     then keys and values; pos counts from the start of its element, the value follows the key
+//!     then our trailer, if the page points to others (see `seal`)
 //! ```
 //! Source: bbolt internal/common/{page,inode}.go.
 
 use bytes::Bytes;
+
+use crate::seal::{Link, SEAL_BYTES, Seal, trailer_end};
 
 pub(crate) const BRANCH: u16 = 0x01;
 pub(crate) const LEAF: u16 = 0x02;
@@ -32,6 +35,10 @@ pub(crate) struct Page {
     bytes: Bytes,
     count: usize,
     leaf: bool,
+    /// The checksum of the content as we have found it.
+    sum: u32,
+    /// Whether we believe the trailer, because the pointer that has led us here had a seal.
+    has_seals: bool,
 }
 
 impl Page {
@@ -41,7 +48,7 @@ impl Page {
             return Err("it names another page number");
         }
         let overflow = read_u32(&bytes, 12) as usize;
-        let page = Page::parse_body(bytes)?;
+        let mut page = Page::parse_body(bytes)?;
         // Reject a page that claims more overflow (continuation) pages than its content needs. We tolerate one unused
         // page when the content ends exactly at a page boundary, because older bbolt releases wrote such pages.
         if overflow > 0 && page.used() < overflow * (page.bytes.len() / (overflow + 1)) {
@@ -52,12 +59,22 @@ impl Page {
                 return Err("a branch without children");
             }
             for at in 0..page.count {
-                if !(2..high_water).contains(&page.child(at)) {
+                if !(2..high_water).contains(&page.child(at).id) {
                     return Err("a child beyond the high-water mark");
                 }
             }
         }
+        page.sum = crc32c::crc32c(&page.bytes[..page.trailer_end().unwrap_or(page.used())]);
         Ok(page)
+    }
+
+    /// Checks the page against the pointer that has led to it.
+    pub(crate) fn verified(mut self, seal: Seal) -> Result<Page, &'static str> {
+        if seal.sum().is_some_and(|sum| sum != self.sum) {
+            return Err("its checksum is wrong");
+        }
+        self.has_seals = seal != Seal::None;
+        Ok(self)
     }
 
     /// Validates the page of an inline bucket.
@@ -72,11 +89,17 @@ impl Page {
         Ok(page)
     }
 
-    /// Wraps a page that this process has encoded itself.
-    pub(crate) fn trusted(bytes: Bytes) -> Page {
+    /// Wraps a page that this process has encoded itself, and whose checksum is `sum`.
+    pub(crate) fn trusted(bytes: Bytes, sum: u32) -> Page {
         let count = usize::from(read_u16(&bytes, 10));
         let leaf = read_u16(&bytes, 8) == LEAF;
-        Page { bytes, count, leaf }
+        Page {
+            bytes,
+            count,
+            leaf,
+            sum,
+            has_seals: false,
+        }
     }
 
     fn parse_body(bytes: Bytes) -> Result<Page, &'static str> {
@@ -89,6 +112,8 @@ impl Page {
             count: usize::from(read_u16(&bytes, 10)),
             bytes,
             leaf,
+            sum: 0,
+            has_seals: false,
         };
         let data_from = HEADER_BYTES + ELEMENT_BYTES * page.count;
         if data_from > page.bytes.len() {
@@ -146,6 +171,34 @@ impl Page {
                 pos + key_bytes + value_bytes
             }
             None => HEADER_BYTES,
+        }
+    }
+
+    pub(crate) fn sum(&self) -> u32 {
+        self.sum
+    }
+
+    /// Whether any element points to another page.
+    pub(crate) fn has_links(&self) -> bool {
+        (0..self.count).any(|at| self.is_link(at))
+    }
+
+    /// Whether an element points to another page, which in a leaf is true of the buckets that aren't inline.
+    pub(crate) fn is_link(&self, at: usize) -> bool {
+        !self.leaf || self.is_bucket(at) && is_tree(&self.key_and_value(at)[self.sizes(at).0..])
+    }
+
+    fn trailer_end(&self) -> Option<usize> {
+        trailer_end(self.used(), self.count, self.bytes.len()).filter(|_| self.has_links())
+    }
+
+    /// The seal of an element that points to another page.
+    #[inline]
+    pub(crate) fn seal(&self, at: usize) -> Seal {
+        let used = self.used();
+        match trailer_end(used, self.count, self.bytes.len()) {
+            Some(_) if self.has_seals => Seal::decode(&self.bytes[used + SEAL_BYTES * at..]),
+            _ => Seal::None,
         }
     }
 
@@ -207,10 +260,27 @@ impl Page {
         read_u32(&self.bytes, HEADER_BYTES + ELEMENT_BYTES * at)
     }
 
-    /// The page number of the child that branch element `at` points to.
+    /// The child that branch element `at` points to.
     #[inline]
-    pub(crate) fn child(&self, at: usize) -> u64 {
-        read_u64(&self.bytes, HEADER_BYTES + ELEMENT_BYTES * at + 8)
+    pub(crate) fn child(&self, at: usize) -> Link {
+        Link {
+            id: read_u64(&self.bytes, HEADER_BYTES + ELEMENT_BYTES * at + 8),
+            seal: self.seal(at),
+        }
+    }
+
+    /// The root and the sequence number of a leaf element that is a bucket.
+    pub(crate) fn bucket(&self, at: usize, high_water: u64) -> Result<(BucketRoot, u64), &'static str> {
+        let value = self.value_shared(at);
+        let root = match read_u64(&value, 0) {
+            0 => BucketRoot::Inline(Page::parse_inline(value.slice(BUCKET_BYTES..))?),
+            id if (2..high_water).contains(&id) => BucketRoot::Tree(Link {
+                id,
+                seal: self.seal(at),
+            }),
+            _ => return Err("a bucket beyond the high-water mark"),
+        };
+        Ok((root, read_u64(&value, 8)))
     }
 
     /// Searches for `key`, starting at element `from`. Returns `Ok` with its index, or `Err` with the index where it
@@ -252,24 +322,15 @@ impl Page {
 /// Where the keys of a bucket are stored.
 #[derive(Clone, Debug)]
 pub(crate) enum BucketRoot {
-    /// In a B+tree of their own, whose root has this page number.
-    Tree(u64),
+    /// In a B+tree of their own, with this root.
+    Tree(Link),
     /// Directly in the value of the bucket's entry in its parent, which is how small buckets are stored.
     Inline(Page),
 }
 
-/// Decodes the value of a bucket element into its root and its sequence number.
-pub(crate) fn parse_bucket(value: &Bytes, high_water: u64) -> Result<(BucketRoot, u64), &'static str> {
-    if value.len() < BUCKET_BYTES {
-        return Err("a bucket without a header");
-    }
-    let (root, sequence) = (read_u64(value, 0), read_u64(value, 8));
-    let root = match root {
-        0 => BucketRoot::Inline(Page::parse_inline(value.slice(BUCKET_BYTES..))?),
-        id if (2..high_water).contains(&id) => BucketRoot::Tree(id),
-        _ => return Err("a bucket beyond the high-water mark"),
-    };
-    Ok((root, sequence))
+/// Whether the bucket with this header has pages of its own.
+pub(crate) fn is_tree(header: &[u8]) -> bool {
+    read_u64(header, 0) != 0
 }
 
 /// The number of pages that hold `bytes` bytes.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use disk::{Disk, File, Open};
 
 use crate::free_pages;
-use crate::meta::{META_BYTES, Meta, fnv1a, page_size_is_valid};
+use crate::meta::{META_BYTES, Meta, SEALED_BYTES, STAMPED_BYTES, fnv1a, page_size_is_valid};
 use crate::open::open;
 use crate::page::{
     BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, FREELIST, HEADER_BYTES, LEAF, META, read_u16, read_u32,
@@ -349,7 +349,7 @@ impl RawMeta {
     pub const VERSION: u32 = crate::meta::VERSION;
 }
 
-/// A data file whose pages are read and written one by one. Takes no lock.
+/// A data file whose pages are read and written one by one. Takes no lock. Any write voids the checksums.
 pub struct RawFile {
     file: Arc<dyn File>,
     page_size: u64,
@@ -428,6 +428,15 @@ impl RawFile {
     pub fn write_meta(&self, id: u64, meta: &RawMeta) -> Result<(), PageError> {
         let offset = id * self.page_size + HEADER_BYTES as u64;
         self.file.write_at(&meta.encode(), offset)?;
+        self.drop_checksums()
+    }
+
+    /// Voids the checksums, so that the pages are taken as they are, and syncs the file.
+    pub fn drop_checksums(&self) -> Result<(), PageError> {
+        for id in 0..self.pages.min(2) {
+            let offset = id * self.page_size + STAMPED_BYTES as u64;
+            self.file.write_at(&[0; SEALED_BYTES - STAMPED_BYTES], offset)?;
+        }
         Ok(self.file.sync_all()?)
     }
 
@@ -479,7 +488,7 @@ impl RawFile {
             return Err(PageError::PastEnd(id.saturating_add(pages)));
         }
         self.file.write_at(&page.bytes, id * self.page_size)?;
-        Ok(self.file.sync_all()?)
+        self.drop_checksums()
     }
 
     fn fill(&self, bytes: &mut [u8], id: u64) -> Result<(), PageError> {

@@ -17,6 +17,7 @@ use crate::db::{Db, build_top};
 use crate::node::Op;
 use crate::page::{BucketRoot, ELEMENT_BYTES, HEADER_BYTES, Page};
 use crate::pager::Dirty;
+use crate::seal::Link;
 use crate::snapshot::{Snapshot, Wait};
 use crate::space::Space;
 use crate::tree::{DEPTH_MAX, Edit};
@@ -187,8 +188,10 @@ struct Step<'a> {
     /// The number of pages that the file would have if none were free. We try to move all data to page numbers below
     /// this limit.
     limit: u64,
-    /// The number of free pages below `limit` that remain after the writes planned so far.
+    /// The number of free pages below `limit`.
     room: u64,
+    /// The number of pages that the leaves chosen so far will take.
+    planned: u64,
     writes_left: u64,
     reads_left: u64,
     /// The branch pages that lie beyond `limit` and that this step will move.
@@ -219,6 +222,7 @@ impl<'a> Step<'a> {
             snapshot,
             limit,
             room: space.reusable_below(limit),
+            planned: 0,
             space,
             writes_left: pages_max,
             reads_left: pages_max.saturating_mul(READS_PER_WRITE),
@@ -259,13 +263,13 @@ impl<'a> Step<'a> {
 
     /// Reads the leaf that covers `key`, and the leaves that follow it under the same branch page. Stops early if the
     /// step's read or write budget runs out.
-    fn group(&mut self, root: u64, key: &Bytes) -> Result<Group, Error> {
+    fn group(&mut self, root: Link, key: &Bytes) -> Result<Group, Error> {
         let mut group = Group {
             leaves: Vec::new(),
             path: Vec::new(),
             next: None,
         };
-        let mut id = root;
+        let mut id = root.id;
         let mut page = self.snapshot.page(root, Wait::Block)?;
         if page.is_leaf() {
             let key = if page.len() > 0 {
@@ -273,7 +277,7 @@ impl<'a> Step<'a> {
             } else {
                 Bytes::new()
             };
-            group.leaves.push(self.leaf(key, root, page));
+            group.leaves.push(self.leaf(key, root.id, page));
             return Ok(group);
         }
         loop {
@@ -290,7 +294,7 @@ impl<'a> Step<'a> {
             if at + 1 < page.len() {
                 group.next = Some(page.key_shared(at + 1));
             }
-            (id, page) = (page.child(at), child);
+            (id, page) = (page.child(at).id, child);
         }
     }
 
@@ -305,9 +309,9 @@ impl<'a> Step<'a> {
                 group.next = Some(branch.key_shared(at));
                 break;
             }
-            let id = branch.child(at);
-            let page = pager.peek(id, high_water)?;
-            let leaf = self.leaf(branch.key_shared(at), id, page);
+            let link = branch.child(at);
+            let page = pager.peek(link, high_water)?;
+            let leaf = self.leaf(branch.key_shared(at), link.id, page);
             pages += leaf.pages;
             group.leaves.push(leaf);
         }
@@ -331,11 +335,13 @@ impl<'a> Step<'a> {
         let single = group.leaves.iter().filter(|leaf| leaf.pages == 1).count();
         let merge = merged + single.div_ceil(MERGE_FREES_ONE_OF) <= single;
         for leaf in &group.leaves {
+            // The last leaves may not fit below the limit, but must still leave the end of the file.
+            let needed = self.planned + leaf.pages;
             let is_high = leaf.id + leaf.pages > self.limit
-                && self.room >= leaf.pages
-                && self.space.has_run_below(leaf.pages, leaf.id);
+                && self.space.has_run_below(leaf.pages, leaf.id)
+                && (self.room >= needed || self.space.reusable_below(leaf.id) >= needed);
             if is_high || (merge && leaf.pages == 1) {
-                self.room = self.room.saturating_sub(leaf.pages);
+                self.planned = needed;
                 self.writes_left = self.writes_left.saturating_sub(leaf.pages);
                 keys.push(leaf.key.clone());
             }
@@ -371,14 +377,9 @@ impl<'a> Step<'a> {
     }
 
     /// Rewrites the leaves of the plan, and all branches above them. Returns the new root and the new pages.
-    fn rewrite(self, plan: &Plan) -> Result<(u64, Vec<Dirty>), Error> {
+    fn rewrite(self, plan: &Plan) -> Result<(Link, Vec<Dirty>), Error> {
         let before = self.snapshot.pin.state.meta;
-        let mut edit = Edit {
-            pager: &self.snapshot.pin.inner.pager,
-            high_water: before.high_water,
-            space: self.space,
-            dirty: Vec::new(),
-        };
+        let mut edit = Edit::new(&self.snapshot.pin.inner.pager, before.high_water, self.space);
         let mut headers = Vec::new();
         for (name, keys) in plan {
             let ops: Vec<Op> = keys.iter().map(Op::rewrite).collect();
@@ -389,7 +390,7 @@ impl<'a> Step<'a> {
                 headers.push((name, Some(header)));
             }
         }
-        if headers.is_empty() && before.root >= self.limit {
+        if headers.is_empty() && before.root.id >= self.limit {
             let root = edit.top(before.root, &[Op::rewrite(&Bytes::new())])?;
             return Ok((root, edit.dirty));
         }

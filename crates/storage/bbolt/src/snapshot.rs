@@ -11,7 +11,8 @@ use bytes::Bytes;
 use crate::cursor::Cursor;
 use crate::db::Pin;
 use crate::open::read_freelist;
-use crate::page::{BucketRoot, Page, parse_bucket};
+use crate::page::{BucketRoot, Page};
+use crate::seal::Link;
 use crate::stream::Stream;
 use crate::tree::DEPTH_MAX;
 use crate::usage::{self, BucketUsage};
@@ -33,6 +34,22 @@ pub struct Snapshot {
     pub(crate) pin: Arc<Pin>,
 }
 
+/// Where a value is in the file, and how to recognize it there. See [`Snapshot::read_located`].
+#[derive(Clone, Copy, Debug)]
+pub struct Location {
+    offset: u64,
+    sum: u32,
+}
+
+impl Location {
+    /// The location of a value for which [`Snapshot::get_many`] has reported this offset.
+    #[must_use]
+    pub fn new(value: &[u8], offset: u64) -> Location {
+        let sum = crc32c::crc32c(value);
+        Location { offset, sum }
+    }
+}
+
 impl Snapshot {
     /// Returns the value of a key, or `None` if the key or the bucket does not exist. The bytes are a slice
     /// of a cached page.
@@ -48,10 +65,18 @@ impl Snapshot {
             .map(|at| leaf.value_shared(at)))
     }
 
-    /// Reads a value again, from the offset that [`Snapshot::get_many`] has reported for this snapshot. That is much
-    /// cheaper than reading all pages of its leaf. May wait for the disk.
-    pub fn read_located(&self, value: &mut [u8], offset: u64) -> Result<(), Error> {
-        self.pin.inner.pager.read(value, offset, Wait::Block)
+    /// Reads a value of this snapshot again, and verifies that it is the same. That is much cheaper than reading all
+    /// pages of its leaf. `value` must have the value's length. May wait for the disk.
+    pub fn read_located(&self, value: &mut [u8], at: Location) -> Result<(), Error> {
+        let pager = &self.pin.inner.pager;
+        pager.read(value, at.offset, Wait::Block)?;
+        match crc32c::crc32c(value) == at.sum {
+            true => Ok(()),
+            false => Err(pager.corrupt(
+                at.offset / pager.page_size as u64,
+                "a value has changed between two reads",
+            )),
+        }
     }
 
     /// Looks up many keys in one pass, which is fastest if they are in ascending order.
@@ -131,6 +156,19 @@ impl Snapshot {
         self.pin.state.meta.txid
     }
 
+    /// Whether every page has a checksum, and the content has either always had one or been vouched for. If not,
+    /// see [`crate::Protect`].
+    #[must_use]
+    pub fn is_protected(&self) -> bool {
+        self.pin.state.meta.root.seal.covers_tree()
+    }
+
+    /// See [`Db::damage`](crate::Db::damage).
+    #[must_use]
+    pub fn damage(&self) -> Option<Error> {
+        self.pin.inner.pager.damage()
+    }
+
     /// The size of the file up to the high-water mark.
     #[must_use]
     pub fn size(&self) -> u64 {
@@ -195,9 +233,10 @@ impl Snapshot {
         };
         let leaf = self.leaf_for(root, name, wait)?;
         match leaf.search(0, name) {
-            Ok(at) if leaf.is_bucket(at) => parse_bucket(&leaf.value_shared(at), meta.high_water)
+            Ok(at) if leaf.is_bucket(at) => leaf
+                .bucket(at, meta.high_water)
                 .map(Some)
-                .map_err(|what| self.pin.inner.pager.corrupt(meta.root, what)),
+                .map_err(|what| self.pin.inner.pager.corrupt(meta.root.id, what)),
             Ok(_) => Err(self.pin.inner.pager.incompatible(name)),
             Err(_) => Ok(None),
         }
@@ -206,15 +245,15 @@ impl Snapshot {
     pub(crate) fn root_page(&self, root: &BucketRoot, wait: Wait) -> Result<Page, Error> {
         match root {
             BucketRoot::Inline(page) => Ok(page.clone()),
-            BucketRoot::Tree(id) => self.page(*id, wait),
+            BucketRoot::Tree(root) => self.page(*root, wait),
         }
     }
 
-    pub(crate) fn page(&self, id: u64, wait: Wait) -> Result<Page, Error> {
+    pub(crate) fn page(&self, link: Link, wait: Wait) -> Result<Page, Error> {
         self.pin
             .inner
             .pager
-            .page(id, self.pin.state.meta.high_water, wait)
+            .page(link, self.pin.state.meta.high_water, wait)
     }
 
     /// Reads a child of a branch.
@@ -234,7 +273,7 @@ impl Snapshot {
             let at = page.child_for(key);
             depth += 1;
             if depth > DEPTH_MAX {
-                return Err(self.too_deep(page.child(at)));
+                return Err(self.too_deep(page.child(at).id));
             }
             page = self.child(&page, at, wait)?;
         }
@@ -292,7 +331,7 @@ impl Path<'_> {
                 Err(at) => at.saturating_sub(1),
             };
             if self.branches.len() >= DEPTH_MAX {
-                return Err(self.snapshot.too_deep(page.child(at)));
+                return Err(self.snapshot.too_deep(page.child(at).id));
             }
             let child = self.snapshot.child(&page, at, self.wait)?;
             self.branches.push((page, at));

@@ -4,12 +4,15 @@
 use bytes::Bytes;
 
 use crate::Error;
+use crate::audit::Audit;
 use crate::meta::Meta;
 use crate::snapshot::{Snapshot, Wait};
 
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Produces a copy of the file as of one snapshot, in chunks. Reading a chunk may wait for the disk.
+///
+/// If a page that has a checksum is damaged, the stream fails before it ends, though not necessarily before that page.
 ///
 /// As with bbolt's `Tx.WriteTo`, both meta pages in the copy describe the snapshot's state, but the txid in the second
 /// meta page is lower by one.
@@ -20,6 +23,10 @@ pub struct Stream {
     /// The pages of a commit that exists only in memory. They are streamed after the pages from the file.
     unwritten: Bytes,
     offset: u64,
+    /// The bytes from `offset` on that have been read already.
+    ready: Bytes,
+    /// `None` until the first pages are read.
+    audit: Option<Box<Audit>>,
 }
 
 impl Stream {
@@ -29,6 +36,8 @@ impl Stream {
             snapshot,
             unwritten: Bytes::new(),
             offset: 0,
+            ready: Bytes::new(),
+            audit: None,
         }
     }
 
@@ -70,29 +79,61 @@ impl Stream {
 
     /// The next chunk of at most 64 KiB, or `None` at the end.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
-        let pager = &self.snapshot.pin.inner.pager;
-        let meta = self.meta;
-        let page_bytes = pager.page_size as u64;
-        let chunk = match self.offset {
-            0 => meta.encode(0),
-            offset if offset == page_bytes => Meta {
-                txid: meta.txid.wrapping_sub(1),
-                ..meta
+        let (meta, page_bytes) = (self.meta, u64::from(self.meta.page_size));
+        let chunk: Bytes = match self.offset {
+            0 => meta.encode(0).into(),
+            offset if offset == page_bytes => {
+                let txid = meta.txid.wrapping_sub(1);
+                Meta { txid, ..meta }.encode(1).into()
             }
-            .encode(1),
             offset if offset >= self.snapshot.size() => {
                 let from = (offset - self.snapshot.size()) as usize;
                 let to = self.unwritten.len().min(from + CHUNK_BYTES as usize);
                 self.offset += (to - from) as u64;
                 return Ok((from < to).then(|| self.unwritten.slice(from..to)));
             }
-            offset => {
-                let mut chunk = vec![0; CHUNK_BYTES.min(self.snapshot.size() - offset) as usize];
-                pager.read(&mut chunk, offset, Wait::Block)?;
-                chunk
+            _ => {
+                if self.ready.is_empty() {
+                    self.ready = self.read_pages()?;
+                }
+                self.ready.split_to(self.ready.len().min(CHUNK_BYTES as usize))
             }
         };
         self.offset += chunk.len() as u64;
-        Ok(Some(Bytes::from(chunk)))
+        Ok(Some(chunk))
+    }
+
+    /// Reads a chunk from the file, and more if it would end in the middle of a run that has to be verified.
+    fn read_pages(&mut self) -> Result<Bytes, Error> {
+        let (snapshot, offset) = (&self.snapshot, self.offset);
+        let (pager, high_water) = (&snapshot.pin.inner.pager, snapshot.pin.state.meta.high_water);
+        let audit = match &mut self.audit {
+            Some(audit) => audit,
+            none => none.insert(Box::new(Audit::new(snapshot)?)),
+        };
+        let mut bytes = vec![0; CHUNK_BYTES.min(snapshot.size() - offset) as usize];
+        pager.read(&mut bytes, offset, Wait::Block)?;
+        let (mut runs, mut at) = (Vec::new(), 0);
+        while at < bytes.len() {
+            let (id, from) = ((offset + at as u64) / pager.page_size as u64, at);
+            at += pager.page_size;
+            if audit.expects(id) {
+                at = from + pager.pages_in_run(id, &bytes[from..], high_water)? as usize * pager.page_size;
+                runs.push((id, from..at));
+            }
+        }
+        let read = bytes.len();
+        if at > read {
+            bytes.resize(at, 0);
+            pager.read(&mut bytes[read..], offset + read as u64, Wait::Block)?;
+        }
+        let bytes = Bytes::from(bytes);
+        for (id, run) in runs {
+            audit.add(snapshot, id, bytes.slice(run))?;
+        }
+        if offset + at as u64 == snapshot.size() {
+            audit.finish(snapshot)?;
+        }
+        Ok(bytes)
     }
 }

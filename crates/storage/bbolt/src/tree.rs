@@ -7,8 +7,9 @@
 use bytes::Bytes;
 
 use crate::node::{Branch, Child, Leaf, Node, Op};
-use crate::page::{BUCKET_BYTES, BucketRoot, Page, parse_bucket};
+use crate::page::{BUCKET, BUCKET_BYTES, BucketRoot, Page};
 use crate::pager::{Dirty, Pager};
+use crate::seal::{Link, Seal};
 use crate::space::Space;
 use crate::{Error, Wait};
 
@@ -37,51 +38,90 @@ impl Piece {
     }
 }
 
-impl Edit<'_> {
-    /// Applies `ops` to a bucket. Returns the new value for the bucket's entry in the top-level tree, or `None` if
-    /// nothing changed. `root` is `None` for a new bucket.
+/// A bucket's entry in its parent.
+pub(crate) struct Header {
+    value: Bytes,
+    seal: Seal,
+}
+
+impl Header {
+    /// The header of a bucket that has its own tree, as opposed to an inline bucket.
+    pub(crate) fn of_tree(root: Link, sequence: u64) -> Header {
+        let mut value = vec![0; BUCKET_BYTES];
+        value[..8].copy_from_slice(&root.id.to_le_bytes());
+        value[8..].copy_from_slice(&sequence.to_le_bytes());
+        Header {
+            value: Bytes::from(value),
+            seal: root.seal,
+        }
+    }
+
+    /// The write that stores a bucket's header, or removes the bucket.
+    pub(crate) fn op<'a>(name: &'a Bytes, header: Option<&'a Header>) -> Op<'a> {
+        Op {
+            key: name,
+            value: header.map(|header| &header.value),
+            flags: BUCKET,
+            seal: header.map_or(Seal::None, |header| header.seal),
+            rewrite: false,
+        }
+    }
+}
+
+impl<'a> Edit<'a> {
+    pub(crate) fn new(pager: &'a Pager, high_water: u64, space: &'a mut Space) -> Edit<'a> {
+        Edit {
+            pager,
+            high_water,
+            space,
+            dirty: Vec::new(),
+        }
+    }
+
+    /// Applies `ops` to a bucket. Returns the bucket's new entry for the top-level tree, or `None` if nothing
+    /// changed. `root` is `None` for a new bucket.
     pub(crate) fn bucket(
         &mut self,
         root: Option<&BucketRoot>,
         sequence: u64,
         ops: &[Op],
-    ) -> Result<Option<Bytes>, Error> {
+    ) -> Result<Option<Header>, Error> {
         let node = match root {
             None => self
                 .merge_leaf(&empty_leaf(), ops, 0, ops.len())?
                 .or(Some(Node::Leaf(Leaf::default()))),
             Some(BucketRoot::Inline(page)) => self.merge_leaf(page, ops, 0, ops.len())?,
-            Some(BucketRoot::Tree(id)) => match self.root_node(*id, ops)? {
+            Some(BucketRoot::Tree(root)) => match self.root_node(*root, ops)? {
                 Changed::Unchanged => None,
                 Changed::New(node) => Some(node),
-                Changed::Page(id) => return Ok(Some(tree_header(id, sequence))),
+                Changed::Page(root) => return Ok(Some(Header::of_tree(root, sequence))),
             },
         };
         let Some(node) = node else { return Ok(None) };
         if let Node::Leaf(leaf) = &node
             && leaf.is_inlineable(ops, self.pager.page_size)
         {
-            return Ok(Some(leaf.encode_inline(ops, sequence)));
+            let (value, seal) = (leaf.encode_inline(ops, sequence), Seal::None);
+            return Ok(Some(Header { value, seal }));
         }
-        let id = self.write_root(node, ops)?;
-        Ok(Some(tree_header(id, sequence)))
+        Ok(Some(Header::of_tree(self.write_root(&node, ops), sequence)))
     }
 
     /// Applies `ops` to the top-level tree, which maps bucket names to buckets. Returns the tree's root page
     /// afterwards.
-    pub(crate) fn top(&mut self, root: u64, ops: &[Op]) -> Result<u64, Error> {
+    pub(crate) fn top(&mut self, root: Link, ops: &[Op]) -> Result<Link, Error> {
         match self.root_node(root, ops)? {
             Changed::Unchanged => Ok(root),
-            Changed::Page(id) => Ok(id),
-            Changed::New(node) => self.write_root(node, ops),
+            Changed::Page(root) => Ok(root),
+            Changed::New(node) => Ok(self.write_root(&node, ops)),
         }
     }
 
     /// Frees all pages of a bucket, including nested buckets.
-    pub(crate) fn free_tree(&mut self, root: u64) -> Result<(), Error> {
+    pub(crate) fn free_tree(&mut self, root: Link) -> Result<(), Error> {
         let mut pages = vec![root];
-        while let Some(id) = pages.pop() {
-            let page = self.pager.page_from_file(id, self.high_water, Wait::Block)?;
+        while let Some(link @ Link { id, .. }) = pages.pop() {
+            let page = self.pager.page_from_file(link, self.high_water, Wait::Block)?;
             // `free` fails for a page that was already freed, so a cycle in a damaged tree cannot make this loop run
             // forever.
             self.free(id, &page)?;
@@ -89,7 +129,8 @@ impl Edit<'_> {
                 if !page.is_leaf() {
                     pages.push(page.child(at));
                 } else if page.is_bucket(at) {
-                    let (root, _) = parse_bucket(&page.value_shared(at), self.high_water)
+                    let (root, _) = page
+                        .bucket(at, self.high_water)
                         .map_err(|what| self.pager.corrupt(id, what))?;
                     if let BucketRoot::Tree(root) = root {
                         pages.push(root);
@@ -100,8 +141,8 @@ impl Edit<'_> {
         Ok(())
     }
 
-    fn root_node(&mut self, id: u64, ops: &[Op]) -> Result<Changed, Error> {
-        let page = self.load(id)?;
+    fn root_node(&mut self, root: Link, ops: &[Op]) -> Result<Changed, Error> {
+        let (id, page) = (root.id, self.load(root)?);
         if page.is_leaf() {
             let Some(node) = self.merge_leaf(&page, ops, 0, ops.len())? else {
                 return Ok(Changed::Unchanged);
@@ -119,17 +160,17 @@ impl Edit<'_> {
         match pieces.pop() {
             None => Ok(Changed::New(Node::Leaf(Leaf::default()))),
             Some(Piece::New(Node::Branch(branch))) if branch.children.len() == 1 => {
-                Ok(Changed::Page(branch.children[0].id))
+                Ok(Changed::Page(branch.children[0].link))
             }
             Some(Piece::New(node)) => Ok(Changed::New(node)),
             Some(Piece::Kept(child)) => {
-                let page = self.load(child.id)?;
+                let page = self.load(child.link)?;
                 if !page.is_leaf() {
-                    return Ok(Changed::Page(child.id));
+                    return Ok(Changed::Page(child.link));
                 }
                 // Only this leaf is left. Return its content instead of its page number, so that the caller can store
                 // the bucket inline if it is now small enough.
-                self.free(child.id, &page)?;
+                self.free(child.link.id, &page)?;
                 Ok(Changed::New(Node::Leaf(Leaf::from_page(&page))))
             }
         }
@@ -159,7 +200,7 @@ impl Edit<'_> {
             };
             pieces.extend((child..target).map(|at| kept(page, at)));
             let below = self.child_at(page, target, ops[end - 1].key)?;
-            match self.node(page.child(target), &below, ops, op, end, depth + 1)? {
+            match self.node(page.child(target).id, &below, ops, op, end, depth + 1)? {
                 None => pieces.push(kept(page, target)),
                 Some(node) => {
                     changed = true;
@@ -256,8 +297,8 @@ impl Edit<'_> {
         match piece {
             Piece::New(node) => Ok(node),
             Piece::Kept(child) => {
-                let page = self.load(child.id)?;
-                self.free(child.id, &page)?;
+                let page = self.load(child.link)?;
+                self.free(child.link.id, &page)?;
                 Ok(if page.is_leaf() {
                     Node::Leaf(Leaf::from_page(&page))
                 } else {
@@ -287,30 +328,36 @@ impl Edit<'_> {
     }
 
     /// Encodes a new root, and as many levels above it as are necessary.
-    fn write_root(&mut self, mut node: Node, ops: &[Op]) -> Result<u64, Error> {
-        loop {
-            let mut children = Vec::new();
-            self.write_node(&node, ops, &mut children);
-            if let [child] = &children[..] {
-                return Ok(child.id);
-            }
-            node = Node::Branch(Branch {
-                children,
-                append: true,
-                ..Branch::default()
-            });
-        }
+    fn write_root(&mut self, node: &Node, ops: &[Op]) -> Link {
+        let mut children = Vec::new();
+        self.write_node(node, ops, &mut children);
+        self.root_above(children)
     }
 
-    fn write_node(&mut self, node: &Node, ops: &[Op], children: &mut Vec<Child>) {
+    /// Returns the only one of `children`, or else puts branches above them.
+    pub(crate) fn root_above(&mut self, children: Vec<Child>) -> Link {
+        if let [child] = &children[..] {
+            return child.link;
+        }
+        let branch = Branch {
+            children,
+            append: true,
+            ..Branch::default()
+        };
+        self.write_root(&Node::Branch(branch), &[])
+    }
+
+    /// Encodes a node as one or more new pages, which are appended to `children`.
+    pub(crate) fn write_node(&mut self, node: &Node, ops: &[Op], children: &mut Vec<Child>) {
         let page_size = self.pager.page_size;
         let mut from = 0;
-        for to in node.cuts(page_size) {
+        for to in node.cuts(page_size, ops) {
             let pages = node.pages(from, to, page_size);
             let id = self.space.take(pages as u64);
             let mut bytes = self.pager.buffers.take(pages);
-            node.encode(from, to, id, &mut bytes, pages - 1, ops);
-            self.dirty.push(Dirty { id, bytes });
+            let seal = node.encode(from, to, id, &mut bytes, pages - 1, ops);
+            let sum = seal.sum().expect("a new page has a checksum");
+            self.dirty.push(Dirty { id, bytes, sum });
             // Copy the key, because a slice would keep the old page in memory until the commit ends. Only an empty root
             // has no first key, and a root's key is never used.
             let key = if to > from {
@@ -318,7 +365,10 @@ impl Edit<'_> {
             } else {
                 Bytes::new()
             };
-            children.push(Child { key, id });
+            children.push(Child {
+                key,
+                link: Link { id, seal },
+            });
             from = to;
         }
     }
@@ -328,11 +378,11 @@ impl Edit<'_> {
         Ok(merged.map(Node::Leaf))
     }
 
-    fn load(&self, id: u64) -> Result<Page, Error> {
-        self.pager.peek(id, self.high_water)
+    pub(crate) fn load(&self, link: Link) -> Result<Page, Error> {
+        self.pager.peek(link, self.high_water)
     }
 
-    fn free(&mut self, id: u64, page: &Page) -> Result<(), Error> {
+    pub(crate) fn free(&mut self, id: u64, page: &Page) -> Result<(), Error> {
         let run = (id, (page.byte_len() / self.pager.page_size) as u64);
         match self.space.free_run(run) {
             true => Ok(()),
@@ -345,30 +395,18 @@ impl Edit<'_> {
 enum Changed {
     Unchanged,
     /// The root is now this existing page.
-    Page(u64),
+    Page(Link),
     New(Node),
 }
 
 fn kept(page: &Page, at: usize) -> Piece {
-    Piece::Kept(Child {
-        key: page.key_shared(at),
-        id: page.child(at),
-    })
-}
-
-/// Encodes the header of a bucket that has its own tree (as opposed to an inline bucket): the root page and the
-/// sequence number.
-fn tree_header(root: u64, sequence: u64) -> Bytes {
-    let mut value = vec![0; BUCKET_BYTES];
-    value[..8].copy_from_slice(&root.to_le_bytes());
-    value[8..].copy_from_slice(&sequence.to_le_bytes());
-    Bytes::from(value)
+    Piece::Kept(Child::of(page, at))
 }
 
 fn empty_leaf() -> Page {
     let mut bytes = vec![0; crate::page::HEADER_BYTES];
     crate::page::write_header(&mut bytes, 0, crate::page::LEAF, 0, 0);
-    Page::trusted(Bytes::from(bytes))
+    Page::trusted(Bytes::from(bytes), 0)
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use crate::meta::Meta;
-use crate::page::{BucketRoot, Page, parse_bucket};
+use crate::page::{BucketRoot, Page};
 use crate::pager::Pager;
+use crate::seal::Link;
 use crate::space::PageSet;
 use crate::{Error, Wait};
 
@@ -61,7 +62,7 @@ pub(crate) fn of(pager: &Pager, meta: &Meta) -> Result<Vec<BucketUsage>, Error> 
     while at < roots.len() {
         let (root, nesting) = roots[at].clone();
         if nesting > NESTING_MAX {
-            return Err(pager.corrupt(meta.root, "buckets are nested deeper than 100 levels"));
+            return Err(pager.corrupt(meta.root.id, "buckets are nested deeper than 100 levels"));
         }
         let mut inner = Vec::new();
         match root {
@@ -91,7 +92,7 @@ pub(crate) fn of(pager: &Pager, meta: &Meta) -> Result<Vec<BucketUsage>, Error> 
 fn tree(
     pager: &Pager,
     meta: &Meta,
-    root: u64,
+    root: Link,
     reached: &mut PageSet,
     usage: &mut BucketUsage,
 ) -> Result<Vec<(Bytes, BucketRoot)>, Error> {
@@ -100,8 +101,8 @@ fn tree(
     while !level.is_empty() {
         usage.levels += 1;
         let mut next = Vec::new();
-        for id in level {
-            let page = pager.page_from_file(id, meta.high_water, Wait::Block)?;
+        for link @ Link { id, .. } in level {
+            let page = pager.page_from_file(link, meta.high_water, Wait::Block)?;
             if !reached.insert_run((id, (page.byte_len() / pager.page_size) as u64)) {
                 return Err(pager.corrupt(id, "reached in two ways"));
             }
@@ -117,7 +118,8 @@ fn tree(
                     continue;
                 }
                 usage.buckets += 1;
-                let (root, _) = parse_bucket(&page.value_shared(at), meta.high_water)
+                let (root, _) = page
+                    .bucket(at, meta.high_water)
                     .map_err(|what| pager.corrupt(id, what))?;
                 // Copy the name so that it doesn't keep the whole page in memory.
                 inner.push((Bytes::copy_from_slice(page.key(at)), root));

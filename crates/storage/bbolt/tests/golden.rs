@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use bbolt::{Batch, Db, Options, Snapshot, Wait};
+use bbolt::{Batch, Db, Options, Protect, Snapshot, Wait};
 use bytes::Bytes;
 
 use crate::common;
@@ -129,6 +129,30 @@ fn continue_files(judge: fn(&Path)) {
             drop(db);
             judge(&path);
         }
+    }
+}
+
+#[test]
+fn files_of_bbolt_become_protected() {
+    protect_files(|_| ());
+}
+
+fn protect_files(judge: fn(&Path)) {
+    for name in NAMES {
+        let dir = tempfile::tempdir().unwrap();
+        let path = copy(dir.path(), name);
+        let db = common::open(&path, small());
+        let rows = |db: &Db| Vec::from_iter(describe(&db.snapshot()).lines().skip(3).map(str::to_owned));
+        let (before, mut protect) = (rows(&db), Protect::new(&db));
+        assert!(!protect.is_done(), "{name}");
+        while !protect.is_done() {
+            protect.step(5).unwrap();
+        }
+        drop((db, protect));
+        let db = common::open(&path, small());
+        common::assert_sound(&db, name);
+        assert!(db.snapshot().is_protected() && rows(&db) == before, "{name}");
+        judge(&path);
     }
 }
 
@@ -298,6 +322,7 @@ fn the_real_bbolt_tool_accepts_our_files() {
         assert_eq!(common::go_bbolt("check", path, &[]).trim(), "OK");
     }
     continue_files(check);
+    protect_files(check);
     remove_nested_buckets(check);
     write_new_files(|path| {
         check(path);

@@ -1,6 +1,7 @@
 //! The integration tests of `bbolt`, in one program so that they are compiled and linked only once.
 #![allow(clippy::unwrap_used)]
 
+mod checksums;
 mod common;
 mod crash;
 mod garbage;

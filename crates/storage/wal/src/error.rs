@@ -105,6 +105,14 @@ pub enum Error {
         /// Where the incomplete record begins.
         offset: u64,
     },
+    /// A record is missing or incomplete, although it is known to have been written completely.
+    #[error("{} at byte {offset}: a record that had been synced is no longer there; the file is damaged", path.display())]
+    Lost {
+        /// The segment.
+        path: PathBuf,
+        /// Where the record began.
+        offset: u64,
+    },
     /// A record cannot be decoded, and an interrupted write cannot be the reason.
     #[error("{} at byte {offset}: {what} cannot be decoded; the file is damaged or from a newer version", path.display())]
     Undecodable {

@@ -29,7 +29,8 @@
 //!
 //! A good place to start reading is `wal`, which appends and syncs, followed by `open`, which recovers the log at
 //! startup. `scan` reads and verifies records, and `wire` encodes and decodes them. `spare` preallocates the next
-//! segment and `purge` deletes old segments. There are three read-only modules: `committed` for a WAL that is still
+//! segment, `purge` deletes old segments, and `scrub` finds damaged ones and sets them aside.
+//! There are three read-only modules: `committed` for a WAL that is still
 //! being written, `inspect` for queries and checks, and `salvage` for a damaged WAL. Finally, `snapfile` handles the
 //! `.snap` files.
 //!
@@ -56,6 +57,10 @@
 //!
 //! Any other defect counts as damage. It is reported as an [`Error`] with the file name and byte offset, and the file
 //! is left unchanged.
+//!
+//! The sectors of an unsynced write reach the disk in any order, so valid records after a hole don't prove damage. A
+//! *sync mark* does. It is a checksum record with an extra field that etcd ignores, and is only written when everything
+//! before it has been synced. See [`Wal::enable_sync_marks`].
 
 mod committed;
 mod error;
@@ -65,6 +70,7 @@ mod purge;
 mod record;
 mod salvage;
 mod scan;
+mod scrub;
 mod segment_name;
 pub mod snapfile;
 mod spare;
@@ -79,6 +85,7 @@ pub use purge::{Segments, purge};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
 pub use salvage::{Salvaged, salvage};
 pub use scan::{Located, Records, Tail};
+pub use scrub::{Scrub, Scrubbed};
 pub use segment_name::{EXCHANGE_MARKER, JOIN_MARKER, awaits_join, broken_path, exists};
 pub use spare::{Spare, SpareJob};
 pub use wal::{Saved, Wal};

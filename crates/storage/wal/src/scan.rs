@@ -3,7 +3,7 @@
 //! The hard part is to tell an interrupted write from damage. An interrupted write was never acknowledged and can be
 //! dropped, whereas dropping a damaged record could lose acknowledged data. A bad record therefore counts as
 //! interrupted only if it is in the last segment and either runs past the end of the file or has a sector that is still
-//! all zeros.
+//! all zeros. Even then it is damage if a sync mark follows, which proves that the record had been synced.
 //!
 //! This module never writes, and a corrupt length cannot make it allocate more than the size of the file.
 
@@ -17,7 +17,7 @@ use types::{LogIndex, MemberId, Term};
 
 use crate::error::At;
 use crate::segment_name::{SegmentName, check_sequence, segments, segments_from};
-use crate::wire::{self, LENGTH_BYTES, RawRecord};
+use crate::wire::{self, LENGTH_BYTES, RawRecord, SYNC_MARK_BYTES};
 use crate::{EntryKind, Error, Record};
 
 /// How many bytes are read at a time. Payloads are slices of such a chunk, so one small entry can keep a whole chunk
@@ -207,18 +207,50 @@ impl Records {
         self.tail
     }
 
-    /// Fails if the scan stopped early because a length field is damaged. Call this after `next` has returned `None`.
+    /// Fails if the scan stopped early because of damage that looks like the end. Call this after `next` has returned
+    /// `None`.
     pub(crate) fn check_tail(&self) -> Result<(), Error> {
-        if let (Some((path, file)), Some(Tail::Clean(offset) | Tail::Torn(offset))) = (&self.last, self.tail)
-            && has_damaged_length(&**file, offset, self.crc).at("read", path)?
-        {
-            return Err(Error::Undecodable {
-                path: path.clone(),
-                offset,
-                what: "the length of the record",
-            });
+        let (Some((path, file)), Some(Tail::Clean(offset) | Tail::Torn(offset))) = (&self.last, self.tail)
+        else {
+            return Ok(());
+        };
+        let path = path.clone();
+        if has_damaged_length(&**file, offset, self.crc).at("read", &path)? {
+            let what = "the length of the record";
+            return Err(Error::Undecodable { path, offset, what });
         }
-        Ok(())
+        if !has_sync_mark_after(&**file, offset).at("read", &path)? {
+            return Ok(());
+        }
+        // A running member may have written both the record and the mark since we looked.
+        let mut again = Records::from_files(vec![(path.clone(), file.clone())])?;
+        again.crc = self.crc;
+        again
+            .current
+            .iter_mut()
+            .for_each(|segment| segment.offset = offset.min(segment.len));
+        again.next()?.map(drop).ok_or(Error::Lost { path, offset })
+    }
+
+    /// Reads one segment from the device instead of the page cache. `crc` is the checksum at the end of the previous
+    /// segment, or zero if that is unknown.
+    pub(crate) fn from_device(path: PathBuf, file: Arc<dyn File>, crc: u32) -> Result<Records, Error> {
+        let mut records = Records::from_files(vec![(path, file)])?;
+        records.crc = crc;
+        records
+            .current
+            .iter_mut()
+            .for_each(|segment| segment.reads_device = true);
+        Ok(records)
+    }
+
+    /// Where the next record begins.
+    pub(crate) fn offset(&self) -> u64 {
+        match (&self.current, self.tail) {
+            (Some(segment), _) => segment.offset,
+            (None, Some(Tail::Clean(offset) | Tail::Torn(offset))) => offset,
+            (None, None) => 0,
+        }
     }
 
     /// The checksum after the last record.
@@ -331,6 +363,31 @@ fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result
     Ok(crc32c::crc32c_append(crc, &data) == record.crc)
 }
 
+/// A mark at `offset` itself counts too, unless its length is in another sector, since that length must be damaged.
+fn has_sync_mark_after(file: &dyn File, offset: u64) -> std::io::Result<bool> {
+    let is_split = (offset + LENGTH_BYTES).is_multiple_of(SECTOR_BYTES);
+    let (mut buf, mut next) = (
+        vec![0; CHUNK_BYTES as usize],
+        offset + LENGTH_BYTES * u64::from(is_split),
+    );
+    while let Some(data) = file.next_data(next)? {
+        let start = next.max(data - data % LENGTH_BYTES);
+        let len = file.read_at(&mut buf, start)?;
+        let mut frames = buf[..len]
+            .windows(SYNC_MARK_BYTES)
+            .enumerate()
+            .step_by(LENGTH_BYTES as usize);
+        if frames.any(|(at, frame)| wire::is_sync_mark(frame, start + at as u64)) {
+            return Ok(true);
+        }
+        if len < buf.len() {
+            break;
+        }
+        next = start + (len - SYNC_MARK_BYTES) as u64;
+    }
+    Ok(false)
+}
+
 struct RawFrame {
     offset: u64,
     /// The size of the record without its padding.
@@ -354,6 +411,7 @@ struct Segment {
     offset: u64,
     chunk: Bytes,
     chunk_offset: u64,
+    reads_device: bool,
 }
 
 impl Segment {
@@ -366,6 +424,7 @@ impl Segment {
             offset: 0,
             chunk: Bytes::new(),
             chunk_offset: 0,
+            reads_device: false,
         })
     }
 
@@ -406,7 +465,11 @@ impl Segment {
         }
         let wanted = len.max(CHUNK_BYTES).min(self.len - offset);
         let mut chunk = vec![0; wanted as usize];
-        let n = self.file.read_at(&mut chunk, offset).at("read", &self.path)?;
+        let read = match self.reads_device {
+            true => self.file.read_from_device(&mut chunk, offset),
+            false => self.file.read_at(&mut chunk, offset),
+        };
+        let n = read.at("read", &self.path)?;
         chunk.truncate(n);
         if (n as u64) < len {
             // Another process has truncated the file since it was opened.

@@ -62,6 +62,7 @@ pub struct Wal {
     pub(crate) tail_has_garbage: bool,
     pub(crate) poisoned: Option<(PathBuf, String)>,
     pub(crate) no_sync: bool,
+    writes_sync_marks: bool,
     pub(crate) segment_bytes: u64,
     pub(crate) spare: Option<Spare>,
     /// Whether a job returned by `spare_job` is still outstanding. Its file must not be used until the job has
@@ -241,6 +242,7 @@ impl Wal {
             tail_has_garbage: false,
             poisoned: None,
             no_sync: false,
+            writes_sync_marks: false,
             segment_bytes: SEGMENT_BYTES,
             spare: None,
             spare_in_progress: false,
@@ -539,6 +541,25 @@ impl Wal {
         self.no_sync = true;
     }
 
+    /// Makes the first write after each sync begin with a sync mark, so that later damage to the synced records can't
+    /// pass for an interrupted write. Without this, the files are byte for byte what etcd would write.
+    pub fn enable_sync_marks(&mut self) {
+        self.writes_sync_marks = true;
+    }
+
+    /// Writes the sync mark that is due, instead of waiting for the next records. The mark itself needs no sync.
+    pub fn mark_synced(&mut self) -> Result<(), Error> {
+        self.check_poison()?;
+        match self.needs_sync_mark() {
+            true => self.encode(|_| {}),
+            false => Ok(()),
+        }
+    }
+
+    fn needs_sync_mark(&self) -> bool {
+        self.writes_sync_marks && !self.no_sync && !self.dirty && self.to_rewrite.is_empty()
+    }
+
     /// Overrides the default segment size of [`SEGMENT_BYTES`], for tests and the simulator. etcd can read segments of
     /// any size.
     pub fn set_segment_bytes(&mut self, bytes: u64) {
@@ -547,7 +568,7 @@ impl Wal {
 
     /// Writes any deferred hard state and syncs. Also removes the spare and erases the leftovers of a failed write.
     pub fn close(mut self) -> Result<(), Error> {
-        let mut result = self.sync();
+        let mut result = self.sync().and_then(|()| self.mark_synced());
         if !matches!(&result, Err(error) if error.is_poison()) {
             result = self.clean_tail().and(result);
         }
@@ -576,10 +597,14 @@ impl Wal {
     fn encode(&mut self, records: impl FnOnce(&mut Encoder<'_>)) -> Result<(), Error> {
         self.clean_tail()?;
         self.buf.clear();
+        let needs_sync_mark = self.needs_sync_mark();
         let mut encoder = Encoder {
             buf: &mut self.buf,
             crc: self.crc,
         };
+        if needs_sync_mark {
+            encoder.sync_mark(self.offset);
+        }
         records(&mut encoder);
         let crc = encoder.crc;
         let tail = self.tail();

@@ -9,6 +9,7 @@ mod fuzz;
 mod golden;
 mod interop;
 mod operations;
+mod scrub;
 mod single_failure;
 mod snapshot_files;
 mod torn;

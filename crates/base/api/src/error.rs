@@ -426,6 +426,12 @@ pub const NOT_CAUGHT_UP: Status = Status::new(
     "mainstay: no leader has brought this member up to date since it started, so its users and roles may be outdated. \
      Use another member, or restart it with --serve-before-ready to read its data anyway",
 );
+/// The member's keys differ from those of most voters.
+pub const OUTVOTED: Status = Status::new(
+    Code::Unavailable,
+    "mainstay: this member has other keys than most of its cluster, so it serves no data. Use another member, and run \
+     mainstay doctor",
+);
 /// Returned instead of [`NOT_CAUGHT_UP`] for writes. etcd's client sends a write to another member only if it has failed
 /// with these very words, which tell it that nothing was done (etcd: client/v3/retry.go, isSafeRetryMutableRPC).
 pub const NO_CONNECTION: Status = Status::new(Code::Unavailable, "there is no connection available");

@@ -49,6 +49,18 @@ pub struct StageCounters {
     pub put_bytes: Counter,
     /// The size of the data in all applied entries, in bytes.
     pub applied_bytes: Counter,
+    /// Complete scrubs of the data file.
+    pub scrubs: Counter,
+    /// 1 while the data file is known to have a damaged page.
+    pub data_file_damaged: Counter,
+    /// 1 while the WAL has a damaged segment.
+    pub wal_damaged: Counter,
+    /// Damaged segments that have been set aside.
+    pub wal_repairs: Counter,
+    /// How much of the data file the current pass has added checksums for, in bytes.
+    pub protected_bytes: Counter,
+    /// 1 if the last comparison has found a voter with other keys, unless most voters agree with this member.
+    pub data_differs: Counter,
     /// Granted leases.
     pub leases_granted: Counter,
     /// Leases revoked by clients or because they expired.

@@ -87,12 +87,16 @@ pub(crate) fn compare(
                 .with("hash-2", u64::from(again.hash)),
         );
     }
-    // etcd always blames the follower for a mismatch. We blame the leader instead if a majority of the members agree on
-    // another hash.
+    // etcd always blames the follower for a mismatch. We only name a member that differs from a majority.
     let comparable = hashes.values().flatten();
     let comparable = comparable.filter(|peer| peer.compact_revision == first.compact_revision);
-    let has_quorum =
-        |hash: u32| comparable.clone().filter(|peer| peer.hash == hash).count() >= majority(hashes);
+    let all = Vec::from_iter(comparable.map(|peer| peer.hash).chain([first.hash]));
+    let has_majority = |hash: &u32| all.iter().filter(|other| *other == hash).count() >= majority(hashes);
+    let culprit = |id: MemberId, hash: u32| match all.iter().copied().find(has_majority) {
+        Some(healthy) if healthy == hash => leader,
+        Some(_) => id,
+        None => MemberId::NONE,
+    };
     let mut checked = 0;
     for (id, hash) in hashes {
         let (Some(peer), hex) = (hash, format!("{id:x}")) else {
@@ -122,7 +126,7 @@ pub(crate) fn compare(
         if peer.compact_revision == first.compact_revision && peer.hash != first.hash {
             alarm(
                 lines,
-                if has_quorum(peer.hash) { leader } else { *id },
+                culprit(*id, peer.hash),
                 LogLine::warn("same compact revision then hashes must match")
                     .with("leader-compact-revision", again.compact_revision)
                     .with("leader-hash", u64::from(first.hash))
@@ -220,6 +224,41 @@ pub(crate) fn compare_compaction(leader: MemberId, own: KeyValueHash, hashes: &P
     finding
 }
 
+/// How a member's keys compare with those of the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// Most voters have the same.
+    Agrees,
+    /// Most voters agree on something else.
+    Outvoted,
+    /// Some voter differs, but neither side has a majority.
+    Differs,
+    /// Too few voters could be compared.
+    Unknown,
+}
+
+/// Judges a member by its own hash and those of all other voters. Learners and read replicas have no say, because any
+/// number of them can have copied the same damage from one leader.
+pub(crate) fn standing(own: KeyValueHash, is_voter: bool, voters: &PeerHashes) -> Standing {
+    let comparable = voters
+        .values()
+        .flatten()
+        .filter(|peer| peer.compact_revision == own.compact_revision);
+    let hashes = Vec::from_iter(
+        comparable
+            .map(|peer| peer.hash)
+            .chain(is_voter.then_some(own.hash)),
+    );
+    let all = voters.len() + usize::from(is_voter);
+    let has_majority = |hash: &&u32| 2 * hashes.iter().filter(|other| other == hash).count() > all;
+    match hashes.iter().find(has_majority) {
+        Some(hash) if *hash == own.hash => Standing::Agrees,
+        Some(_) => Standing::Outvoted,
+        None if hashes.iter().any(|hash| *hash != own.hash) => Standing::Differs,
+        None => Standing::Unknown,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -264,10 +303,32 @@ mod tests {
         assert_eq!(alarms(later, &[(2, peer(7, 10, 21))]), NONE);
         // The leader is corrupt if its second hash differs from its first hash of the same revision.
         assert_eq!(alarms(KeyValueHash { hash: 9, ..OWN }, &[(2, good)]), [1]);
-        // Only one alarm per round.
-        assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(9, 10, 20))]), [2]);
+        // Without a majority, the alarm names nobody.
+        assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(9, 10, 20))]), [0]);
+        assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, None)]), [0]);
         // Both followers agree with each other but not with the leader, so the leader (member 1) gets the alarm.
         assert_eq!(alarms(OWN, &[(2, peer(8, 10, 20)), (3, peer(8, 10, 20))]), [1]);
+    }
+
+    #[test]
+    fn only_a_majority_of_all_voters_can_outvote_a_member() {
+        let (good, bad, compacted) = (peer(7, 10, 20), peer(8, 10, 20), peer(8, 11, 20));
+        let table: [(bool, &[Option<PeerHash>], Standing); 10] = [
+            (true, &[good, bad], Standing::Agrees),
+            (true, &[good, None], Standing::Agrees),
+            (true, &[bad, bad], Standing::Outvoted),
+            (true, &[bad, None], Standing::Differs),
+            (true, &[bad], Standing::Differs),
+            (true, &[bad, peer(9, 10, 20)], Standing::Differs),
+            (true, &[compacted, compacted], Standing::Unknown),
+            (true, &[bad, bad, good, None], Standing::Differs),
+            (false, &[bad], Standing::Outvoted),
+            (false, &[good, None, None], Standing::Unknown),
+        ];
+        for (is_voter, hashes, expected) in table {
+            let voters = (2..).map(MemberId).zip(hashes.iter().copied()).collect();
+            assert_eq!(standing(OWN, is_voter, &voters), expected, "{hashes:?}");
+        }
     }
 
     fn compaction(hashes: &[(u64, Option<PeerHash>)]) -> (Vec<u64>, bool) {

@@ -36,6 +36,8 @@ pub trait Router: Log {
     /// Reports that the member has failed and stopped acknowledging requests. The driver must exit with a non-zero
     /// code.
     fn fatal(&self, fatal: Fatal);
+    /// Reports that the data file has a damaged page, which no request has needed so far.
+    fn damaged(&self) {}
     /// Reports that a graceful shutdown is complete and everything is on disk.
     fn stopped(&self);
     /// Reports that a stage has begun or finished a piece of work. The driver timestamps the report for the metrics.
@@ -103,6 +105,8 @@ pub enum JobKind {
     SnapshotStream,
     /// One step of a defragmentation.
     Defragment,
+    /// One step of a pass that scrubs the WAL or the data file, or adds checksums to the latter.
+    Scrub,
     /// Writing, verifying or removing an index checkpoint.
     Checkpoint,
     /// Opening the data file of a received snapshot.

@@ -117,6 +117,7 @@ pub struct Shared {
     /// The oldest entry that a follower needs from the WAL, or 0.
     follower_index: AtomicU64,
     fenced: AtomicBool,
+    outvoted: AtomicBool,
     ready: AtomicBool,
     readable: AtomicBool,
     serves_before_ready: AtomicBool,
@@ -201,6 +202,7 @@ impl Shared {
             follower_index: AtomicU64::new(0),
             evicted: Vec::new(),
             fenced: AtomicBool::new(false),
+            outvoted: AtomicBool::new(false),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
             serves_before_ready: AtomicBool::new(false),
@@ -372,6 +374,9 @@ impl Shared {
     /// tell who may see its data. The error has the code `Unavailable`, which makes client libraries try another
     /// endpoint.
     pub fn withholds_data(&self) -> Option<Status> {
+        if self.is_outvoted() {
+            return Some(api::error::OUTVOTED);
+        }
         if self.is_ready() || !self.is_readable() || self.serves_before_ready.load(Ordering::SeqCst) {
             return None;
         }
@@ -390,6 +395,15 @@ impl Shared {
     /// See [`Shared::set_fenced`].
     pub fn is_fenced(&self) -> bool {
         self.fenced.load(Ordering::SeqCst)
+    }
+
+    /// Whether most voters agree on other keys than this member has. It then withholds its data.
+    pub fn is_outvoted(&self) -> bool {
+        self.outvoted.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_outvoted(&self, is_outvoted: bool) {
+        self.outvoted.store(is_outvoted, Ordering::SeqCst);
     }
 
     pub(crate) fn check_fence(&self) -> Result<(), Status> {

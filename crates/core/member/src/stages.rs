@@ -69,7 +69,11 @@ impl LogStage {
                     saved: true,
                 }),
                 ToWal::Stop => router.stopped(),
-                ToWal::Save(_) | ToWal::Installed { .. } | ToWal::Spare(_) | ToWal::Stopping { .. } => {}
+                ToWal::Save(_)
+                | ToWal::Installed { .. }
+                | ToWal::Spare(_)
+                | ToWal::Scrubbed(..)
+                | ToWal::Stopping { .. } => {}
             }
         }
     }

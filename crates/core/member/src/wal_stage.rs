@@ -7,6 +7,8 @@
 //! Writes that a full disk refuses are queued in order and retried. A sync that fails is fatal and never retried,
 //! because the contents of the disk are then unknown.
 
+mod scrubbing;
+
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -59,6 +61,7 @@ pub struct WalStage {
     segment_at: Instant,
     /// When to next check that the WAL's segment files haven't been moved or deleted. Each sync does this check too.
     check_at: Instant,
+    scrubbing: scrubbing::Scrubbing,
     failures: Failures,
     /// The sequence number of the last write that has been appended but not yet synced.
     unsynced: Option<u64>,
@@ -100,6 +103,7 @@ impl WalStage {
             spare_at: Instant::default(),
             segment_at: Instant::default(),
             check_at: Instant::default(),
+            scrubbing: scrubbing::Scrubbing::default(),
             failures: Failures::default(),
             unsynced: None,
             messages: Vec::new(),
@@ -113,6 +117,7 @@ impl WalStage {
     pub fn handle(&mut self, inputs: &mut Vec<ToWal>, now: Instant, router: &dyn Router) {
         if self.check_at <= now {
             self.check_in_place(now, router);
+            self.mark_synced(router);
         }
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry(now, router);
@@ -126,6 +131,7 @@ impl WalStage {
                 }
                 ToWal::Installed { index } => self.release(index, router),
                 ToWal::Spare(done) => self.take_spare(done, now, router),
+                ToWal::Scrubbed(scrub, result) => self.scrubbed(scrub, result, now, router),
                 ToWal::Stopping { until } => {
                     self.stopping = Some(until);
                     if self.retry_at.is_some() {
@@ -142,6 +148,7 @@ impl WalStage {
         if self.retry_at.is_some() && self.stopping.is_some_and(|until| self.gives_up(until, now)) {
             self.give_up(router);
         }
+        self.step_scrubbing(now, router);
         self.grow(now, router);
     }
 
@@ -160,6 +167,16 @@ impl WalStage {
         };
         self.fail(&error, router);
         false
+    }
+
+    /// Records that the last writes of an idle member were synced. The mark is optional, so most errors are too.
+    fn mark_synced(&mut self, router: &dyn Router) {
+        if self.retry_at.is_none()
+            && let Some(Err(error)) = self.wal.as_mut().map(Wal::mark_synced)
+            && error.is_poison()
+        {
+            self.fail(&error, router);
+        }
     }
 
     /// Appends a batch. While the disk is full, the batch waits behind the others: the order must be kept.

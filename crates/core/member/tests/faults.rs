@@ -400,7 +400,7 @@ fn a_read_error_of_the_data_file_does_not_panic() {
 }
 
 #[test]
-fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
+fn a_read_of_a_damaged_page_ends_the_member_and_names_the_data_file() {
     let disk = MemDisk::new();
     let uncached = Config {
         page_cache_bytes_max: 0,
@@ -436,7 +436,7 @@ fn a_read_that_misses_a_row_ends_the_member_and_names_the_data_file() {
     let Some(Output::Fatal(fatal)) = front.poll() else {
         panic!("the member continues");
     };
-    for part in ["/data/member/snap/db: ", "its row is missing", "--rejoin"] {
+    for part in ["/data/member/snap/db: ", "its checksum is wrong", "--rejoin"] {
         assert!(fatal.to_string().contains(part), "{fatal}");
     }
 }

@@ -135,6 +135,11 @@ impl HashKv {
         self.current
     }
 
+    /// Whether the finished hash is the same however far a compaction has got. As in etcd, it isn't if no key is left.
+    pub fn is_stable(&self) -> bool {
+        self.hasher.keeps_any || self.hasher.compact_revision <= Revision::ZERO
+    }
+
     /// Processes at most `rows_max` rows or keys, and returns the hash once all of them are done. After
     /// [`Error::WouldBlock`], repeat the call with `Wait::Block`.
     pub fn step(&mut self, rows_max: usize, wait: Wait) -> Result<Option<KeyValueHash>, Error> {

@@ -26,6 +26,8 @@ pub(super) struct Compaction {
     next: Option<Instant>,
     /// Whether a background job is scanning rows.
     scanning: bool,
+    /// Whether a scan has met a damaged page. The compaction then waits for the repair.
+    is_blocked: bool,
     started: Instant,
     scan_started: Instant,
 }
@@ -36,6 +38,7 @@ impl Compaction {
         Compaction {
             next: Some(now),
             scanning: false,
+            is_blocked: false,
             started: now,
             scan_started: now,
         }
@@ -44,7 +47,7 @@ impl Compaction {
     /// When the next compaction step is due. Returns `None` during a scan, so a newly requested compaction waits until
     /// the scan has ended.
     pub(super) fn next_wake(&self) -> Option<Instant> {
-        self.next.filter(|_| !self.scanning)
+        self.next.filter(|_| !self.scanning && !self.is_blocked)
     }
 
     pub(super) fn is_scanning(&self) -> bool {
@@ -67,7 +70,7 @@ impl Compaction {
 impl ApplyStage {
     pub(super) fn step_compaction(&mut self, router: &dyn Router) {
         let compaction = &self.replica.compaction;
-        if self.stopping || compaction.scanning || compaction.next.is_none_or(|next| next > self.now) {
+        if self.stopping || compaction.next_wake().is_none_or(|next| next > self.now) {
             return;
         }
         let store = self.replica.machine.store();
@@ -106,6 +109,10 @@ impl ApplyStage {
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
         self.replica.compaction.scanning = false;
+        if let Err(mvcc::Error::Backend(bbolt::Error::Corrupt { .. })) = result {
+            self.replica.compaction.is_blocked = true;
+            return Ok(());
+        }
         result?;
         if let Some(done) = self.replica.machine.store().compaction_scanned(scan)? {
             let took = self.now - self.replica.compaction.started;

@@ -24,7 +24,7 @@ use crate::message::{Hashed, JobDone, JobResult, RaftRequest, ToApply, ToRaft};
 use crate::router::{Job, JobKind, Router};
 
 /// The number of rows that one job hashes before other jobs have their turn.
-const HASH_ROWS_MAX: usize = 20_000;
+pub(super) const HASH_ROWS_MAX: usize = 20_000;
 
 /// The schedule of the comparisons, and the progress of the current one.
 pub(super) struct CorruptionCheck {

@@ -20,14 +20,15 @@ use crate::router::Router;
 use crate::wal_stage::PLACE_CHECK_EVERY;
 
 impl ApplyStage {
-    /// Periodically checks for two things that an idle member would otherwise miss. The data file may have been
+    /// Periodically checks for things that an idle member would otherwise miss. The data file may be damaged or
     /// removed, or a long-running reader may have finished, so that the pages it held no longer count against the
     /// quota.
-    pub(super) fn watch_data_file(&mut self) -> Result<(), ApplyError> {
+    pub(super) fn watch_data_file(&mut self, router: &dyn Router) -> Result<(), ApplyError> {
         if self.now < self.file_check_at {
             return Ok(());
         }
         self.file_check_at = self.now + PLACE_CHECK_EVERY;
+        self.report_damage(router);
         let store = self.replica.machine.store();
         if store.db().recount_held_pages() {
             store.renew_snapshot();
@@ -40,7 +41,10 @@ impl ApplyStage {
     /// another thread may be changing the file.
     pub(super) fn check_data_file(&mut self) -> Result<(), ApplyError> {
         let store = self.replica.machine.store();
-        if store.is_committing() || self.defrag.is_stepping() || !matches!(self.installing, Installing::Idle)
+        if store.is_committing()
+            || self.defrag.is_stepping()
+            || self.scrubbing.is_stepping()
+            || !matches!(self.installing, Installing::Idle)
         {
             return Ok(());
         }

@@ -239,7 +239,7 @@ impl ApplyStage {
         self.defragment_ended(result);
     }
 
-    fn release_old_pages(&mut self, router: &dyn Router) {
+    pub(super) fn release_old_pages(&mut self, router: &dyn Router) {
         // Renew the store's view of the file, because the old view pins the pages that the last step replaced.
         self.replica.machine.store().renew_snapshot();
         self.replica.unpublished += 1;

@@ -31,6 +31,8 @@ pub(super) enum InternalProposal {
     Disarm,
     /// Raises the CORRUPT alarm of a member.
     CorruptAlarm(MemberId),
+    /// Lists the alarms, which is a way to get a new entry that changes nothing.
+    Filler,
     /// Revokes an expired lease.
     RevokeLease(LeaseId),
     /// Records the remaining times of leases.
@@ -50,9 +52,10 @@ impl InternalProposal {
             InternalProposal::Attributes => OpKind::ClusterMemberAttrSet,
             InternalProposal::ClusterVersion(_) => OpKind::ClusterVersionSet,
             InternalProposal::CancelDowngrade => OpKind::DowngradeInfoSet,
-            InternalProposal::NoSpaceAlarm | InternalProposal::Disarm | InternalProposal::CorruptAlarm(_) => {
-                OpKind::Alarm
-            }
+            InternalProposal::NoSpaceAlarm
+            | InternalProposal::Disarm
+            | InternalProposal::CorruptAlarm(_)
+            | InternalProposal::Filler => OpKind::Alarm,
             InternalProposal::RevokeLease(_) => OpKind::LeaseRevoke,
             InternalProposal::Checkpoint | InternalProposal::ClearCheckpoint { .. } => {
                 OpKind::LeaseCheckpoint
@@ -75,6 +78,7 @@ impl InternalProposal {
             InternalProposal::Attributes
             | InternalProposal::NoSpaceAlarm
             | InternalProposal::Disarm
+            | InternalProposal::Filler
             | InternalProposal::Compaction(_) => false,
         }
     }

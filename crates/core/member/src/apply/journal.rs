@@ -179,7 +179,11 @@ impl ApplyStage {
     /// hash of each other's last compaction.
     pub(super) fn request_hash(&self, to: MemberId, revision: Revision, router: &dyn Router) {
         match &self.shared.journal {
-            None => router.to_peer(ToPeer::HashRequest { to, revision }),
+            None => router.to_peer(ToPeer::HashRequest {
+                to,
+                revision,
+                timeout: self.config.request_timeout(),
+            }),
             Some(journal) => router.to_apply(ToApply::PeerHash(PeerHashResponse {
                 from: to,
                 revision,

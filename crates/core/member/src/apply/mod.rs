@@ -26,6 +26,8 @@ mod readiness;
 mod replica;
 mod replies;
 mod retention;
+mod scrubbing;
+mod self_check;
 mod snapshot_install;
 mod storage_version;
 mod version_window;
@@ -70,6 +72,8 @@ use readiness::Readiness;
 use replica::Replica;
 use replies::{Held, Replies};
 use retention::Retention;
+use scrubbing::Scrubbing;
+use self_check::SelfCheck;
 use snapshot_install::Installing;
 pub(crate) use version_window::VersionWindow;
 
@@ -113,6 +117,8 @@ pub struct ApplyStage {
     compactor: Option<Compactor>,
     retention: Retention,
     corruption: CorruptionCheck,
+    self_check: SelfCheck,
+    scrubbing: Scrubbing,
     defrag: Defrag,
     checkpoints: Checkpoints,
     alarms: AlarmChecks,
@@ -147,6 +153,7 @@ impl ApplyStage {
     pub(crate) fn new(mut parts: Parts, now: Instant) -> ApplyStage {
         let (shared, config) = (parts.shared, parts.config);
         let revision = parts.machine.store().revision();
+        let is_in_doubt = !parts.views.peek().db.is_protected() || shared.is_outvoted();
         let alarms = AlarmChecks::new(&mut parts.machine);
         let mut versions =
             VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);
@@ -180,6 +187,8 @@ impl ApplyStage {
             },
             retention: Retention::new(&config),
             corruption: CorruptionCheck::new(&config, now),
+            self_check: SelfCheck::new(&config, is_in_doubt, now),
+            scrubbing: Scrubbing::new(&config, now),
             defrag: Defrag::default(),
             checkpoints: Checkpoints::new(parts.checkpoint),
             alarms,
@@ -222,7 +231,7 @@ impl ApplyStage {
             self.take(input, router)?;
         }
         self.publish(router);
-        self.watch_data_file()?;
+        self.watch_data_file(router)?;
         self.run_timers(router);
         // The timers may just have set the cluster or storage version. Publish again, so that the first clients see
         // these versions if the member becomes ready now.
@@ -268,6 +277,10 @@ impl ApplyStage {
                 .next_wake()
                 .filter(|_| matches!(self.installing, Installing::Idle)),
             self.corruption.next_wake(),
+            self.self_check.next_wake(),
+            self.scrubbing
+                .next_wake()
+                .filter(|_| matches!(self.installing, Installing::Idle)),
             self.leader_requests.next_wake(),
             self.replica.lessor.next_wake().filter(|_| !self.is_fenced),
             // A member with lease timers wakes up regularly even when idle. A long gap between calls of `handle` then always
@@ -311,13 +324,18 @@ impl ApplyStage {
                 JobResult::Scanned(scan, result) => self.compaction_scanned(*scan, result, router)?,
                 JobResult::Shrunk(result) => self.shrunk(result, router)?,
                 JobResult::Hashed(hashed) => self.own_hashed(hashed, router),
+                JobResult::SelfHashed(hash, is_stable) => self.self_hashed(hash, is_stable, router),
+                JobResult::Scrubbed(pass, is_done) => self.scrubbed(pass, is_done, router)?,
                 JobResult::Checkpoint(done) => self.checkpoint_job_done(done, router)?,
                 JobResult::Installed(machine) => self.installed(machine, router)?,
             },
             ToApply::SendSnapshot(message) => self.send_snapshot(message, router),
             ToApply::Install(snapshot) => self.install(snapshot, router),
             ToApply::PeerVersions(others) => self.peer_versions(others, router),
-            ToApply::PeerHash(answer) => self.peer_hash(&answer, router),
+            ToApply::PeerHash(answer) => {
+                self.peer_hash(&answer, router);
+                self.voter_hashed(&answer, router);
+            }
             ToApply::LeaderResponse { id, response } => self.leader_responded(id, response),
             ToApply::ReadConfirmed { id, index } => {
                 self.read_confirmed(id, index);
@@ -326,6 +344,7 @@ impl ApplyStage {
             ToApply::Durable => self.send_gated_commit(router),
             ToApply::Dropped { id } => self.proposal_done(id, Err(error::TIMEOUT), router),
             ToApply::SnapshotSaved { index, saved } => self.snapshot_saved(index, saved, router),
+            ToApply::WantSnapshot(index) => self.want_snapshot_at(index, router),
             ToApply::Journal(JournalEvent(event)) => self.take_journal_event(event, router),
             ToApply::Stop => self.stop(),
         }
@@ -606,6 +625,8 @@ impl ApplyStage {
         self.step_leases(router);
         self.step_compactor(router);
         self.step_defragment(router);
+        self.step_self_check(router);
+        self.step_scrubbing(router);
         self.check_alarms(router);
         if self.versions.is_due(self.now) {
             if self.is_leader() {

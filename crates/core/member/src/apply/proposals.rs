@@ -156,6 +156,7 @@ impl ApplyStage {
                 InternalProposal::Checkpoint
                 | InternalProposal::CorruptAlarm(_)
                 | InternalProposal::GuardCompaction
+                | InternalProposal::Filler
                 | InternalProposal::Disarm,
                 _,
             ) => {}

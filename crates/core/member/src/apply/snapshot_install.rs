@@ -18,6 +18,8 @@ use wal::snapfile;
 use super::commit_schedule::Waiting;
 use super::data_file::log_space;
 use super::replica::Replica;
+use super::scrubbing::Scrubbing;
+use super::self_check::SelfCheck;
 use super::{ApplyStage, VersionWindow};
 use crate::config::Config;
 use crate::data_file_opening::{
@@ -43,7 +45,7 @@ pub(super) enum Installing {
 
 impl ApplyStage {
     pub(super) fn send_snapshot(&mut self, message: Box<raft::Message>, router: &dyn Router) {
-        if self.stopping {
+        if self.stopping || self.shared.is_outvoted() {
             return router.to_raft(ToRaft::SnapshotSent {
                 id: message.to,
                 arrived: false,
@@ -102,6 +104,7 @@ impl ApplyStage {
     fn is_file_in_use(&mut self) -> bool {
         self.replica.machine.store().is_committing()
             || self.defrag.is_stepping()
+            || self.scrubbing.is_stepping()
             || self.replica.compaction.is_scanning()
     }
 
@@ -194,6 +197,9 @@ impl ApplyStage {
             self.now,
         );
         self.checkpoints.replaced();
+        self.scrubbing = Scrubbing::new(&self.config, self.now);
+        let is_urgent = !db.snapshot().is_protected() || self.shared.is_outvoted();
+        self.self_check = SelfCheck::new(&self.config, is_urgent, self.now);
         router.job(find_free_pages(db, self.shared.clone()));
         if self.commits.replaced(snapshot.index) {
             log_space(router);

@@ -162,7 +162,16 @@ impl Frontend {
         if member_calls::changes_members(method) {
             self.shared.check_fence()?;
         }
+        // The operator needs these to compare an outvoted member with the others.
+        let compares = [
+            Method::HashKv,
+            Method::MemberList,
+            Method::Alarm,
+            Method::Authenticate,
+        ];
+        let is_comparing = compares.contains(&method) || method == Method::Range && context.is_comparing;
         match self.shared.withholds_data() {
+            Some(_) if self.shared.is_ready() && is_comparing => Ok(()),
             Some(refusal) if method != Method::Status && !context.is_health_check => Err(match method {
                 Method::Put | Method::DeleteRange | Method::Txn | Method::Compact => error::NO_CONNECTION,
                 _ => refusal,

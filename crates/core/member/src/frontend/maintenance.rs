@@ -128,6 +128,17 @@ impl Frontend {
         Ok(Outcome::Pending)
     }
 
+    /// A hash reads everything, so finding a damaged page doesn't mean that anybody needs it. The repair can wait.
+    fn hash_result<T>(&mut self, result: Result<T, mvcc::Error>) -> Result<T, Status> {
+        match result {
+            Err(mvcc::Error::Backend(error @ bbolt::Error::Corrupt { .. })) => Err(Status::with(
+                api::error::Code::Internal,
+                format!("mainstay: {error}"),
+            )),
+            result => self.client_result(result),
+        }
+    }
+
     fn continue_hash_kv(&mut self, id: u64, mut hash: Box<mvcc::HashKv>) {
         self.push_job(JobKind::Hash, move || {
             let result = hash.step(HASH_ROWS_MAX, Wait::Block);
@@ -144,7 +155,7 @@ impl Frontend {
         if !self.waiting.contains_key(&id) {
             return;
         }
-        match self.client_result(result) {
+        match self.hash_result(result) {
             Ok(None) => self.continue_hash_kv(id, hash),
             Ok(Some(found)) => {
                 let response = HashKvResponse {
@@ -210,7 +221,7 @@ impl Frontend {
         if !self.waiting.contains_key(&id) {
             return;
         }
-        match self.client_result(result) {
+        match self.hash_result(result) {
             Ok(None) => self.continue_hash(id, hash),
             Ok(Some(found)) => {
                 let response = HashResponse {

@@ -98,6 +98,8 @@ pub struct Context {
     /// Marks the member's own health checks. Learners answer these too, because in etcd they bypass the gRPC
     /// interceptors.
     pub is_health_check: bool,
+    /// Metadata `mainstay-compare: true`: the caller compares the members, and wants even an outvoted member's keys.
+    pub is_comparing: bool,
     /// `None` if the client does not authenticate.
     pub credentials: Option<Arc<Credentials>>,
     /// The client's address; `None` on a unix socket.
@@ -540,6 +542,7 @@ impl Frontend {
             FrontendEvent::Orphaned(id) => self.orphaned(id),
             FrontendEvent::LeaderChanged => self.leader_changed(),
             FrontendEvent::FirstCommitInTerm => self.repeat_read_index(),
+            FrontendEvent::Outvoted => self.end_streams(&error::OUTVOTED),
             FrontendEvent::Stopped => self.stop(),
         }
         self.resume();
@@ -988,8 +991,12 @@ impl Frontend {
         for id in ids {
             self.finish(id, Err(error::STOPPED));
         }
+        self.end_streams(&error::STOPPED);
+    }
+
+    fn end_streams(&mut self, status: &Status) {
         for token in self.streams_where(|_| true) {
-            self.end_stream(token, Err(error::STOPPED));
+            self.end_stream(token, Err(status.clone()));
         }
     }
 }

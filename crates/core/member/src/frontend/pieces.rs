@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbolt::Location;
 use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
 use mvcc::{Rev, View, Wait};
@@ -99,8 +100,8 @@ enum Part {
     /// Pairs that still have to be read, and their encoded size.
     Pairs {
         revs: Vec<Rev>,
-        /// The offset and length of each pair in the measured file, or nothing.
-        places: Vec<(u64, usize)>,
+        /// The location and length of each pair in the measured file, or nothing.
+        places: Vec<(Location, usize)>,
         keys_only: bool,
         bytes: usize,
     },
@@ -255,24 +256,27 @@ impl Part {
 }
 
 /// Encodes a piece of `bytes` bytes by reading its pairs straight into it.
-fn read_located(file: &bbolt::Snapshot, places: &[(u64, usize)], bytes: usize) -> Result<Bytes, mvcc::Error> {
+fn read_located(
+    file: &bbolt::Snapshot,
+    places: &[(Location, usize)],
+    bytes: usize,
+) -> Result<Bytes, mvcc::Error> {
     let mut out = Vec::with_capacity(bytes);
-    for &(offset, len) in places {
+    for &(location, len) in places {
         put_prefix(&mut out, 2, len);
         let start = out.len();
         out.resize(start + len, 0);
-        file.read_located(&mut out[start..], offset)?;
+        file.read_located(&mut out[start..], location)?;
     }
     Ok(out.into())
 }
 
 /// Measures the encoded key-value pairs at `revs`, and groups them into pieces of about `piece_bytes`.
 fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Part>, mvcc::Error> {
-    // No pair is at offset 0, which stands for "unknown".
-    let mut places = vec![(0, 0); revs.len()];
+    let mut places = vec![(None, 0); revs.len()];
     view.reader()
         .locate_records(revs, keys_only, Wait::Block, |position, kv, offset| {
-            places[position] = (offset.unwrap_or(0), kv.len());
+            places[position] = (offset.map(|offset| Location::new(&kv, offset)), kv.len());
             true
         })?;
     let (mut pieces, mut start, mut bytes) = (Vec::new(), 0, 0);
@@ -280,10 +284,14 @@ fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Resu
         bytes += message_len(2, *len);
         if bytes >= piece_bytes || end == revs.len() {
             let places = &places[start..end];
-            let is_located =
-                bytes >= places.len() * LOCATED_BYTES_MIN && places.iter().all(|(offset, _)| *offset > 0);
+            let located = (bytes >= places.len() * LOCATED_BYTES_MIN).then(|| {
+                places
+                    .iter()
+                    .map(|(location, len)| Some(((*location)?, *len)))
+                    .collect()
+            });
             pieces.push(Part::Pairs {
-                places: if is_located { places.to_vec() } else { Vec::new() },
+                places: located.flatten().unwrap_or_default(),
                 revs: revs[start..end].to_vec(),
                 keys_only,
                 bytes,

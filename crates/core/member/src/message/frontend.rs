@@ -170,6 +170,8 @@ pub enum FrontendEvent {
     /// The first entry of the current term has been applied. Front threads then resend their unanswered read index
     /// requests.
     FirstCommitInTerm,
+    /// The member has begun to withhold its data, so all streams end.
+    Outvoted,
     /// The member is stopping or has failed. All pending requests are refused.
     Stopped,
 }

@@ -139,6 +139,8 @@ pub enum ToWal {
     },
     /// The result of a job that preallocated a spare WAL segment.
     Spare(Result<wal::Spare, wal::Error>),
+    /// The result of a job that ran one step of a scrub.
+    Scrubbed(Box<wal::Scrub>, Result<wal::Scrubbed, wal::Error>),
     /// The member is shutting down, so stop retrying writes that fail on a full disk. A leader keeps retrying up to the
     /// time in `until`, so that it can transfer leadership first.
     Stopping {
@@ -210,6 +212,8 @@ pub enum ToApply {
         /// False if the file could not be written, for example on a full disk, or if a restart could not have used it.
         saved: bool,
     },
+    /// The WAL has a damaged segment, which a snapshot at this index or later would make obsolete.
+    WantSnapshot(LogIndex),
     /// A follower needs a snapshot instead of entries. The apply stage adds the snapshot's content to this message and
     /// sends it.
     SendSnapshot(Box<raft::Message>),
@@ -274,9 +278,19 @@ pub(crate) enum JobResult {
     /// A step of a defragmentation has ended.
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
+    /// The hash for a self check, or `None` if the keys can't be read.
+    SelfHashed(Option<KeyValueHash>, bool),
+    /// A step of a pass has ended. The flag says whether that was its last.
+    Scrubbed(Box<Pass>, Result<bool, bbolt::Error>),
     Checkpoint(CheckpointDone),
     /// The store was loaded from a snapshot that this member received.
     Installed(Result<Box<Machine>, crate::error::Error>),
+}
+
+/// A slow pass over the data file.
+pub(crate) enum Pass {
+    Protect(bbolt::Protect),
+    Scrub(bbolt::Scrub),
 }
 
 /// The result of a job that works on index checkpoints.

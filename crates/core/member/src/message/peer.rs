@@ -33,6 +33,8 @@ pub enum ToPeer {
         to: MemberId,
         /// The hash covers revisions up to this one.
         revision: Revision,
+        /// How long the member may take.
+        timeout: std::time::Duration,
     },
 }
 

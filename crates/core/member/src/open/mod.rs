@@ -244,6 +244,12 @@ impl Loaded {
         );
         shared.memory = budget::Budget::new(config.client_memory_bytes);
         shared.evicted = identity.evicted;
+        let marker = config.outvoted_marker(identity.member_id);
+        let was_outvoted = disk
+            .metadata(&marker)
+            .map_err(|error| Error::io(&marker, error))?
+            .is_some();
+        shared.set_outvoted(was_outvoted && config.first_self_check().is_some());
         shared.journal = identity.journal;
         let storage_version = storage_version(&db, config)?;
         shared.set_cluster_info(ClusterInfo::of(&machine, storage_version));
@@ -344,7 +350,8 @@ fn assemble(
         config,
         log.applied_bytes,
     );
-    let wal = WalStage::new(disk.clone(), config.wal_dir(), config.snap_dir(), shared, log.wal);
+    let wal =
+        WalStage::new(disk.clone(), config.wal_dir(), config.snap_dir(), shared, log.wal).with_scrubs(config);
     let history = History {
         window: log.window,
         snapshot_index: log.snapshot_index,

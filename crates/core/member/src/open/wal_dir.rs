@@ -652,6 +652,7 @@ fn check_data_file(
 
 fn set_up(wal: &mut Wal, config: &Config) {
     wal.set_segment_bytes(config.segment_bytes);
+    wal.enable_sync_marks();
     if config.unsafe_no_fsync {
         wal.set_unsafe_no_sync();
     }

@@ -155,11 +155,12 @@ impl RaftStage {
     /// though others may have room. As a follower it can keep applying entries in memory.
     ///
     /// A stalled data file is treated the same way, since the leader would refuse proposals once its uncommitted
-    /// changes reached their memory limit.
+    /// changes reached their memory limit. So is a leader that is outvoted or damaged, and can't send anybody its data.
     pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);
-        let is_unwritable = self.file_full || self.shared.raft_status.data_file_is_stalled();
+        let is_in_doubt = self.shared.is_outvoted() || self.shared.counters.data_file_damaged.get() > 0;
+        let is_unwritable = self.file_full || self.shared.raft_status.data_file_is_stalled() || is_in_doubt;
         self.disk_full_transfer.tick(leader, self.leads(), is_unwritable);
         if self.stop_state != StopState::Running || !self.disk_full_transfer.is_due() {
             return;
@@ -175,6 +176,7 @@ impl RaftStage {
         };
         let text = match self.file_full {
             true => "no space for the data file; leadership transfer starting",
+            false if is_in_doubt => "the data is damaged or outvoted; leadership transfer starting",
             false => "the disk of the data file is stuck; leadership transfer starting",
         };
         router.log(

@@ -176,7 +176,7 @@ impl Trio {
                     .queues
                     .to_apply(ToApply::LeaderResponse { id, response: answer });
             }
-            ToPeer::HashRequest { to, revision } => {
+            ToPeer::HashRequest { to, revision, .. } => {
                 let answer = member::PeerHashResponse {
                     from: to,
                     revision,

@@ -1,0 +1,123 @@
+//! Reads the WAL from the device about once a day. A damaged segment is set aside as soon as a snapshot has made it
+//! obsolete, and clients notice nothing.
+//!
+//! This sets no timer, because the stage wakes up every second anyway.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use api::clock::Instant;
+use gocompat::log::{Level, LogLine};
+use wal::{Scrub, Scrubbed};
+
+use super::WalStage;
+use crate::config::Config;
+use crate::message::{ToApply, ToWal};
+use crate::router::{Job, JobKind, Router};
+
+const STEP_BYTES: u64 = 2 << 20;
+const STEP_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Scrubbing {
+    interval: Duration,
+    /// When the next step is due. `None` while a job is running, or if scrubs are turned off.
+    step_at: Option<Instant>,
+    step: Step,
+}
+
+#[derive(Default)]
+enum Step {
+    /// Set the timer, now that we know the time.
+    Wait(Duration),
+    #[default]
+    Begin,
+    Continue(Box<Scrub>),
+    Discard(PathBuf),
+}
+
+impl WalStage {
+    pub(crate) fn with_scrubs(mut self, config: &Config) -> WalStage {
+        if let Some(after) = config.first_data_check() {
+            self.scrubbing = Scrubbing {
+                interval: config.data_check_interval,
+                step_at: Some(Instant::default()),
+                step: Step::Wait(after),
+            };
+        }
+        self
+    }
+
+    pub(super) fn step_scrubbing(&mut self, now: Instant, router: &dyn Router) {
+        let (state, counters) = (&mut self.scrubbing, &self.shared.counters);
+        let is_due = state.step_at.is_some_and(|at| at <= now) && self.stopping.is_none();
+        let Some(wal) = self.wal.as_mut().filter(|_| is_due) else {
+            return;
+        };
+        state.step_at = Some(now + STEP_PAUSE);
+        let scrub = match std::mem::take(&mut state.step) {
+            Step::Wait(after) => return state.step_at = Some(now + after),
+            Step::Begin => wal.scrub().map(Box::new),
+            Step::Continue(scrub) => Ok(scrub),
+            Step::Discard(path) => match wal.discard(&path) {
+                Ok(Some(index)) => {
+                    state.step = Step::Discard(path);
+                    return router.to_apply(ToApply::WantSnapshot(index));
+                }
+                Ok(None) => {
+                    counters.wal_repairs.add(1);
+                    counters.wal_damaged.set(0);
+                    let line = LogLine::warn("set the damaged WAL segment aside; check this machine's disk");
+                    return router.log(line.with("path", path.display().to_string()));
+                }
+                Err(error) => {
+                    state.step = Step::Discard(path);
+                    Err(error)
+                }
+            },
+        };
+        match scrub {
+            Ok(mut scrub) => {
+                state.step_at = None;
+                router.job(Job::new(JobKind::Scrub, move |router: &dyn Router| {
+                    let result = scrub.step(STEP_BYTES);
+                    router.to_wal(ToWal::Scrubbed(scrub, result));
+                }));
+            }
+            Err(error) => self.scrub_failed(&error, now, router),
+        }
+    }
+
+    pub(super) fn scrubbed(
+        &mut self,
+        scrub: Box<Scrub>,
+        result: Result<Scrubbed, wal::Error>,
+        now: Instant,
+        router: &dyn Router,
+    ) {
+        let (step, pause) = match result {
+            Ok(Scrubbed::Paused) => (Step::Continue(scrub), STEP_PAUSE),
+            Ok(Scrubbed::Intact) => (Step::Begin, self.scrubbing.interval),
+            Ok(Scrubbed::Damaged(path, error)) => {
+                self.shared.counters.wal_damaged.set(1);
+                let line = LogLine::new(
+                    Level::Error,
+                    "the WAL is damaged; don't restart the member until it is repaired",
+                );
+                router.log(line.with("error", error.to_string()));
+                (Step::Discard(path), Duration::ZERO)
+            }
+            Err(error) => return self.scrub_failed(&error, now, router),
+        };
+        (self.scrubbing.step, self.scrubbing.step_at) = (step, Some(now + pause));
+    }
+
+    fn scrub_failed(&mut self, error: &wal::Error, now: Instant, router: &dyn Router) {
+        if error.is_poison() {
+            return self.fail(error, router);
+        }
+        router.log(LogLine::warn("failed to check or repair the WAL").with("error", error.to_string()));
+        self.scrubbing.step_at = Some(now + RETRY_AFTER);
+    }
+}

@@ -185,6 +185,13 @@ impl Files {
     }
 
     /// Like `forge`, but also fixes up the checksum at the end of the snapshot.
+    /// Also drops the checksums of the pages, which a backup by etcd or Mainstay 1.1 doesn't have.
+    fn unprotect(&self) {
+        let file = bbolt::raw::RawFile::open(&disk::RealDisk, &self.snapshot, disk::Open::Write);
+        file.unwrap().drop_checksums().unwrap();
+        self.forge_all();
+    }
+
     fn forge_all(&self) {
         edit(&self.snapshot, |bytes| {
             let (data, end) = bytes.split_last_chunk_mut::<32>().unwrap();
@@ -255,8 +262,9 @@ const DAMAGES: &[Damage] = &[
 #[rustfmt::skip]
 const PLAIN_DAMAGES: &[Damage] = &[
     ("checksum at its end", |f| { replace(&f.snapshot, "secret", "public"); f.forge(|_| {}) }),
-    ("differ from the manifest", |f| { replace(&f.snapshot, "secret", "public"); f.forge_all() }),
-    ("not a key-value pair", |f| { replace(&f.snapshot, "\x06secret", "\x7fsecret"); f.forge_all() }),
+    ("its checksum is wrong", |f| { replace(&f.snapshot, "secret", "public"); f.forge_all() }),
+    ("differ from the manifest", |f| { replace(&f.snapshot, "secret", "public"); f.unprotect() }),
+    ("not a key-value pair", |f| { replace(&f.snapshot, "\x06secret", "\x7fsecret"); f.unprotect() }),
     ("page", |f| { edit(&f.snapshot, |b| b[8192..].fill(1)); f.forge_all() }),
 ];
 

@@ -86,6 +86,8 @@ pub enum Error {
     NotASnapshot(PathBuf),
     #[error("{} is not a snapshot, or it is damaged: {}", .0.display(), .1)]
     DamagedSnapshot(PathBuf, Box<bbolt::Error>),
+    #[error("{} is damaged: {}", .0.display(), .1)]
+    WrongChecksum(PathBuf, Box<bbolt::Error>),
     /// Holds one of the next three variants, which says why.
     #[error("snapshot missing hash but --skip-hash-check=false: {0}")]
     MissingHash(Box<Error>),
@@ -161,6 +163,10 @@ impl Error {
             Error::WrongHash { .. } => {
                 "the file is damaged or incomplete; use another backup. If there is none, \
                  'snapshot restore --skip-hash-check' may still save its keys"
+            }
+            Error::WrongChecksum(..) => {
+                "use another backup. If there is none, and you accept that some key or value is wrong, restore the copy \
+                 that 'mainstay utl bbolt surgery freelist abandon FILE --output=COPY' makes, which has no checksums"
             }
             Error::NotEmpty { reason, .. } => reason,
             Error::SnapshotInTheWay(_) => "move the snapshot out of that directory first",

@@ -11,7 +11,8 @@
 //! 3. [`new_cluster`] gives a copy of that data a new cluster identity.
 //! 4. [`Directories`] swaps the old files for the new ones, in a way that survives a crash at any point.
 //!
-//! The module `rebuild` handles the simpler case of a damaged data file with an intact WAL.
+//! The module `rebuild` handles the simpler case of a damaged data file with an intact WAL, and [`repair`] lets a
+//! member do that by itself.
 //!
 //! [`check`] looks for damage in a stopped member's files, [`inspect`] reads a copy that was set aside, [`restore`] is
 //! `snapshot restore`, and [`snapshot`] reads snapshot files.
@@ -33,6 +34,7 @@ mod rebuild;
 mod recover;
 mod refusal;
 mod remains;
+pub mod repair;
 pub mod restore;
 pub mod snapshot;
 pub mod state_file;

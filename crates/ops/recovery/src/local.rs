@@ -369,7 +369,7 @@ fn last_request_id<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, comm
 }
 
 /// Opens a data file for reading, unless it is missing or empty.
-fn open(dirs: &Directories, path: &Path) -> Result<Option<Db>, Error> {
+pub(crate) fn open(dirs: &Directories, path: &Path) -> Result<Option<Db>, Error> {
     if dirs
         .disk
         .metadata(path)
@@ -394,7 +394,7 @@ fn read_rows(db: Option<&Db>, members: &mut Members) -> Result<(LogIndex, Term),
     Ok(schema::consistent_index(&rows)?)
 }
 
-fn identity(dirs: &Directories, wal_dir: &Path) -> Option<Metadata> {
+pub(crate) fn identity(dirs: &Directories, wal_dir: &Path) -> Option<Metadata> {
     let mut records = Records::open(&*dirs.disk, wal_dir).ok()?;
     loop {
         if let Record::Metadata(bytes) = records.next().ok()??.record().ok()? {

@@ -67,6 +67,25 @@ impl Directories {
         Ok(())
     }
 
+    /// Adds the members in the newest readable `.snap` file, which unlike the WAL's snapshot records has their URLs.
+    pub(crate) fn add_members_in_snapshot_file(&self, members: &mut Members) -> Result<(), Error> {
+        let dir = disk::parent(&self.data_file());
+        let names = self
+            .names(&dir)?
+            .into_iter()
+            .rev()
+            .filter(|name| name.ends_with(".snap"));
+        let mut documents = names.filter_map(|name| wal::snapfile::read(&*self.disk, &dir.join(name)).ok());
+        if let Some(parsed) = documents.find_map(|file| state_machine::v2store::parse(&file.data).ok()) {
+            parsed
+                .membership
+                .members
+                .into_values()
+                .for_each(|member| members.add(member));
+        }
+        Ok(())
+    }
+
     /// The `.snap` files that are damaged. They hold no keys, and a member starts without them.
     pub fn damaged_snapshot_files(&self) -> Result<Vec<PathBuf>, Error> {
         let dir = disk::parent(&self.data_file()).to_owned();
@@ -112,14 +131,19 @@ impl Directories {
         db.check().is_empty().then_some(end)
     }
 
-    /// Sets the data file aside, with `unix_ms` as the time. If `base` is given, that file then
+    /// Sets the data file aside, with this reason and time. If `base` is given, that file then
     /// becomes the data file. Returns the new path of the old file, or `None` if there was none. If this is
     /// interrupted, the data file is simply missing, and the rebuild can be repeated.
-    pub fn replace_data_file(&self, base: Option<&Path>, unix_ms: u64) -> Result<Option<PathBuf>, Error> {
+    pub fn replace_data_file(
+        &self,
+        base: Option<&Path>,
+        reason: aside::Reason,
+        unix_ms: u64,
+    ) -> Result<Option<PathBuf>, Error> {
         let (file, mut kept) = (self.data_file(), None);
         if self.exists(&file)? {
             self.check_unused(&file)?;
-            let old = self.unused_folder(aside::Reason::Rebuild, unix_ms)?;
+            let old = self.unused_folder(reason, unix_ms)?;
             kept = Some(
                 old.take_data_file(&self.disk, &file)
                     .map_err(Error::at(&old.path))?,

@@ -7,6 +7,8 @@ pub enum Reason {
     Recovery,
     /// `recover` has rebuilt a damaged data file.
     Rebuild,
+    /// The member has replaced its damaged data file by itself.
+    Repair,
     /// `--auto-cluster` has emptied a removed member.
     Removed,
     /// `--auto-restore` has installed a backup.
@@ -22,9 +24,10 @@ pub enum Reason {
 }
 
 impl Reason {
-    pub(crate) const ALL: [Reason; 8] = [
+    pub(crate) const ALL: [Reason; 9] = [
         Reason::Recovery,
         Reason::Rebuild,
+        Reason::Repair,
         Reason::Removed,
         Reason::Restore,
         Reason::ReplacedJournal,
@@ -38,6 +41,7 @@ impl Reason {
         match self {
             Reason::Recovery => "before",
             Reason::Rebuild => "before-rebuild",
+            Reason::Repair => "before-repair",
             Reason::Removed => "removed-member",
             Reason::Restore => "replaced-by-restore",
             Reason::ReplacedJournal => "replaced-journal",
@@ -52,6 +56,7 @@ impl Reason {
         match self {
             Reason::Recovery => "'mainstay recover' replaced it",
             Reason::Rebuild => "it was damaged, and 'mainstay recover' rebuilt it",
+            Reason::Repair => "it was damaged, and the member repaired itself",
             Reason::Removed => "the member was removed from its cluster",
             Reason::Restore => "--auto-restore replaced it with a backup",
             Reason::ReplacedJournal => "the journal was replaced, and may lack some of its writes",

@@ -279,7 +279,9 @@ impl Recovery<'_> {
             Silence::Closed | Silence::TimedOut => Response::None(silent.reason),
             // It can stay up during the recovery, because it has no data, and will simply join the new cluster.
             Silence::Waiting => Response::None("it has no data, and waits for its cluster".to_owned()),
-            Silence::Listening | Silence::Replaced | Silence::Unknown => Response::Unclear(silent.reason),
+            Silence::Listening | Silence::Repairing | Silence::Replaced | Silence::Unknown => {
+                Response::Unclear(silent.reason)
+            }
         })
     }
 }

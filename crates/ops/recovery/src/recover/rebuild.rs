@@ -156,6 +156,7 @@ impl Recovery<'_> {
                 .map_err(Error::at(path))?;
         }
         self.seen.local.db = None;
-        self.dirs.replace_data_file(staged, staging::unix_ms())
+        self.dirs
+            .replace_data_file(staged, aside::Reason::Rebuild, staging::unix_ms())
     }
 }

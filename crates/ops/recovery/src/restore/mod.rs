@@ -152,6 +152,12 @@ impl Plan {
         )?;
         let db = Db::open(disk, &db_path, bbolt::Options::default())
             .map_err(|error| Error::DamagedSnapshot(options.snapshot.clone(), Box::new(error)))?;
+        if options.skip_hash_check
+            && db.snapshot().is_protected()
+            && let Some(damage) = db.check().first().and(db.damage())
+        {
+            return Err(Error::WrongChecksum(options.snapshot.clone(), Box::new(damage)));
+        }
         on_event(Event::Trimming);
         new_cluster::clear(&db, &[schema::MEMBERS, schema::MEMBERS_REMOVED])?;
         let mut batch = Batch::new();

@@ -1,0 +1,502 @@
+//! How a member replaces its own damaged data file, without an operator.
+//!
+//! The member keeps its WAL, and with it its ID, its vote and every entry that it has acknowledged. All it needs is a
+//! good copy of any state that this WAL continues, or else of a later state, which it treats like a snapshot from the
+//! leader. A copy from somebody else only counts if a *witness*, an entry that both sides have committed, proves that it
+//! has our history. The damaged file is set aside.
+//!
+//! [`Repair`] has no sockets and no clock. The server and the simulator supply the other members and the backups as
+//! [`Sources`]. docs/decisions/damage.md explains the design.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bbolt::Db;
+use disk::Disk;
+use mvcc::schema;
+use serde::{Deserialize, Serialize};
+use state_machine::Member;
+use types::{LogIndex, MemberId, Term};
+use wal::{CommittedReader, SnapshotRecord, Tail, Wal, snapfile};
+
+use crate::error::Error;
+use crate::exchange::Directories;
+use crate::local::{self, OTHER_HISTORY};
+use crate::members::{Members, label};
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// How many empty entries, which prove nothing, we skip in search of a witness. Each election adds one.
+const EMPTY_ENTRIES_MAX: u64 = 32;
+
+/// Why a source, or the whole repair, is of no use. The text is a clause for the operator.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// Waiting won't help.
+    #[error("{0}")]
+    Lasting(String),
+    /// It may pass, or we couldn't find out.
+    #[error("{0}")]
+    Passing(String),
+}
+
+impl From<Error> for Obstacle {
+    fn from(error: Error) -> Obstacle {
+        match &error {
+            Error::Wal(wal) if wal.is_damage() => Obstacle::Lasting(format!("the WAL is damaged too: {wal}")),
+            _ => Obstacle::Passing(error.to_string()),
+        }
+    }
+}
+
+/// A committed entry that no other history has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Witness {
+    /// Its index.
+    pub index: LogIndex,
+    /// See [`backup::fingerprint`].
+    pub fingerprint: u64,
+    /// Its term, if that is known.
+    pub term: Option<Term>,
+}
+
+/// What a member asks of another for its repair.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// The asking member's cluster.
+    pub cluster_id: u64,
+    /// The asking member.
+    pub member_id: MemberId,
+    /// Its commit index if it wants an [`offer`], or `None` if it wants the copy.
+    pub index: Option<LogIndex>,
+}
+
+/// The copies outside the member's own directory. Files must be synced, and lie in the directory of the data file.
+pub trait Sources {
+    /// Asks a member whether its data file is known to be good, and for its [`offer`].
+    fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle>;
+    /// Gets a copy of that member's data file.
+    fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle>;
+    /// Restores the newest state in the backups, provided that `accept` agrees to its last entry.
+    fn restore(&mut self, accept: &dyn Fn(Witness) -> Result<(), Obstacle>) -> Result<PathBuf, Obstacle>;
+}
+
+/// A repair that has succeeded.
+#[derive(Debug)]
+pub struct Repaired {
+    /// Where the data has come from, such as "its own WAL".
+    pub source: String,
+    /// Where the damaged file is now.
+    pub kept: Option<PathBuf>,
+}
+
+/// What a member with a damaged data file still knows.
+pub struct Repair<'a> {
+    dirs: &'a Directories,
+    /// The member's ID.
+    pub member_id: MemberId,
+    /// Its cluster's ID.
+    pub cluster_id: u64,
+    /// The other members, voters first.
+    others: Vec<Member>,
+    /// The last entry that the WAL knows to be committed.
+    committed: (LogIndex, Term),
+    /// The last entry in the damaged file, unless that can't be read.
+    applied: Option<LogIndex>,
+    newest_snapshot: SnapshotRecord,
+}
+
+/// Reads the whole data file of a stopped member, and describes its damage. A missing file only counts if a repair has
+/// been interrupted, since a volume that isn't mounted would look the same.
+pub fn find_damage(dirs: &Directories) -> Option<String> {
+    match local::open(dirs, &dirs.data_file()) {
+        Ok(Some(db)) => db
+            .check()
+            .first()
+            .and(db.damage())
+            .map(|damage| damage.to_string()),
+        Ok(None) if dirs.exists(&dirs.data_file()).ok()? => Some("the data file is empty".to_owned()),
+        Ok(None) => (dirs.received_base().ok()?).map(|_| "the data file is missing".to_owned()),
+        Err(Error::Pages(error)) if error.is_damage() => Some(error.to_string()),
+        Err(_) => None,
+    }
+}
+
+/// How often the member has repaired itself in the day before `unix_ms`, judging by the files that it has kept.
+pub fn recent_repairs(dirs: &Directories, unix_ms: u64) -> Result<usize, Error> {
+    let since = gocompat::zap::timestamp(UNIX_EPOCH + Duration::from_millis(unix_ms.saturating_sub(DAY_MS)));
+    let copies = aside::list(&dirs.disk, &dirs.data, dirs.wal.as_deref()).map_err(Error::at(&dirs.data))?;
+    let repairs = copies.iter().filter(|copy| copy.reason == aside::Reason::Repair);
+    Ok(repairs.filter(|copy| copy.time.as_ref() >= Some(&since)).count())
+}
+
+/// Whether the cluster keeps its quorum while the member `own` stops for a repair, if `running` are the others that work.
+/// A cluster of one has to stop sooner or later, and its WAL may not reach back far enough for long.
+pub fn can_spare(own: MemberId, members: &[Member], running: &BTreeSet<MemberId>) -> bool {
+    let voters = Vec::from_iter(
+        members
+            .iter()
+            .filter(|member| !member.is_learner)
+            .map(|member| member.id),
+    );
+    let others = voters.iter().filter(|id| **id != own && running.contains(id));
+    !voters.contains(&own) || voters.len() == 1 || others.count() >= quorum::majority(voters.len())
+}
+
+/// The answer of a healthy member, whose data file is `rows`, to one that has committed the entries up to `index`.
+pub fn offer(
+    disk: &Arc<dyn Disk>,
+    wal_dir: &Path,
+    rows: &bbolt::Snapshot,
+    index: LogIndex,
+) -> Result<Witness, Obstacle> {
+    let last = schema::consistent_index(rows).map_err(Error::from)?;
+    match witness(disk, wal_dir, last, index).map_err(|error| Obstacle::Passing(error.to_string()))? {
+        Some(witness) => Ok(witness),
+        None if last.0 < index => Err(Obstacle::Passing("it hasn't caught up yet".to_owned())),
+        None => Err(Obstacle::Lasting(
+            "its WAL doesn't reach back far enough to compare the histories".to_owned(),
+        )),
+    }
+}
+
+/// The newest witness up to `index` in a WAL that has committed the entry `last`.
+fn witness(
+    disk: &Arc<dyn Disk>,
+    wal_dir: &Path,
+    last: (LogIndex, Term),
+    index: LogIndex,
+) -> Result<Option<Witness>, Error> {
+    let (mut reader, index) = (
+        CommittedReader::new(disk.clone(), wal_dir.to_owned()),
+        index.min(last.0),
+    );
+    for back in (0..EMPTY_ENTRIES_MAX).take_while(|back| *back < index.0) {
+        let Some(entry) = reader
+            .read(index - back, last)?
+            .and_then(|mut entries| entries.next())
+        else {
+            break;
+        };
+        let entry = entry?;
+        // All clusters with the same settings begin with the same entries.
+        if !entry.data.is_empty() && entry.term > Term(1) {
+            let (index, fingerprint) = (entry.index, backup::fingerprint(&entry));
+            return Ok(Some(Witness {
+                index,
+                fingerprint,
+                term: Some(entry.term),
+            }));
+        }
+    }
+    Ok(None)
+}
+
+impl<'a> Repair<'a> {
+    /// Reads the WAL, and what is left of the data file. The member may still be running. It is refused if it has
+    /// already repaired itself `repairs_max` times in the day before `unix_ms`.
+    pub fn new(dirs: &'a Directories, repairs_max: usize, unix_ms: u64) -> Result<Repair<'a>, Obstacle> {
+        let lasting = |text: &str| Err(Obstacle::Lasting(text.to_owned()));
+        let is_interrupted = !dirs.exists(&dirs.data_file())?;
+        match recent_repairs(dirs, unix_ms)? {
+            _ if repairs_max == 0 => return lasting("--auto-repair-limit is 0"),
+            repairs if repairs >= repairs_max && !is_interrupted => {
+                return lasting(
+                    "it has reached --auto-repair-limit within a day, so its disk or its memory is probably failing",
+                );
+            }
+            _ => {}
+        }
+        if dirs.exists(&dirs.data.join(OTHER_HISTORY))? {
+            return lasting("its history differs from that of the running cluster");
+        }
+        let Some(identity) = local::identity(dirs, &dirs.wal_dir()) else {
+            return lasting("its WAL can't be read");
+        };
+        Ok(Repair::read(
+            dirs,
+            MemberId(identity.node_id()),
+            identity.cluster_id(),
+        )?)
+    }
+
+    fn read(dirs: &'a Directories, member_id: MemberId, cluster_id: u64) -> Result<Repair<'a>, Error> {
+        let (disk, wal_dir) = (&*dirs.disk, dirs.wal_dir());
+        let newest_snapshot = wal::valid_snapshot_records(disk, &wal_dir)?
+            .0
+            .pop()
+            .unwrap_or_default();
+        let log = wal::read(disk, &wal_dir, &newest_snapshot)?;
+        let committed = log
+            .entries
+            .iter()
+            .rfind(|entry| entry.index <= log.hard_state.commit);
+        let (mut members, mut applied) = (Members::default(), None);
+        if let Ok(Some(db)) = local::open(dirs, &dirs.data_file()) {
+            drop(members.add_file(&db.snapshot()));
+            applied = schema::consistent_index(&db.snapshot())
+                .ok()
+                .map(|(index, _)| index);
+        }
+        dirs.add_members_in_snapshot_file(&mut members)?;
+        dirs.add_members_in_wal(&mut members)?;
+        let mut others = Vec::from_iter(members.iter().filter(|member| member.id != member_id).cloned());
+        others.retain(|member| !member.peer_urls.is_empty());
+        others.sort_by_key(|member| member.is_learner);
+        Ok(Repair {
+            dirs,
+            member_id,
+            cluster_id,
+            others,
+            committed: committed.map_or((newest_snapshot.index, newest_snapshot.term), |entry| {
+                (entry.index, entry.term)
+            }),
+            applied,
+            newest_snapshot,
+        })
+    }
+
+    /// Asks every other member, and checks that one of them or the WAL could replace the data file. Changes nothing.
+    /// A running member must not stop without this, because it may not be able to start again.
+    pub fn check_source(&self, sources: &mut dyn Sources) -> Result<(), Obstacle> {
+        let answers = Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)));
+        if answers.iter().any(Result::is_ok) || self.wal_has_everything()? {
+            return Ok(());
+        }
+        Err(no_source(answers.into_iter().filter_map(Result::err).collect()))
+    }
+
+    /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
+    /// received earlier, another member, or the backups. It is safe to crash at any point, and to try again.
+    pub fn run(&self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
+        // Only the data file could show that the end of the WAL has been lost, rather than never written.
+        let is_torn = || {
+            Ok::<_, Error>(matches!(
+                wal::check(&*self.dirs.disk, &self.dirs.wal_dir())?.tail,
+                Tail::Torn(_)
+            ))
+        };
+        if self.applied.is_none() && self.dirs.exists(&self.dirs.data_file())? && is_torn()? {
+            return Err(Obstacle::Lasting(
+                "the WAL breaks off too, and may have lost writes".to_owned(),
+            ));
+        }
+        if let Some(lost) = self.dirs.hidden_entries(self.applied.unwrap_or_default())? {
+            let text = format!(
+                "the WAL is damaged too: it breaks off before entry {}",
+                lost.start()
+            );
+            return Err(Obstacle::Lasting(text));
+        }
+        let (source, base) = self.find_base(sources)?;
+        let kept = self
+            .dirs
+            .replace_data_file(base.as_deref(), aside::Reason::Repair, unix_ms)?;
+        Ok(Repaired { source, kept })
+    }
+
+    fn wal_has_everything(&self) -> Result<bool, Error> {
+        self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))
+    }
+
+    fn find_base(&self, sources: &mut dyn Sources) -> Result<(String, Option<PathBuf>), Obstacle> {
+        if self.wal_has_everything()? {
+            return Ok(("its own WAL".to_owned(), None));
+        }
+        if let Some(path) = self.dirs.received_base()? {
+            return Ok((path.display().to_string(), Some(path)));
+        }
+        let mut obstacles = Vec::new();
+        for member in &self.others {
+            let name = label(member);
+            let fetched = self.ask(member, sources).and_then(|()| {
+                let copy = sources.fetch(member).and_then(|copy| self.adopt(&copy, true));
+                copy.map_err(|obstacle| obstacle.of(&name))
+            });
+            match fetched {
+                Ok(path) => return Ok((format!("the member {name}"), Some(path))),
+                Err(obstacle) => obstacles.push(obstacle),
+            }
+        }
+        let restored = sources.restore(&|witness| match self.confirm(witness) {
+            Err(Obstacle::Passing(_)) => Err(Obstacle::Lasting("the WAL doesn't continue them".to_owned())),
+            confirmed => confirmed,
+        });
+        match restored.and_then(|copy| self.adopt(&copy, false)) {
+            Ok(path) => return Ok(("the backups".to_owned(), Some(path))),
+            Err(obstacle) => obstacles.push(obstacle.of("backups")),
+        }
+        Err(no_source(obstacles))
+    }
+
+    fn ask(&self, member: &Member, sources: &mut dyn Sources) -> Result<(), Obstacle> {
+        let witness = sources.ask(member, self.committed.0);
+        (witness.and_then(|witness| self.confirm(witness))).map_err(|obstacle| obstacle.of(&label(member)))
+    }
+
+    /// Checks that we have committed the same entry.
+    fn confirm(&self, theirs: Witness) -> Result<(), Obstacle> {
+        match witness(
+            &self.dirs.disk,
+            &self.dirs.wal_dir(),
+            self.committed,
+            theirs.index,
+        )? {
+            Some(ours) if (ours.index, ours.fingerprint) == (theirs.index, theirs.fingerprint) => Ok(()),
+            Some(ours) if ours.index == theirs.index => {
+                Err(Obstacle::Lasting("it has another history".to_owned()))
+            }
+            None if self.has_only_snapshot_with(theirs)? => Ok(()),
+            _ => Err(Obstacle::Passing(
+                "it has no entry in common with our WAL".to_owned(),
+            )),
+        }
+    }
+
+    /// A member that has just caught up by a snapshot has no entry to compare. As raft does, we then go by the term.
+    fn has_only_snapshot_with(&self, theirs: Witness) -> Result<bool, Error> {
+        let (snapshot, (commit, _)) = (&self.newest_snapshot, self.committed);
+        let fits = theirs
+            .term
+            .is_some_and(|term| match theirs.index.cmp(&snapshot.index) {
+                Ordering::Equal => term == snapshot.term,
+                Ordering::Less => term < snapshot.term && commit - theirs.index < EMPTY_ENTRIES_MAX,
+                Ordering::Greater => false,
+            });
+        Ok(fits && witness(&self.dirs.disk, &self.dirs.wal_dir(), self.committed, commit)?.is_none())
+    }
+
+    /// Verifies a copy, and makes it a received snapshot that the WAL continues. Returns its new path.
+    fn adopt(&self, copy: &Path, is_from_member: bool) -> Result<PathBuf, Obstacle> {
+        let adopted = self.try_to_adopt(copy, is_from_member);
+        adopted.inspect_err(|_| drop(self.dirs.disk.remove_file(copy)))
+    }
+
+    fn try_to_adopt(&self, copy: &Path, is_from_member: bool) -> Result<PathBuf, Obstacle> {
+        let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
+        let is_protected = local::open(self.dirs, copy)?.is_some_and(|db| db.snapshot().is_protected());
+        // A backup has a checksum of its own.
+        let Some(end) = self
+            .dirs
+            .end_if_intact(copy)
+            .filter(|_| is_protected || !is_from_member)
+        else {
+            return passing("its copy has arrived damaged");
+        };
+        let path = snapfile::db_path(&disk::parent(copy), end.0);
+        if self.dirs.wal_continues(end)? {
+            self.dirs.rename(copy, &path)?;
+        } else if is_from_member && end.0 > self.committed.0 {
+            let opened = Wal::open(&self.dirs.disk, &self.dirs.wal_dir(), &self.newest_snapshot);
+            let (wal, recovered) = opened.map_err(Error::from)?;
+            receive(self.dirs, copy, wal, recovered.hard_state)?;
+        } else {
+            return passing("its copy is older than our WAL");
+        }
+        Ok(path)
+    }
+}
+
+/// Records the data file at `copy` as a snapshot from a leader, which the member installs at its next start. The copy
+/// must be ahead of `state`, which is the last hard state in `wal`.
+pub fn receive(
+    dirs: &Directories,
+    copy: &Path,
+    mut wal: Wal,
+    mut state: wal::HardState,
+) -> Result<(), Error> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = Db::open(&dirs.disk, copy, options)?;
+    let (rows, snap_dir) = (db.snapshot(), disk::parent(&dirs.data_file()));
+    let (index, term) = schema::consistent_index(&rows)?;
+    let members = schema::members(&rows)?.into_iter().map(Member::from_row);
+    let membership = state_machine::Membership {
+        members: members.map(|member| (member.id, member)).collect(),
+        removed: schema::removed_members(&rows)?.into_iter().collect(),
+        version: crate::new_cluster::version_for_snapshot_file(&db)?,
+        ..state_machine::Membership::default()
+    };
+    drop((rows, db));
+    dirs.rename(copy, &snapfile::db_path(&snap_dir, index))?;
+    let snapshot = snapfile::Snapshot {
+        index,
+        term,
+        conf_state: membership.conf_state(),
+        data: state_machine::v2store::document(&membership).into(),
+    };
+    snapfile::write(&*dirs.disk, &snap_dir, &snapshot)?;
+    let conf_state = Some(snapshot.conf_state);
+    wal.save_snapshot_record(&SnapshotRecord {
+        index,
+        term,
+        conf_state,
+    })?;
+    // A start ignores a snapshot record beyond the commit index. A vote only holds for its own term.
+    state.commit = index;
+    if term > state.term {
+        (state.term, state.vote) = (term, MemberId::NONE);
+    }
+    wal.append(Some(&state), &[])?;
+    wal.sync()?;
+    Ok(wal.close()?)
+}
+
+impl Obstacle {
+    fn of(self, source: &str) -> Obstacle {
+        match self {
+            Obstacle::Lasting(text) => Obstacle::Lasting(format!("{source}: {text}")),
+            Obstacle::Passing(text) => Obstacle::Passing(format!("{source}: {text}")),
+        }
+    }
+}
+
+/// It is worth waiting as long as any source may still come round.
+fn no_source(obstacles: Vec<Obstacle>) -> Obstacle {
+    let mut text = "its WAL doesn't reach back to the start of the cluster".to_owned();
+    text.extend(obstacles.iter().map(|obstacle| format!("; {obstacle}")));
+    match obstacles
+        .iter()
+        .any(|obstacle| matches!(obstacle, Obstacle::Passing(_)))
+    {
+        true => Obstacle::Passing(text),
+        false => Obstacle::Lasting(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_only_leaves_a_cluster_that_keeps_its_quorum() {
+        // Member 1 is damaged. Each row has the voters, the learners, the running members and the answer.
+        type Ids = &'static [u64];
+        let table: [(Ids, Ids, Ids, bool); 7] = [
+            (&[1], &[2], &[], true),
+            (&[1, 2], &[], &[2], false),
+            (&[1, 2, 3], &[], &[2, 3], true),
+            (&[1, 2, 3], &[4], &[1, 2, 4], false),
+            (&[1, 2, 3, 4, 5], &[], &[2, 3, 4], true),
+            (&[1, 2, 3, 4], &[], &[2, 3], false),
+            (&[2, 3], &[1], &[], true),
+        ];
+        for (voters, learners, running, expected) in table {
+            let members = Vec::from_iter(voters.iter().chain(learners).map(|id| Member {
+                id: MemberId(*id),
+                is_learner: learners.contains(id),
+                ..Member::default()
+            }));
+            let running = running.iter().copied().map(MemberId).collect();
+            assert_eq!(
+                can_spare(MemberId(1), &members, &running),
+                expected,
+                "{voters:?} {running:?}"
+            );
+        }
+    }
+}

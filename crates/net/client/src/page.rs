@@ -19,6 +19,9 @@ pub const WAITING: &str = "this member has no data, and is waiting for its clust
 /// The same for the member of a journal that can't serve yet.
 pub const WAITING_FOR_JOURNAL: &str = "this member is starting, and is waiting for its journal";
 
+/// The same for a member that is replacing its damaged data file.
+pub const REPAIRING: &str = "this member is repairing its damaged data file";
+
 /// The maximum size of a response body.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 
@@ -55,13 +58,14 @@ impl Page {
         self.status == StatusCode::OK
     }
 
-    /// Whether the page comes from a server that is still waiting for its cluster or its journal.
+    /// Whether the page comes from a server that is still waiting for its cluster, its journal or its repair.
     pub fn is_from_waiting_server(&self) -> bool {
         self.status == StatusCode::SERVICE_UNAVAILABLE
-            && [WAITING, WAITING_FOR_JOURNAL]
+            && [WAITING, WAITING_FOR_JOURNAL, REPAIRING]
                 .iter()
                 .any(|it| self.body.starts_with(it))
-            || self.body.contains("\nmainstay_journal_connected 0")
+            || (["\nmainstay_journal_connected 0", "\nmainstay_data_file_damaged 1"].iter())
+                .any(|it| self.body.contains(it))
                 && !self.body.contains("\netcd_server_id{")
             || self.body.contains("\nmainstay_auto_cluster_waiting 1")
     }

@@ -28,6 +28,10 @@ pub trait RaftHandler: gocompat::log::Log + Send + Sync {
     /// # Errors
     /// If the file does not match the message, or the snapshot has keys of the v2 API. The file is removed then.
     fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String>;
+    /// The response to every request except a snapshot, if the member isn't running.
+    fn refusal(&self) -> Option<HttpResponse> {
+        None
+    }
     /// Whether a member was removed from the cluster.
     fn is_removed(&self, id: MemberId) -> bool;
     /// Reports that a peer considers this member removed from the cluster. This member should stop (etcd:

@@ -94,6 +94,9 @@ async fn respond(
         )));
     }
     let path = request.uri().path();
+    if let Some(refusal) = shared.handler.refusal().filter(|_| path != snapshot_sender::PATH) {
+        return Some(response_from(refusal));
+    }
     if path == pipeline::PATH {
         return Some(response_from(
             raft_message(shared, remotes, request, address).await,

@@ -128,6 +128,8 @@ pub struct Config {
     pub root_password_file: String,
     pub cors: Vec<String>,
     pub host_whitelist: Vec<String>,
+    pub data_check_interval: Duration,
+    pub auto_repair_limit: usize,
     pub auto_shrink: bool,
     pub auto_disarm: bool,
     pub serve_before_ready: bool,

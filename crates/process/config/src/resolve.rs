@@ -276,6 +276,8 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         root_password_file: s.text("root-password-file"),
         cors: s.list("cors"),
         host_whitelist: s.list("host-whitelist"),
+        data_check_interval: s.span("data-check-interval"),
+        auto_repair_limit: usize::try_from(s.uint("auto-repair-limit")).unwrap_or(usize::MAX),
         auto_shrink: s.flag("auto-shrink"),
         auto_disarm: s.flag("auto-disarm"),
         serve_before_ready: s.flag("serve-before-ready"),

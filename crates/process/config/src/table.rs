@@ -422,7 +422,7 @@ const CONSOLE: [Flag; 8] = section("Console", [
 ]);
 
 #[rustfmt::skip]
-const FEATURES: [Flag; 19] = section("Features", [
+const FEATURES: [Flag; 21] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "How often to check that all members have the same data. 0 turns the check off."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "How often to compare the members' compaction hashes, if the CompactHashCheck feature gate is on."),
     ("compaction-batch-limit", INT, "0", USED, "Maximum number of revisions that a compaction deletes in one batch. 0 means 1000."),
@@ -430,6 +430,8 @@ const FEATURES: [Flag; 19] = section("Features", [
     ("watch-progress-notify-interval", SPAN, "0s", USED, "Time between progress notifications, for watches that ask for them. 0 means 10m."),
     ("downgrade-check-time", SPAN, "5s", USED, "How often to check on the progress of a requested downgrade."),
     ("bootstrap-defrag-threshold-megabytes", UINT, "0", USED, "Defragment the data file at startup if that would free at least this many megabytes. 0 turns this off."),
+    ("data-check-interval", SPAN, "24h0m0s", USED, "How often to read the whole data file in search of damage, and to compare the keys with the other members. 0 turns both off."),
+    ("auto-repair-limit", UINT, "2", USED, "How many times a day the member may replace its damaged data file by itself. 0 leaves all repairs to the operator."),
     ("auto-shrink", BOOL, "true", USED, "Shrink the data file in the background when more than half of it is free."),
     ("auto-disarm", BOOL, "true", USED, "Clear a NOSPACE alarm once usage has stayed below 90% of the quota for 10 seconds. Also clear alarms left by a removed member or a restored snapshot."),
     ("auto-compaction-guard", BOOL, "true", USED, "Compact old revisions when 90% of the quota is in use and no client has compacted for an hour. Applies only if --auto-compaction-retention isn't set."),

@@ -62,6 +62,7 @@ mod peer_codec;
 mod peer_kinds;
 mod peers;
 mod process_lookup;
+mod repair;
 mod replica_downloads;
 mod root_user;
 mod run;

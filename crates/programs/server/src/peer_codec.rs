@@ -21,6 +21,11 @@ pub const AUTO_CLUSTER_PATH: &str = "/mainstay/auto-cluster";
 /// The size limit for those questions and their replies.
 pub const AUTO_CLUSTER_BYTES_MAX: usize = 256 << 10;
 
+/// The path at which a member asks for help with its damaged data file.
+pub const REPAIR_PATH: &str = "/mainstay/repair";
+/// The header in the response of a member that is being repaired itself, or is about to stop for that.
+pub const REPAIRING_HEADER: &str = "x-mainstay-repairing";
+
 /// The path of a request to the leader.
 pub fn leader_request_path(request: LeaderRequest) -> String {
     match request {

@@ -22,10 +22,15 @@ use signal_hook::low_level::emulate_default_handler;
 use crate::auto_cluster::{self, Restart};
 use crate::bootstrap::StartError;
 use crate::driver::Event;
+use crate::repair;
 use crate::server::{Server, texts};
 
 /// How often we send systemd a status update while the member isn't ready.
 const START_REPORT: Duration = Duration::from_secs(5);
+
+/// How long a process that has started again for a repair keeps its ports closed. The other members take a closed port as
+/// the sign that their leader is gone, and elect another without waiting for a timeout.
+const CLOSED_AFTER_DAMAGE: Duration = Duration::from_millis(200);
 
 /// The hint for a port that is in use.
 const SECOND_SERVER: &str = "
@@ -211,7 +216,7 @@ fn without_passwords(program: &str, args: &[String]) -> Vec<String> {
     config::shown_arguments(std::iter::once(program.to_owned()).chain(args.iter().cloned()))
 }
 
-fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
+fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
     let is_interactive = is_interactive(program, &config);
     let given = is_interactive.then(|| config.clone());
     let name = config.name.clone();
@@ -236,6 +241,11 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
     if let Err(error) = watch_signals(sender.clone(), started.clone(), log) {
         log.fatal("failed to watch for signals").error(error).emit();
         return ExitCode::FAILURE;
+    }
+    if auto_cluster::inherited_damage().is_some() {
+        // The operator has asked for one new cluster, which may have grown since. Forcing it again would split it.
+        config.force_new_cluster = false;
+        std::thread::sleep(CLOSED_AFTER_DAMAGE);
     }
     let server = match Server::start(config, log.clone(), RealDisk::shared(), sender, events) {
         Ok(server) => server,
@@ -291,10 +301,16 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
     };
     started.store(true, Ordering::Release);
     let (mut is_waiting, mut has_waited) = (true, false);
+    let (mut damaged, mut reasons) = (None::<repair::Waiting>, auto_cluster::Reasons::new());
     let signal = loop {
-        let event = match is_waiting {
-            true => server.next_event_within(START_REPORT),
-            false => Some(server.next_event()),
+        let event = match (is_waiting, &damaged) {
+            (true, _) => server.next_event_within(START_REPORT),
+            (false, Some(waiting)) => Some(
+                server
+                    .next_event_within(repair::pause(waiting.since))
+                    .unwrap_or(Event::Damaged),
+            ),
+            (false, None) => Some(server.next_event()),
         };
         let Some(event) = event else {
             let status = format!("waiting: {}", server.why_not_ready());
@@ -340,7 +356,35 @@ fn serve(program: &str, config: Config, log: &Log) -> ExitCode {
                 server.accept_clients();
             }
             Event::Signal(signal) => break signal,
-            Event::Fatal(fatal) => return fail(log, &fatal),
+            Event::Fatal(fatal) => {
+                let Some(damage) = server.damage() else {
+                    return fail(log, &fatal);
+                };
+                log.error("the data file is damaged; stopping to repair it")
+                    .text("what", &fatal.what)
+                    .error(&damage)
+                    .emit();
+                return auto_cluster::restart(Restart::Damaged(damage), log);
+            }
+            Event::Damaged => {
+                // A snapshot from the leader may have replaced the file meanwhile.
+                let Some(damage) = server.damage() else {
+                    damaged = None;
+                    continue;
+                };
+                let waiting = damaged.get_or_insert_with(repair::Waiting::new);
+                if let Err(obstacle) = waiting.may_leave(&server.common) {
+                    reasons.report(
+                        "the repair of the data file has to wait",
+                        &obstacle.to_string(),
+                        log,
+                    );
+                    continue;
+                }
+                log.warn("stopping to repair the data file").emit();
+                drop(server.stop(stop_timeout));
+                return auto_cluster::restart(Restart::Damaged(damage), log);
+            }
             Event::Stopped if is_listed() => return auto_cluster::restart(Restart::Removed, log),
             Event::Stopped => {
                 log.info("the member has left the cluster; exiting").emit();

@@ -22,6 +22,7 @@ use member::{Fatal, Shared};
 use mutex::lock;
 use otlp::{Exporter, Tracer};
 use rafthttp::Dialer;
+use recovery::repair::{find_damage, recent_repairs};
 use tokio::sync::Semaphore;
 use types::MemberId;
 
@@ -40,7 +41,7 @@ use crate::journal_start::Starting;
 use crate::metrics::{MeasuredDisk, Metrics};
 use crate::peer_kinds::PeerKinds;
 use crate::root_user::RootPassword;
-use crate::{journal_start, peers, usage_host};
+use crate::{journal_start, peers, repair, usage_host};
 
 /// Pause between attempts to open a data directory that another process has locked.
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
@@ -67,10 +68,10 @@ pub struct Server {
     traces: Option<Exporter>,
     backups: Option<backups::Backups>,
     auto_cluster: Option<Arc<auto_cluster::Running>>,
+    has_repaired: bool,
     /// The address of each listener, with the port that the kernel has chosen.
     #[cfg(test)]
     pub addresses: Vec<(ListenerKind, String)>,
-    #[cfg(test)]
     pub common: Arc<Common>,
 }
 
@@ -163,6 +164,20 @@ impl Server {
     fn note(&self, event: Event) -> Event {
         lock(&self.stand_in).take_if(|_| matches!(event, Event::Ready | Event::Readable));
         event
+    }
+
+    /// The damage in the data file, provided that starting again may lead to a repair. It won't if this process has
+    /// already started again for that, and has replaced nothing.
+    pub fn damage(&self) -> Option<String> {
+        let has_tried = auto_cluster::inherited_damage().is_some() && !self.has_repaired;
+        let damage = self
+            .common
+            .views
+            .load()
+            .db
+            .damage()
+            .map(|damage| damage.to_string());
+        damage.filter(|_| !has_tried && self.common.config.auto_repair_limit > 0)
     }
 
     /// Explains what is keeping the member from becoming ready.
@@ -258,6 +273,8 @@ struct Resolved {
     is_initialized: bool,
     has_data: bool,
     lacks_line: bool,
+    /// Whether this process has replaced a damaged data file.
+    has_repaired: bool,
     root_password: Option<RootPassword>,
     backups: Option<backup::Settings>,
     tls_configs: TlsConfigs,
@@ -348,6 +365,7 @@ fn resolve(mut config: Config, log: Log, disk: Arc<dyn Disk>) -> Result<Resolved
         is_initialized,
         has_data,
         lacks_line,
+        has_repaired: false,
         root_password,
         backups,
         tls_configs,
@@ -407,7 +425,7 @@ impl Bootstrapped {
         let Bootstrapped(mut setup) = self;
         let has_peers = setup.bootstrap.has_peers();
         let is_new = has_peers && !has_log(&setup.config, &*setup.disk);
-        let mut member = open_member(&mut setup)?;
+        let mut member = open_or_repair(&mut setup)?;
         let bump = setup.config.force_new_cluster_bump_amount;
         if setup.config.force_new_cluster && bump > 0 {
             drop(member);
@@ -439,6 +457,9 @@ impl Bootstrapped {
                 .emit();
         }
         note_derived(config, &**disk, log);
+        if recent_repairs(&auto_cluster::directories(config, disk), unix_ms()).is_ok_and(|count| count > 0) {
+            let _ = setup.metrics.findings.repaired_at.set(Instant::now());
+        }
         let is_alone = setup.member.initial_cluster.len() == 1 && new_cluster;
         if !setup.is_initialized && is_alone && !matches!(setup.bootstrap, Bootstrap::Join) {
             let _ = setup.metrics.findings.has_founded_cluster.set(());
@@ -597,9 +618,9 @@ impl Opened {
             traces,
             backups: self.backups,
             auto_cluster: self.auto_cluster,
+            has_repaired: setup.has_repaired,
             #[cfg(test)]
             addresses,
-            #[cfg(test)]
             common,
         };
         // Serve metrics right away, so that monitoring can reach a member that is still waiting for a quorum.
@@ -666,6 +687,34 @@ fn has_log(config: &Config, disk: &dyn Disk) -> bool {
 fn wal_dir(config: &Config) -> std::path::PathBuf {
     let usual = || config.data_dir.join("member/wal");
     config.wal_dir.clone().unwrap_or_else(usual)
+}
+
+/// Opens the member, after replacing its data file if that is damaged. A journal's member does that while it opens.
+fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
+    if !setup.bootstrap.has_peers() || setup.config.force_new_cluster || setup.config.auto_repair_limit == 0 {
+        return open_member(setup);
+    }
+    let dirs = auto_cluster::directories(&setup.config, &setup.disk);
+    let damage = match auto_cluster::inherited_damage() {
+        Some(damage) => damage,
+        None => match open_member(setup) {
+            Err(error @ StartError::Member(member::Error::Damaged { .. })) => {
+                find_damage(&dirs).ok_or(error)?
+            }
+            opened => return opened,
+        },
+    };
+    let stopped = repair::Stopped {
+        given: &setup.config,
+        config: &setup.member,
+        dirs: &dirs,
+        backups: setup.backups.as_ref(),
+        dialer: &setup.dialer,
+        listeners: &setup.listeners,
+        log: &setup.log,
+    };
+    setup.has_repaired = stopped.repair(&damage)?;
+    open_member(setup)
 }
 
 /// Opens the member. Without `--emulated-version`, it emulates the release line that its cluster is on.
@@ -798,6 +847,7 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         },
         downgrade_check_time: config.downgrade_check_time,
         watch_progress_interval: config.watch_progress_notify_interval,
+        data_check_interval: config.data_check_interval,
         auto_shrink: config.auto_shrink,
         auto_disarm: config.auto_disarm,
         serves_before_ready: config.serve_before_ready,

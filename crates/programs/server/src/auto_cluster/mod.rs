@@ -29,12 +29,15 @@ use recovery::Directories;
 use crate::bootstrap::StartError;
 pub use helm_hook::HelmHook;
 pub use lobby::Lobby;
-pub use restore::warn_of_other_clusters;
+pub use restore::{identities, warn_of_other_clusters};
 pub use running::{Parts, Running};
 pub use start_checks::may_force;
 
 /// Tells the process after [`restart`] that its member was removed. The value is the process ID, which `exec` keeps.
 const REMOVED_VARIABLE: &str = "MAINSTAY_MEMBER_WAS_REMOVED";
+
+/// Tells it that its data file is damaged, which a start might not notice. The value is the process ID and the damage.
+const DAMAGED_VARIABLE: &str = "MAINSTAY_DATA_FILE_IS_DAMAGED";
 
 /// The minimum time between two log lines about waiting, if the reason has changed and if it hasn't.
 const REPORT_PAUSE: Duration = Duration::from_secs(2);
@@ -98,6 +101,16 @@ pub enum Restart {
     Removed,
     /// The address or the data directory of a server without data has changed.
     Changed,
+    /// The data file has this damage, and the next process has to repair it.
+    Damaged(String),
+}
+
+/// The damage because of which this process has started again.
+pub fn inherited_damage() -> Option<String> {
+    let value = std::env::var(DAMAGED_VARIABLE).ok()?;
+    value
+        .strip_prefix(&format!("{} ", std::process::id()))
+        .map(str::to_owned)
 }
 
 /// Replaces this process with a new one that has the same settings. Returns only if that fails.
@@ -108,9 +121,11 @@ pub fn restart(why: Restart, log: &Log) -> ExitCode {
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
     command.arg0(args.next().unwrap_or_default()).args(args);
+    command.env_remove(REMOVED_VARIABLE).env_remove(DAMAGED_VARIABLE);
     match why {
         Restart::Removed => command.env(REMOVED_VARIABLE, std::process::id().to_string()),
-        Restart::Changed => command.env_remove(REMOVED_VARIABLE),
+        Restart::Changed => &mut command,
+        Restart::Damaged(damage) => command.env(DAMAGED_VARIABLE, format!("{} {damage}", std::process::id())),
     };
     log.fatal("cannot restart this process")
         .error(command.exec())
@@ -118,7 +133,7 @@ pub fn restart(why: Restart, log: &Log) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn directories(config: &Config, disk: &Arc<dyn Disk>) -> Directories {
+pub fn directories(config: &Config, disk: &Arc<dyn Disk>) -> Directories {
     Directories {
         disk: disk.clone(),
         data: config.data_dir.clone(),
@@ -175,13 +190,13 @@ impl ListWatcher {
 }
 
 /// Logs why we are waiting, without repeating it too often.
-struct Reasons {
+pub struct Reasons {
     last: String,
     at: Instant,
 }
 
 impl Reasons {
-    fn new() -> Reasons {
+    pub fn new() -> Reasons {
         Reasons {
             last: String::new(),
             at: Instant::now(),
@@ -193,7 +208,7 @@ impl Reasons {
         *self = Reasons::new();
     }
 
-    fn report(&mut self, text: &str, reason: &str, log: &Log) {
+    pub fn report(&mut self, text: &str, reason: &str, log: &Log) {
         let pause = if reason == self.last {
             REPEAT_PAUSE
         } else {

@@ -14,9 +14,8 @@ use logging::Log;
 use member::Config;
 use mvcc::schema;
 use recovery::new_cluster;
-use state_machine::{Member, Membership};
-use types::{MemberId, Revision};
-use wal::{HardState, SnapshotRecord, Wal, snapfile};
+use types::Revision;
+use wal::Wal;
 
 use super::StartError;
 
@@ -60,7 +59,7 @@ fn bump_with(
     let (applied, _) = schema::consistent_index(&locked.snapshot())?;
     let start = wal::snapshot_record_before(&**disk, &config.wal_dir(), applied)?;
     let start = start.ok_or("the WAL does not reach back to the data file")?;
-    let (mut wal, recovered) = Wal::open(disk, &config.wal_dir(), &start)?;
+    let (wal, recovered) = Wal::open(disk, &config.wal_dir(), &start)?;
     std::fs::copy(&path, copy)?;
 
     // First apply the log entries that the data file doesn't contain yet. Transactions can compare revisions, so
@@ -88,48 +87,12 @@ fn bump_with(
     let term = recovered.hard_state.term + 1;
     new_cluster::put_consistent_index(&mut batch, index, term);
     db.commit(&batch)?;
-    let membership = membership_of(&db)?;
     drop(db);
-
-    let snapshot = snapfile::Snapshot {
-        index,
-        term,
-        conf_state: membership.conf_state(),
-        data: state_machine::v2store::document(&membership).into(),
+    let dirs = recovery::Directories {
+        disk: disk.clone(),
+        data: config.data_dir.clone(),
+        wal: config.wal_dir.clone(),
     };
-    disk.rename(copy, &snapfile::db_path(&config.snap_dir(), index))?;
-    disk::sync_parent(&**disk, &path)?;
-    snapfile::write(&**disk, &config.snap_dir(), &snapshot)?;
-    wal.save_snapshot_record(&SnapshotRecord {
-        index,
-        term,
-        conf_state: Some(snapshot.conf_state),
-    })?;
-    // At startup, a snapshot record beyond the commit index is ignored, so advance the commit index to match it.
-    let state = HardState {
-        term,
-        vote: MemberId::NONE,
-        commit: index,
-    };
-    wal.append(Some(&state), &[])?;
-    wal.sync()?;
-    wal.close()?;
+    recovery::repair::receive(&dirs, copy, wal, recovered.hard_state)?;
     Ok(revision)
-}
-
-fn membership_of(db: &Db) -> Result<Membership, Box<dyn Error>> {
-    let rows = db.snapshot();
-    let members = schema::members(&rows)?.into_iter().map(|row| Member {
-        id: row.id,
-        name: row.name,
-        peer_urls: row.peer_urls.unwrap_or_default(),
-        client_urls: row.client_urls,
-        is_learner: row.is_learner,
-    });
-    Ok(Membership {
-        members: members.map(|member| (member.id, member)).collect(),
-        removed: schema::removed_members(&rows)?.into_iter().collect(),
-        version: new_cluster::version_for_snapshot_file(db)?,
-        ..Membership::default()
-    })
 }

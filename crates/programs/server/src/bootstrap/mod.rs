@@ -35,7 +35,7 @@ use join::FirstStart;
 pub use once::Once;
 use same_urls::{Resolver, System, same_urls};
 pub use self_join::{SelfJoin, start_auto_promotion};
-pub use stand_in::{Gauge, StandIn, Waiter};
+pub use stand_in::{Gauge, StandIn, Waiter, duplicate};
 
 /// Why a server did not start.
 #[derive(Debug, thiserror::Error)]

@@ -1,5 +1,5 @@
-//! A small HTTP server that takes the member's place while the process waits for its cluster or its journal. Without it,
-//! connections would hang, and neither a probe nor `doctor` could tell a waiting server from a frozen one.
+//! A small HTTP server that takes the member's place while the process waits for its cluster, its journal or a repair.
+//! Without it, connections would hang, and neither a probe nor `doctor` could tell a waiting server from a frozen one.
 
 use std::convert::Infallible;
 use std::io;
@@ -67,8 +67,12 @@ pub struct StandIn(Option<(oneshot::Sender<()>, thread::JoinHandle<()>)>);
 
 impl StandIn {
     /// Starts to accept connections on `listeners`.
-    pub fn start(listeners: &[Listener], waiter: Arc<dyn Waiter>, log: &Log) -> io::Result<StandIn> {
-        let listeners: Vec<Listener> = listeners.iter().map(duplicate).collect::<io::Result<_>>()?;
+    pub fn start<'a>(
+        listeners: impl IntoIterator<Item = &'a Listener>,
+        waiter: Arc<dyn Waiter>,
+        log: &Log,
+    ) -> io::Result<StandIn> {
+        let listeners: Vec<Listener> = listeners.into_iter().map(duplicate).collect::<io::Result<_>>()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -99,7 +103,8 @@ fn reason(waiter: &dyn Waiter) -> String {
     format!("{}: {}", waiter.kind().0, waiter.reason())
 }
 
-fn duplicate(listener: &Listener) -> io::Result<Listener> {
+/// Another handle on the same socket.
+pub fn duplicate(listener: &Listener) -> io::Result<Listener> {
     Ok(Listener {
         kind: listener.kind,
         address: listener.address.clone(),

@@ -70,6 +70,8 @@ pub enum Event {
     Stopped,
     /// The member failed and cannot continue.
     Fatal(Fatal),
+    /// The data file is damaged, but the member can continue for now.
+    Damaged,
     /// A front thread has finished its in-flight requests.
     Drained,
     /// The member is ready for clients.
@@ -82,6 +84,8 @@ pub enum Event {
 pub struct Driver {
     pub peer_kinds: crate::peer_kinds::PeerKinds,
     pub replica_downloads: crate::replica_downloads::ReplicaDownloads,
+    /// Whether the member is about to stop in order to repair its data file.
+    pub is_leaving_for_repair: std::sync::atomic::AtomicBool,
     raft: Stage<ConsensusStage, ToRaft>,
     wal: Stage<LogStage, ToWal>,
     apply: Stage<ApplyStage, ToApply>,
@@ -163,6 +167,7 @@ impl Driver {
             workers: WorkerParker::default(),
             peer_kinds: options.peer_kinds.clone(),
             replica_downloads: Default::default(),
+            is_leaving_for_repair: Default::default(),
             options,
             fronts: mailboxes,
             // With nothing to replay and no leader, no message would ever start the stage's timers.

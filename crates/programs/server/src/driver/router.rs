@@ -30,6 +30,7 @@ impl Router for Driver {
             ToWal::Snapshot(_)
             | ToWal::Installed { .. }
             | ToWal::Spare(_)
+            | ToWal::Scrubbed(..)
             | ToWal::Stopping { .. }
             | ToWal::Stop => true,
         };
@@ -99,15 +100,16 @@ impl Router for Driver {
                     );
                 }
             }
-            (ToPeer::HashRequest { to, revision }, _) => {
+            (
+                ToPeer::HashRequest {
+                    to,
+                    revision,
+                    timeout,
+                },
+                _,
+            ) => {
                 if let Some(driver) = self.myself.upgrade() {
-                    peer_requests::send_hash_request(
-                        &driver,
-                        self.shared.cluster_id,
-                        to,
-                        revision,
-                        self.options.request_timeout,
-                    );
+                    peer_requests::send_hash_request(&driver, self.shared.cluster_id, to, revision, timeout);
                 }
             }
         }
@@ -128,6 +130,7 @@ impl Router for Driver {
             | JobKind::Hash
             | JobKind::SnapshotStream
             | JobKind::Defragment
+            | JobKind::Scrub
             | JobKind::Checkpoint
             | JobKind::Install
             | JobKind::Purge => &self.options.long,
@@ -159,6 +162,10 @@ impl Router for Driver {
     fn fatal(&self, fatal: Fatal) {
         // Sending can only fail while the process is exiting, so ignore the result.
         let _ = self.options.events.send(Event::Fatal(fatal));
+    }
+
+    fn damaged(&self) {
+        let _ = self.options.events.send(Event::Damaged);
     }
 
     fn stopped(&self) {

@@ -130,6 +130,7 @@ pub(super) fn admit(
         context: frontend::Context {
             deadline,
             require_leader: head.get("hasleader") == Some("true"),
+            is_comparing: head.get("mainstay-compare") == Some("true"),
             credentials: policy
                 .bearer
                 .credentials(head.get("token"), head.get("authorization")),

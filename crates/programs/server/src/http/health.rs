@@ -64,6 +64,9 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
         }
     }
     let shared = &front.common.shared;
+    if !serializable && shared.is_outvoted() {
+        return Some(format!("OUTVOTED: {}", error::OUTVOTED.message));
+    }
     if !serializable && shared.is_fenced() {
         return Some(format!("FENCED: {}", error::FENCED.message));
     }
@@ -152,6 +155,7 @@ impl Check {
             Check::LinearizableRead if availability == Availability::DiskFull && shared.journal.is_some() => {
                 Err("the disk of this member's cache is full".to_owned())
             }
+            Check::DataCorruption if shared.is_outvoted() => Err(error::OUTVOTED.message.to_string()),
             Check::DataCorruption => {
                 let corrupt = shared
                     .cluster_info()

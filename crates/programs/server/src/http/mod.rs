@@ -17,6 +17,7 @@ mod metered;
 mod metrics_page;
 pub mod peer_endpoints;
 pub(crate) mod protojson;
+mod repair_source;
 mod routes;
 mod vars;
 mod websocket;

@@ -74,6 +74,9 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
             Some(response) => response,
             None => return,
         },
+        peer_codec::REPAIR_PATH => {
+            return super::repair_source::respond(&front.common, &request.body, responder);
+        }
         peer_codec::AUTO_CLUSTER_PATH => match &front.common.auto_cluster {
             Some(respond) => respond(&request.body),
             None => HttpResponse::error(404, "404 page not found"),

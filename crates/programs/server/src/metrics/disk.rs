@@ -192,6 +192,10 @@ impl File for MeasuredFile {
         self.file.try_read_at(buf, offset)
     }
 
+    fn read_from_device(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.file.read_from_device(buf, offset)
+    }
+
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
         self.file.next_data(offset)
     }

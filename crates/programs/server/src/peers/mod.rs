@@ -120,7 +120,7 @@ pub fn start(
 }
 
 /// Creates a task that accepts connections from other members. It runs on the transport's thread.
-fn accept_peers(listener: Listener, log: Log) -> TransportTask {
+pub fn accept_peers(listener: Listener, log: Log) -> TransportTask {
     Box::new(move |server| {
         Box::pin(async move {
             listener::accept_all(&log, listener, |incoming, acceptor| {

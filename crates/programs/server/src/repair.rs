@@ -1,0 +1,413 @@
+//! The sockets and threads around `recovery::repair`, with which a member replaces its damaged data file.
+//!
+//! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
+//! program anew, at once if it can't go on, and otherwise as soon as [`Waiting::may_leave`] allows.
+
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use backup::{Moment, Restorer};
+use client::page::REPAIRING;
+use disk::{Lock, Open};
+use gocompat::log::LogLine;
+use listener::{Listener, ListenerKind};
+use logging::Log;
+use member::Availability;
+use mutex::lock;
+use raft::Message;
+use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
+use recovery::Directories;
+use recovery::repair::{Obstacle, Repair, Request, Sources, Witness, can_spare};
+use state_machine::Member;
+use types::{LogIndex, MemberId};
+
+use crate::auto_cluster;
+use crate::bootstrap::{self, Gauge, StandIn, StartError, Waiter};
+use crate::clock::unix_ms;
+use crate::front_thread::Common;
+use crate::peer_codec::{REPAIR_PATH, REPAIRING_HEADER};
+
+/// How long a member may take to read its WAL and answer, or to begin sending its copy.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between two attempts is a quarter of the time that we have been trying, within these limits.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A cluster that has committed nothing for this long has no quorum to lose. It may be waiting for our snapshot.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+
+/// A member that isn't open yet.
+pub struct Stopped<'a> {
+    pub given: &'a config::Config,
+    pub config: &'a member::Config,
+    pub dirs: &'a Directories,
+    pub backups: Option<&'a backup::Settings>,
+    pub dialer: &'a Dialer,
+    pub listeners: &'a [Listener],
+    pub log: &'a Log,
+}
+
+impl Stopped<'_> {
+    /// Repairs the data file, and waits for as long as a source may still turn up. Returns whether the file has been
+    /// replaced, by us or by the operator.
+    pub fn repair(&self, damage: &str) -> Result<bool, StartError> {
+        let (log, began, path) = (self.log, Instant::now(), self.dirs.data_file());
+        log.warn("repairing the damaged data file").error(damage).emit();
+        let (events, arrivals) = channel();
+        let receiver = Arc::new(Inbox {
+            reason: Mutex::new("it is looking for a good copy".to_owned()),
+            events,
+        });
+        let clients = self
+            .listeners
+            .iter()
+            .filter(|listener| listener.kind != ListenerKind::Peer);
+        let _stand_in = StandIn::start(clients, receiver.clone(), log)?;
+        let mut others = Others::new(self.dialer);
+        others.stopped = Some((self, &receiver, arrivals));
+        let (damaged, mut transport) = (self.dirs.disk.open(&path, Open::Read).ok(), None);
+        let mut reasons = auto_cluster::Reasons::new();
+        // Other processes may use the files between our attempts, and `recover` may well be one of them.
+        while damaged
+            .as_ref()
+            .is_none_or(|file| file.is_at(&path).unwrap_or(true))
+        {
+            let is_free = self
+                .dirs
+                .disk
+                .open(&path, Open::Read)
+                .and_then(|file| file.try_lock(Lock::Exclusive));
+            let attempt = match is_free {
+                Ok(false) => Err(Obstacle::Passing(
+                    "another process is using the data file".to_owned(),
+                )),
+                _ => Repair::new(self.dirs, self.given.auto_repair_limit, unix_ms()),
+            };
+            if let (Ok(repair), None) = (&attempt, &transport) {
+                others.ids = (repair.cluster_id, repair.member_id);
+                transport = Some(self.listen(repair, &receiver)?);
+            }
+            match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
+                Ok(repaired) => {
+                    log.warn("repaired the data file; check this machine's disk")
+                        .text("source", &repaired.source)
+                        .show("damaged-file", repaired.kept.unwrap_or_default().display())
+                        .span("took", began.elapsed())
+                        .emit();
+                    break;
+                }
+                Err(Obstacle::Lasting(reason)) => {
+                    log.error("this member can't repair itself")
+                        .text("reason", reason)
+                        .emit();
+                    return Ok(false);
+                }
+                Err(Obstacle::Passing(reason)) => {
+                    let text = "waiting for a good copy of the data file";
+                    logging::notify_systemd_status(text, Some(4 * PAUSE_MAX));
+                    reasons.report(text, &reason, log);
+                    *lock(&receiver.reason) =
+                        "no good copy is available yet, and its log says why".to_owned();
+                    std::thread::sleep(pause(began));
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Starts a transport that accepts nothing but snapshots.
+    fn listen(&self, repair: &Repair<'_>, receiver: &Arc<Inbox>) -> std::io::Result<Transport> {
+        let options = rafthttp::Options {
+            member_id: repair.member_id,
+            cluster_id: repair.cluster_id,
+            version: self.config.line.release(),
+            peer_urls: self.config.advertise_peer_urls.clone(),
+            dialer: self.dialer.clone(),
+            disk: self.dirs.disk.clone(),
+            snap_dir: self.config.snap_dir(),
+            calls_in_flight_max: 1,
+        };
+        drop(wal::snapfile::remove_leftovers(
+            &*self.dirs.disk,
+            &options.snap_dir,
+        ));
+        let transport = Transport::start(options, receiver.clone())?;
+        for listener in self
+            .listeners
+            .iter()
+            .filter(|listener| listener.kind == ListenerKind::Peer)
+        {
+            transport.spawn(crate::peers::accept_peers(
+                bootstrap::duplicate(listener)?,
+                self.log.clone(),
+            ));
+        }
+        Ok(transport)
+    }
+}
+
+/// How long to wait after an attempt, if the first one was made at `began`.
+pub fn pause(began: Instant) -> Duration {
+    // Two members that have got in each other's way must not keep doing so.
+    let jitter = PAUSE_MIN.mul_f64((RandomState::new().hash_one(()) % 100) as f64 / 100.0);
+    (began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX) + jitter
+}
+
+/// A running member that knows of damage, and waits for a chance to repair it.
+pub struct Waiting {
+    pub since: Instant,
+    /// The commit index that has been short of our log since this time.
+    stuck: Option<(LogIndex, Instant)>,
+}
+
+impl Waiting {
+    pub fn new() -> Waiting {
+        Waiting {
+            since: Instant::now(),
+            stuck: None,
+        }
+    }
+
+    /// Checks that the member can stop: there is a source and room for its copy, and the cluster can do without the
+    /// member. After `Ok`, the others count it as gone.
+    pub fn may_leave(&mut self, common: &Common) -> Result<(), Obstacle> {
+        let committed = common.shared.raft_status.committed();
+        let stuck = self.stuck.filter(|(index, _)| *index == committed);
+        self.stuck = stuck.or((common.shared.durable() > committed).then(|| (committed, Instant::now())));
+        let is_stuck = stuck.is_some_and(|(_, since)| since.elapsed() > STUCK_AFTER);
+        // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
+        let is_leaving = &common.driver.is_leaving_for_repair;
+        is_leaving.store(true, Ordering::SeqCst);
+        check_leaving(common, is_stuck).inspect_err(|_| is_leaving.store(false, Ordering::SeqCst))
+    }
+}
+
+fn check_leaving(common: &Common, is_stuck: bool) -> Result<(), Obstacle> {
+    let (config, shared) = (&common.config, &common.shared);
+    let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
+    if shared.availability() != Availability::Available {
+        return passing("the cluster isn't available");
+    }
+    let host = doctor_host::of_directories(&config.data_dir, None);
+    if host
+        .file_systems
+        .iter()
+        .any(|disk| disk.free_bytes.part < disk.data_file_bytes)
+    {
+        return passing("the disk has no room for a second data file");
+    }
+    if shared.journal.is_some() {
+        return Ok(());
+    }
+    let dirs = auto_cluster::directories(config, &disk::RealDisk::shared());
+    let repair = Repair::new(&dirs, config.auto_repair_limit, unix_ms())?;
+    let mut others = Others::new(&common.dialer);
+    others.ids = (shared.cluster_id, shared.member_id);
+    repair.check_source(&mut others)?;
+    let members = &shared.cluster_info().members;
+    let running = others
+        .answering
+        .into_iter()
+        .filter(|id| shared.active_since(*id).is_some());
+    if others.one_is_repairing {
+        passing("another member is being repaired")
+    } else if !is_stuck && !can_spare(shared.member_id, members, &running.collect()) {
+        passing("the cluster would lose its quorum")
+    } else {
+        Ok(())
+    }
+}
+
+/// The other members and the backups.
+struct Others<'a> {
+    dialer: &'a Dialer,
+    /// The IDs of our cluster and our member.
+    ids: (u64, MemberId),
+    /// `None` while the member is running, and only asks.
+    stopped: Option<(&'a Stopped<'a>, &'a Inbox, Receiver<Arrival>)>,
+    answering: Vec<MemberId>,
+    one_is_repairing: bool,
+}
+
+impl<'a> Others<'a> {
+    fn new(dialer: &'a Dialer) -> Others<'a> {
+        Others {
+            dialer,
+            ids: (0, MemberId::NONE),
+            stopped: None,
+            answering: Vec::new(),
+            one_is_repairing: false,
+        }
+    }
+
+    fn call(&mut self, member: &Member, index: Option<LogIndex>) -> Result<Witness, Obstacle> {
+        let (cluster_id, member_id) = self.ids;
+        let body = serde_json::json!(Request {
+            cluster_id,
+            member_id,
+            index
+        })
+        .to_string();
+        let mut response = Err(String::new());
+        for url in &member.peer_urls {
+            let call = Call {
+                method: "POST",
+                body: body.clone().into(),
+                ..Call::get(REPAIR_PATH, ANSWER_TIMEOUT)
+            };
+            response = response.or_else(|_| bootstrap::send(self.dialer, url, call));
+        }
+        let response = response.map_err(Obstacle::Passing)?;
+        if !self.answering.contains(&member.id) {
+            self.answering.push(member.id);
+        }
+        self.one_is_repairing |= response.header(REPAIRING_HEADER).is_some();
+        let text = String::from_iter(String::from_utf8_lossy(&response.body).trim().chars().take(200));
+        match response.status {
+            200 => serde_json::from_str(&text).map_err(|error| Obstacle::Passing(error.to_string())),
+            404 => Err(Obstacle::Lasting(
+                "it runs etcd or an older Mainstay, which has no checksums".to_owned(),
+            )),
+            409 => Err(Obstacle::Lasting(text)),
+            _ => Err(Obstacle::Passing(text)),
+        }
+    }
+}
+
+impl Sources for Others<'_> {
+    fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
+        self.call(member, Some(index))
+    }
+
+    fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle> {
+        self.call(member, None)?;
+        let (stopped, inbox, arrivals) = self.stopped.as_ref().expect("only a stopped member fetches");
+        *lock(&inbox.reason) = "it is copying the data of another member".to_owned();
+        // The transport ends a transfer that stalls.
+        let mut is_receiving = false;
+        loop {
+            logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
+            match arrivals.recv_timeout(ANSWER_TIMEOUT) {
+                Ok(Arrival::Began(from)) => is_receiving |= from == member.id,
+                Ok(Arrival::File(from, path)) if from == member.id => return Ok(path),
+                Ok(Arrival::File(_, path)) => drop(stopped.dirs.disk.remove_file(&path)),
+                Ok(Arrival::Failed(from)) if from == member.id && is_receiving => {
+                    let text = "its copy was cut off, or this disk has no room for it";
+                    return Err(Obstacle::Passing(text.to_owned()));
+                }
+                Err(_) if !is_receiving => {
+                    return Err(Obstacle::Passing("its copy hasn't arrived".to_owned()));
+                }
+                Ok(Arrival::Failed(_)) | Err(_) => {}
+            }
+        }
+    }
+
+    fn restore(&mut self, accept: &dyn Fn(Witness) -> Result<(), Obstacle>) -> Result<PathBuf, Obstacle> {
+        let (stopped, inbox, _) = self.stopped.as_ref().expect("only a stopped member restores");
+        let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
+        let failed = |error: backup::Error| match error.is_damage() {
+            true => Obstacle::Lasting(error.to_string()),
+            false => Obstacle::Passing(error.to_string()),
+        };
+        let backups = stopped.backups.ok_or_else(|| lasting("there are none"))?;
+        let identities = match &stopped.given.auto_cluster {
+            Some(settings) => auto_cluster::identities(backups, settings).ok(),
+            None => backups.options.recipients.is_empty().then(Vec::new),
+        };
+        let identities = identities.ok_or_else(|| lasting("this member can't decrypt them"))?;
+        let archive = backups.location.archive(self.ids.0);
+        let inventory = archive.inventory().map_err(failed)?;
+        let end = inventory.newest().ok_or_else(|| lasting("there are none"))?;
+        let (index, fingerprint) = (end.index, end.fingerprint);
+        accept(Witness {
+            index,
+            fingerprint,
+            term: None,
+        })?;
+        *lock(&inbox.reason) = "it is restoring a backup".to_owned();
+        let restorer = Restorer {
+            archive: &archive,
+            inventory: &inventory,
+            identities: &identities,
+            work_dir: &backups.work_dir,
+            progress: &|_, _, _| {
+                logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX))
+            },
+        };
+        let restored = restorer.restore(&Moment::Latest).map_err(failed)?;
+        let path = stopped.config.snap_dir().join("db.tmp.repair");
+        let saved =
+            (restored.snapshot.save_data_file(&path)).and_then(|()| std::fs::File::open(&path)?.sync_all());
+        saved.map_err(|error| Obstacle::Passing(error.to_string()))?;
+        Ok(path)
+    }
+}
+
+/// What the transport reports about a copy, with its sender.
+enum Arrival {
+    Began(MemberId),
+    File(MemberId, PathBuf),
+    Failed(MemberId),
+}
+
+/// Answers on all ports during a repair.
+struct Inbox {
+    reason: Mutex<String>,
+    events: Sender<Arrival>,
+}
+
+impl Waiter for Inbox {
+    fn reason(&self) -> String {
+        lock(&self.reason).clone()
+    }
+
+    fn kind(&self) -> (&'static str, Gauge) {
+        (
+            REPAIRING,
+            (
+                "mainstay_data_file_damaged",
+                "Whether the data file is damaged.",
+                1,
+            ),
+        )
+    }
+}
+
+impl gocompat::log::Log for Inbox {
+    fn log(&self, _: LogLine) {}
+}
+
+impl RaftHandler for Inbox {
+    fn refusal(&self) -> Option<HttpResponse> {
+        Some(HttpResponse::error(503, "it is damaged too").with(REPAIRING_HEADER, "1"))
+    }
+
+    fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String> {
+        let sent = self.events.send(Arrival::File(message.from, received));
+        sent.map_err(|error| error.to_string())
+    }
+
+    fn count(&self, count: Count) {
+        match count {
+            Count::SnapshotReceiving(from, true) => drop(self.events.send(Arrival::Began(from))),
+            Count::SnapshotReceiveFailed(Some(from)) => drop(self.events.send(Arrival::Failed(from))),
+            _ => {}
+        }
+    }
+
+    fn is_removed(&self, _: MemberId) -> bool {
+        false
+    }
+
+    fn deliver(&self, _: &mut Vec<Message>) {}
+    fn unreachable(&self, _: MemberId) {}
+    fn down(&self, _: MemberId) {}
+    fn unsent(&self, _: Message) {}
+    fn snapshot_sent(&self, _: MemberId, _: bool) {}
+    fn removed_from_cluster(&self) {}
+    fn serve_http(&self, _: HttpRequest, _: Responder) {}
+}

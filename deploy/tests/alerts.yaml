@@ -241,6 +241,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="EtcdDiskFull", severity="critical", job="etcd", instance="a"}', value: 1}
 
+  - name: damage that isn't repaired within minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="etcd", instance="a"}', values: 1x100}
+      - {series: 'mainstay_data_file_damaged{job="etcd", instance="a"}', values: 1x10}
+      - {series: 'mainstay_data_file_damaged{job="etcd", instance="b"}', values: 1 1 0x8}
+    promql_expr_test:
+      - {eval_time: 4m, expr: *firing, exp_samples: []}
+      - eval_time: 5m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="EtcdDataDamaged", severity="critical", job="etcd", instance="a"}', value: 1}
+
   - name: the quota applies to the space in use, or to the file under etcd
     interval: 1m
     input_series:

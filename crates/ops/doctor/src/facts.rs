@@ -33,6 +33,9 @@ const QUOTA_DEFAULT_BYTES: i64 = 2 << 30;
 /// the revision by at least twice as much.
 pub const RECOVERY_LEAP: i64 = 500_000_000;
 
+/// How many of [`Cluster::differing_keys`] a finding names.
+pub const DIFFERING_KEYS_MAX: usize = 20;
+
 /// The flags in [`Member::switches`].
 pub const SWITCHES: &[&str] = &[
     "force-new-cluster",
@@ -67,6 +70,9 @@ pub struct Cluster {
     pub alarms: Option<Vec<(MemberId, AlarmType)>>,
     /// Whether clients must log in. `None` if this is not known.
     pub needs_login: Option<bool>,
+    /// The keys whose current values differ between two members with different hashes. The search stops when it has
+    /// more than [`DIFFERING_KEYS_MAX`]. `None` if there was no search.
+    pub differing_keys: Option<Vec<Vec<u8>>>,
     /// The number of leases. `None` if it is not known.
     pub leases: Option<usize>,
     /// The names of checks whose findings the caller wants to ignore on all members.
@@ -146,6 +152,8 @@ pub enum Silence {
     Listening,
     /// The server is running, but has no data and waits for its cluster.
     Waiting,
+    /// The server is replacing its damaged data file, and will then start as the same member.
+    Repairing,
     /// The server belongs to a cluster with another history.
     Replaced,
 }
@@ -266,6 +274,7 @@ impl Member {
         self.status.as_ref().is_some_and(|status| status.leader == 0)
             || self.is_fenced()
             || self.has_gauge("mainstay_disk_full")
+            || self.has_gauge("mainstay_outvoted")
             || self.metric("mainstay_journal_connected") == Some(0.0)
             || self.has_gauge("mainstay_journal_halted")
             || self.wal_is_stalled()
@@ -284,10 +293,13 @@ impl Member {
 
     /// Whether a linearizable read through it has failed, although members like it should serve such reads.
     pub(crate) fn fails_to_read(&self) -> bool {
-        self.can_read == Some(false) && !self.is_fenced() && !self.awaits_promotion()
+        self.can_read == Some(false)
+            && !self.is_fenced()
+            && !self.has_gauge("mainstay_outvoted")
+            && !self.awaits_promotion()
     }
 
-    fn has_gauge(&self, name: &str) -> bool {
+    pub(crate) fn has_gauge(&self, name: &str) -> bool {
         self.metric(name) > Some(0.0)
     }
 

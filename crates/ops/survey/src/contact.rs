@@ -338,11 +338,18 @@ impl Contact {
         request: &impl prost::Message,
         needs_leader: bool,
     ) -> Result<M, Error> {
+        self.ask_with(method, request, needs_leader.then_some(REQUIRE_LEADER))
+            .await
+    }
+
+    pub(crate) async fn ask_with<M: prost::Message + Default>(
+        &self,
+        method: &str,
+        request: &impl prost::Message,
+        header: Option<(&str, &str)>,
+    ) -> Result<M, Error> {
         let token = self.token.as_deref().map(|token| ("token", token));
-        let metadata: Vec<_> = token
-            .into_iter()
-            .chain(needs_leader.then_some(REQUIRE_LEADER))
-            .collect();
+        let metadata = Vec::from_iter(token.into_iter().chain(header));
         let response = self
             .call(&format!("/etcdserverpb.{method}"), request, &metadata)
             .await?;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::etcdserverpb as pb;
-use doctor::{Cluster, Hash, Member, Metrics, Silence, Window};
+use doctor::{Cluster, Member, Metrics, Silence, Window};
 use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep_until, timeout};
-use types::{MemberId, Revision};
+use types::MemberId;
 
+use crate::comparison::compare_data;
 use crate::contact::{self, Contact};
 use crate::error::{Error, within};
 use crate::sweep::Sweep;
@@ -335,54 +336,4 @@ async fn ask_cluster(options: &Options, contact: &mut Contact, cluster: &mut Clu
         cluster.needs_login = Some(auth.enabled);
     }
     Ok(())
-}
-
-/// Asks each member for a hash at the newest revision that all voters have. Ordinary learners refuse the request.
-async fn compare_data(options: &Options, contacts: &mut [Contact], cluster: &mut Cluster) {
-    let revisions = cluster
-        .voters()
-        .filter_map(|member| Some(member.status.as_ref()?.header.as_ref()?.revision));
-    let Some(revision) = revisions.min() else { return };
-    // Hash one member at a time, because etcd accepts no writes while it computes a hash.
-    for member in cluster
-        .members
-        .iter_mut()
-        .filter(|member| !member.awaits_promotion())
-    {
-        let own = contacts.iter_mut().filter(|contact| contact.id == member.id);
-        let Some(contact) = own.max_by_key(|contact| contact.cluster_id) else {
-            continue;
-        };
-        let hash = within(options.timeout, async {
-            contact.log_in(options).await;
-            contact
-                .ask::<pb::HashKvResponse>("Maintenance/HashKV", &pb::HashKvRequest { revision }, false)
-                .await
-        });
-        match hash.await {
-            Ok(hash) => {
-                member.hash = Some(Hash {
-                    revision: Revision(revision),
-                    compact_revision: Revision(hash.compact_revision),
-                    hash: hash.hash,
-                })
-            }
-            Err(error) => drop(
-                member
-                    .obstacle
-                    .get_or_insert(format!("its data could not be hashed: {}", error)),
-            ),
-        }
-    }
-    let compacted: BTreeSet<Revision> = cluster
-        .members
-        .iter()
-        .filter_map(|member| Some(member.hash?.compact_revision))
-        .collect();
-    if compacted.len() > 1 {
-        cluster.obstacles.push(
-            "The members have compacted different revisions, so their data could not be compared. Try again."
-                .to_owned(),
-        );
-    }
 }

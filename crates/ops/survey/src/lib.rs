@@ -6,8 +6,9 @@
 //! concurrently, so that several hanging members cost only one timeout. [`Sweep::examine`] then tries a linearizable read
 //! through each member and reads its metrics again, which shows what is happening right now.
 //!
-//! `contact` talks to one URL, and [`pages`] reads the HTTP pages that need neither a leader nor a login.
+//! `contact` talks to one URL, `comparison` compares the keys, and [`pages`] reads the HTTP pages that need neither a leader nor a login.
 
+mod comparison;
 mod contact;
 mod error;
 mod examine;

@@ -26,11 +26,19 @@ pub async fn fetch(config: &Config, path: &str, limit: Duration) -> Result<Page,
     knock(&config.endpoints[0], config.dial_timeout).await?;
     page(config, path, limit).await.map_err(|error| Silent {
         silence: match error {
-            Error::Waiting(_) => Silence::Waiting,
+            Error::Waiting(ref reason) => kind_of_wait(reason),
             _ => Silence::Listening,
         },
         reason: error.to_string(),
     })
+}
+
+/// Tells from the reason that a waiting server gives whether it has lost its data, or is only repairing it.
+pub(crate) fn kind_of_wait(reason: &str) -> Silence {
+    match reason.starts_with(page::REPAIRING) {
+        true => Silence::Repairing,
+        false => Silence::Waiting,
+    }
 }
 
 /// Opens a plain connection to a URL, and closes it again.

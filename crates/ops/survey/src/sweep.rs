@@ -322,7 +322,7 @@ fn is_same_url(one: &str, other: &str) -> bool {
 /// Finds out what is at a URL where a request has failed.
 async fn explain(url: &str, error: &Error, deadline: Instant) -> Silent {
     let silence = match error {
-        Error::Waiting(_) => Silence::Waiting,
+        Error::Waiting(reason) => pages::kind_of_wait(reason),
         Error::TimedOut => Silence::TimedOut,
         _ => {
             let knocked = pages::knock(url, deadline.saturating_duration_since(Instant::now())).await;

@@ -194,6 +194,17 @@ groups:
             will not work yet, because they need disk space too.
           runbook_url: docs/runbooks/full-database.md#the-disk-is-full
 
+      - alert: EtcdDataDamaged
+        expr: >
+          mainstay_data_file_damaged{job=~".*(etcd|mainstay).*"} == 1
+          or mainstay_wal_damaged{job=~".*(etcd|mainstay).*"} == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Member {{ $labels.instance }} has a damaged data file or WAL, and hasn't been able to repair it.
+          description: Its log says what it is waiting for. Don't restart it if it is still serving.
+          runbook_url: docs/runbooks/corruption.md
+
       - alert: EtcdDatabaseAlmostFull
         # Mainstay applies the quota to the space in use, whereas etcd applies it to the whole file. 0 means no quota.
         expr: >

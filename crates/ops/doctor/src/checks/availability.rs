@@ -53,6 +53,7 @@ fn no_leader(cluster: &Cluster) -> Finding {
     }
     let (stopped, silent): (Vec<&Member>, Vec<&Member>) = absent
         .into_iter()
+        .filter(|member| member.silence != Silence::Repairing)
         .partition(|member| member.silence == Silence::Closed);
     let mut first = "First";
     if let Some(other) = lost.iter().find(|member| member.silence == Silence::Replaced) {
@@ -147,6 +148,7 @@ pub(super) const DOWN: Check = Check {
                 let state = match cluster.is_waiting(member) {
                     true if cluster.has_journal => "is waiting for the journal",
                     true => "is waiting without data",
+                    false if member.silence == Silence::Repairing => "is repairing its data file",
                     false if has_lost_its_data(cluster, member) => "belongs to a separate cluster",
                     false => "doesn't respond",
                 };
@@ -183,6 +185,9 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
     } else {
         severity_of_absence(cluster)
     };
+    if member.silence == Silence::Repairing {
+        return super::damage::repairing(member, severity, cost);
+    }
     let name = member.label();
     if cluster.is_waiting(member) {
         let finding = Finding::new(
@@ -216,6 +221,21 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
             "mainstay recover --dry-run",
             "on its machine, to compare the two clusters. It changes nothing. See docs/runbooks/split.md",
         )
+    } else if let Some((usurper, _)) = cluster.hosts().find(|(other, host)| {
+        super::members::has_moved(other, host) && host.advertised_peer_urls == member.peer_urls
+    }) {
+        let urls = quoted(&member.peer_urls.join(","));
+        finding
+            .advise(format!(
+                "Its machine is running on the data of the member {:x}, which has probably been copied there. Unless \
+                 you can put the right data directory back, let that member keep the machine:",
+                usurper.id
+            ))
+            .run(format!("etcdctl member remove {:x}", member.id), "frees the address")
+            .run(
+                format!("etcdctl member update {:x} --peer-urls={urls}", usurper.id),
+                "after which a new member can join at the old address",
+            )
     } else if member.is_learner {
         finding
             .advise("If it won't start, run 'mainstay recover --dry-run' on its machine.")

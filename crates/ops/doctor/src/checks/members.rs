@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use types::{LogIndex, Revision};
 
 use super::{Check, each};
-use crate::facts::{Cluster, Member};
+use crate::facts::{Cluster, DIFFERING_KEYS_MAX, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
 use crate::host::Host;
 
@@ -105,7 +105,7 @@ pub(super) const PEER_URL: Check = Check {
     },
 };
 
-fn has_moved(member: &Member, host: &Host) -> bool {
+pub(super) fn has_moved(member: &Member, host: &Host) -> bool {
     let advertised = &host.advertised_peer_urls;
     let is_in = |urls: &[String]| member.peer_urls.iter().any(|url| urls.contains(url));
     // `--initial-advertise-peer-urls` is ignored after the first start, so many installations leave it at its default.
@@ -268,7 +268,7 @@ pub const DATA_DIFFERS_NAME: &str = "data-differs";
 
 pub(super) const DATA_DIFFERS: Check = Check {
     name: DATA_DIFFERS_NAME,
-    about: "Compares a hash of all keys at the same revision across the members, and reports an error if they differ. \
+    about: "Compares a hash of all keys at the same revision across the members, and lists the keys that differ. \
             Only runs with --compare-data.",
     run: |cluster| {
         let hashed = || {
@@ -290,8 +290,9 @@ pub(super) const DATA_DIFFERS: Check = Check {
         let findings = differing.map(|hashes| {
             let sides: Vec<String> = hashes.values().map(|members| members.join(" and ")).collect();
             let text = format!(
-                "The members have different data ({}), so a client's answer depends on which member it asks.",
-                sides.join(" versus ")
+                "The members have different data ({}), so a client's answer depends on which member it asks.{}",
+                sides.join(" versus "),
+                cluster.differing_keys.as_deref().map_or(String::new(), name_keys)
             );
             Finding::new(Severity::Error, "", text)
                 .run(
@@ -303,6 +304,19 @@ pub(super) const DATA_DIFFERS: Check = Check {
         Some(findings.collect())
     },
 };
+
+fn name_keys(keys: &[Vec<u8>]) -> String {
+    let names = keys
+        .iter()
+        .take(DIFFERING_KEYS_MAX)
+        .map(|key| key.escape_ascii().to_string());
+    let names = Vec::from_iter(names).join(", ");
+    match keys.len() {
+        0 => " The current values are the same, so only old revisions differ.".to_owned(),
+        1..=DIFFERING_KEYS_MAX => format!(" These keys differ: {names}"),
+        _ => format!(" Many keys differ, beginning with these: {names}"),
+    }
+}
 
 pub(super) const ELECTIONS: Check = Check {
     name: "elections",

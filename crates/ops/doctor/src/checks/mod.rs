@@ -10,6 +10,7 @@
 mod availability;
 mod backup;
 mod certificates;
+mod damage;
 mod disk;
 mod journal;
 mod machine;
@@ -90,6 +91,7 @@ pub const CHECKS: &[Check] = &[
     availability::MISSING,
     members::UNCHECKED,
     members::RUNS_ETCD,
+    damage::DAMAGED,
     members::DATA_DIFFERS,
     replicas::UNSUPPORTED,
     space::ALARM,
@@ -125,6 +127,7 @@ pub const CHECKS: &[Check] = &[
     machine::CLOCK,
     machine::RIGHTS,
     machine::SET_ASIDE,
+    damage::UNPROTECTED,
     network::ROUND_TRIP,
     network::UNSTEADY,
     safety::CLIENT_ACCESS,

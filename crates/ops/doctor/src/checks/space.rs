@@ -48,8 +48,8 @@ pub(super) const ALARM: Check = Check {
                 )
                 .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm only after \
                     the repair")
-                .advise("The alarm may name a healthy member, because the periodic check blames a follower unless a \
-                    quorum disagrees with the leader.")
+                .advise("If the leader runs etcd, the alarm may name a healthy member, because etcd always blames a \
+                    follower.")
                 .advise(super::members::CHOOSE_DATA),
                 _ if member.is_none() && *id != MemberId::NONE && !cluster.may_lack_members => {
                     let text = format!("The former member {name} left a NOSPACE alarm behind, so the cluster is \

@@ -35,6 +35,7 @@ fn window(more: &str) -> Option<Window> {
         .as_secs();
     let page = format!(
         "process_start_time_seconds {}\nprocess_open_fds 40\nprocess_max_fds 1000\nmainstay_disk_full 0\n\
+         mainstay_data_file_damaged 0\nmainstay_data_file_protected_ratio 1\n\
          etcd_server_quota_backend_bytes 2147483648\netcd_server_leader_changes_seen_total 2\n\
          etcd_debugging_mvcc_current_revision 1000000\netcd_debugging_mvcc_compact_revision 990000\netcd_debugging_mvcc_keys_total 20000\n\
          etcd_debugging_mvcc_db_compaction_last {}\netcd_debugging_mvcc_watcher_total 100\n\
@@ -715,6 +716,13 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("data-differs", Severity::Error, "m3 versus m1 and m2", |c| {
         c.members[2].hash.as_mut().unwrap().hash = 1
     }),
+    ("data-differs", Severity::Error, "keys differ: a, \\x1b", |c| {
+        c.members[2].hash.as_mut().unwrap().hash = 1;
+        c.differing_keys = Some(vec![b"a".into(), b"\x1b".into()]);
+    }),
+    ("data-damaged", Severity::Error, "damaged WAL segment", |c| {
+        c.members[1].metrics = window("mainstay_wal_damaged 1");
+    }),
     ("elections", Severity::Warning, "changed 60 times", |c| {
         c.members[1].metrics = window("etcd_server_leader_changes_seen_total 60");
     }),
@@ -811,6 +819,18 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             c.members[1].host.as_mut().unwrap().growth_bytes_per_second = Some(f64::from(1 << 20));
         },
     ),
+    ("data-damaged", Severity::Error, "m2 has a damaged page", |c| {
+        c.members[1].metrics = window("mainstay_data_file_damaged 1")
+    }),
+    ("data-damaged", Severity::Error, "so it serves no data", |c| {
+        c.members[1].metrics = window("mainstay_data_file_damaged 0\nmainstay_outvoted 1")
+    }),
+    ("data-damaged", Severity::Warning, "m2 has repaired", |c| {
+        c.members[1].metrics = window("mainstay_data_file_damaged 0\nmainstay_data_file_repaired 1")
+    }),
+    ("unprotected", Severity::Note, "checksums for 40%", |c| {
+        c.members[1].metrics = window("mainstay_data_file_protected_ratio 0.4")
+    }),
     ("disk-stalled", Severity::Error, "data disk of m1", |c| {
         c.members[0].host.as_mut().unwrap().data_file_is_stalled = true
     }),
@@ -1042,7 +1062,7 @@ fn each_problem_is_found() {
             .unwrap_or_else(|| panic!("{name}: {found:#?}"));
         assert_eq!(finding.severity, *severity, "{name}");
         assert!(
-            ["unchecked", "endpoints"].contains(name)
+            ["unchecked", "endpoints", "unprotected"].contains(name)
                 || finding.steps.iter().any(|step| !step.command.is_empty()),
             "{name} has no command"
         );

@@ -107,6 +107,10 @@ fn failure(error: Error, member: Option<&Installation>) -> Failure {
             "a member that is waiting for its journal continues by itself, so don't restart it. Run 'mainstay journal \
              status' with its settings, and see docs/runbooks/journal.md".to_owned()
         }
+        _ if has(Silence::Repairing) => {
+            "a member that is repairing its data file needs another member or its backups, and its log says what it is \
+             waiting for. See docs/runbooks/corruption.md".to_owned()
+        }
         _ if has(Silence::Waiting) && !has(Silence::Closed) => {
             "servers that wait without data are running already, and each says above what it is waiting for. If no \
              member has data any more, run 'mainstay recover --dry-run' on one of them, which looks for backups".to_owned()

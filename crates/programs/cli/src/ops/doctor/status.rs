@@ -159,6 +159,7 @@ impl Overview {
             Some(status) if status.leader == 0 => ("no leader", WARNING),
             Some(_) => ("up", GOOD),
             None if self.cluster.is_waiting(member) => ("waiting", WARNING),
+            None if member.silence == doctor::Silence::Repairing => ("repairing", WARNING),
             None if member.name.is_empty() => ("unstarted", WARNING),
             None if member.is_connected => ("up*", GOOD),
             None => ("down", BAD),

@@ -1,0 +1,119 @@
+//! Checks of what the members have found out about their own data.
+
+use super::{Check, each};
+use crate::facts::Member;
+use crate::finding::{Action, Finding, Impact, Severity};
+
+const DISK_ERRORS: &str = "dmesg --level=err,warn";
+
+pub(super) const DAMAGED: Check = Check {
+    name: "data-damaged",
+    about: "Reports an error if a running member has found damage in its data file or its WAL, or if its keys differ from \
+            those of the other members. Reports a warning for a day after a member has repaired its data file, and until its \
+            next start after it has repaired its WAL.",
+    run: |cluster| {
+        let known = cluster
+            .members
+            .iter()
+            .filter(|member| member.metric("mainstay_data_file_damaged").is_some());
+        each(known, |member| {
+            damaged(member)
+                .or_else(|| damaged_wal(member))
+                .or_else(|| differs(member))
+                .or_else(|| repaired(member))
+        })
+    },
+};
+
+fn damaged(member: &Member) -> Option<Finding> {
+    let name = member.label();
+    let text = format!(
+        "{name} has a damaged page in its data file. It never serves that page, and will stop to repair itself as soon \
+         as a good copy is available and the cluster can do without it."
+    );
+    let finding = Finding::new(Severity::Error, &member.name, text)
+        .causes(Impact::Risk, format!("The data file of {name} is damaged."))
+        .control(
+            Action::Status,
+            "on its machine. Its log says what the repair is waiting for",
+        )
+        .advise("Don't restart it, because it may not start again. See docs/runbooks/corruption.md.");
+    member.has_gauge("mainstay_data_file_damaged").then_some(finding)
+}
+
+fn damaged_wal(member: &Member) -> Option<Finding> {
+    let name = member.label();
+    let text = format!(
+        "{name} has a damaged WAL segment, which it can replace as soon as the cluster accepts writes."
+    );
+    let finding = Finding::new(Severity::Error, &member.name, text)
+        .causes(Impact::Risk, format!("The WAL of {name} is damaged."))
+        .control(Action::Status, "on its machine, to see its log")
+        .advise(
+            "Don't restart it until then, because it wouldn't start again. See docs/runbooks/corruption.md.",
+        );
+    member.has_gauge("mainstay_wal_damaged").then_some(finding)
+}
+
+fn differs(member: &Member) -> Option<Finding> {
+    let name = member.label();
+    let (text, impact) = match member.has_gauge("mainstay_outvoted") {
+        true => (
+            "has other keys than most voters, so it serves no data",
+            Impact::Reduced,
+        ),
+        false => ("has other keys than another member", Impact::Risk),
+    };
+    let summary = format!("{name} {text}.");
+    let finding = Finding::new(Severity::Error, &member.name, &summary)
+        .causes(impact, summary)
+        .run(
+            "etcdctl doctor --compare-data",
+            "to see which members agree, and which keys differ",
+        )
+        .advise("The majority isn't always right. Follow docs/runbooks/corruption.md to choose and repair.");
+    (member.has_gauge("mainstay_outvoted") || member.has_gauge("mainstay_data_differs")).then_some(finding)
+}
+
+fn repaired(member: &Member) -> Option<Finding> {
+    let file = match member.has_gauge("mainstay_data_file_repaired") {
+        true => "data file",
+        false => member.has_gauge("mainstay_wal_repairs_total").then_some("WAL")?,
+    };
+    let text = format!(
+        "{} has repaired its damaged {file}. Nothing was lost, but its disk may be failing.",
+        member.label()
+    );
+    let finding = Finding::new(Severity::Warning, &member.name, text);
+    Some(finding.run(DISK_ERRORS, "on its machine, to look for disk errors"))
+}
+
+pub(super) const UNPROTECTED: Check = Check {
+    name: "unprotected",
+    about: "Reports a note while a data file lacks checksums, as it does after etcd or Mainstay 1.1 has written to it.",
+    run: |cluster| {
+        let shares = cluster
+            .members
+            .iter()
+            .filter_map(|member| Some((member, member.metric("mainstay_data_file_protected_ratio")?)));
+        each(shares, |(member, share)| {
+            let text = format!(
+                "{} has checksums for {:.0}% of its data file.",
+                member.label(),
+                (100.0 * share).floor()
+            );
+            let finding = Finding::new(Severity::Note, &member.name, text).advise(
+                "It adds the rest by itself, once most voters have confirmed that they have the same keys.",
+            );
+            (share < 1.0).then_some(finding)
+        })
+    },
+};
+
+/// The finding about a member that has stopped to repair itself. `cost` says what its absence means for the cluster.
+pub(super) fn repairing(member: &Member, severity: Severity, cost: &str) -> Finding {
+    let text = format!("{} is repairing its damaged data file. {cost}", member.label());
+    Finding::new(severity, &member.name, text)
+        .control(Action::Status, "on its machine, if this lasts. Its log says what it is waiting for")
+        .advise("It needs a healthy member or its backups, and then starts by itself. See docs/runbooks/corruption.md.")
+}

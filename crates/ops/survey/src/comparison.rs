@@ -1,0 +1,122 @@
+//! Compares the members' keys: first their hashes, and if those differ, the keys themselves.
+
+use std::collections::BTreeSet;
+
+use api::etcdserverpb as pb;
+use bytes::Bytes;
+use doctor::{Cluster, DIFFERING_KEYS_MAX, Hash};
+use types::Revision;
+
+use crate::Options;
+use crate::contact::Contact;
+use crate::error::{Error, within};
+
+const PAGE_KEYS: i64 = 200;
+
+/// Makes an outvoted member show its keys.
+const COMPARE: (&str, &str) = ("mainstay-compare", "true");
+
+/// Asks each member for a hash at the newest revision that all voters have. Ordinary learners refuse the request.
+pub(crate) async fn compare_data(options: &Options, contacts: &mut [Contact], cluster: &mut Cluster) {
+    let revisions = cluster
+        .voters()
+        .filter_map(|member| Some(member.status.as_ref()?.header.as_ref()?.revision));
+    let Some(revision) = revisions.min() else { return };
+    // Hash one member at a time, because etcd accepts no writes while it computes a hash.
+    for member in cluster
+        .members
+        .iter_mut()
+        .filter(|member| !member.awaits_promotion())
+    {
+        let own = contacts.iter_mut().filter(|contact| contact.id == member.id);
+        let Some(contact) = own.max_by_key(|contact| contact.cluster_id) else {
+            continue;
+        };
+        let hash = within(options.timeout, async {
+            contact.log_in(options).await;
+            contact
+                .ask::<pb::HashKvResponse>("Maintenance/HashKV", &pb::HashKvRequest { revision }, false)
+                .await
+        });
+        match hash.await {
+            Ok(hash) => {
+                member.hash = Some(Hash {
+                    revision: Revision(revision),
+                    compact_revision: Revision(hash.compact_revision),
+                    hash: hash.hash,
+                })
+            }
+            Err(error) => drop(
+                member
+                    .obstacle
+                    .get_or_insert(format!("its data could not be hashed: {}", error)),
+            ),
+        }
+    }
+    let compacted: BTreeSet<Revision> = cluster
+        .members
+        .iter()
+        .filter_map(|member| Some(member.hash?.compact_revision))
+        .collect();
+    if compacted.len() > 1 {
+        cluster.obstacles.push(
+            "The members have compacted different revisions, so their data could not be compared. Try again."
+                .to_owned(),
+        );
+    } else if let Some([one, other]) = differing_pair(contacts, cluster) {
+        match differing_keys(options, [one, other], revision).await {
+            Ok(keys) => cluster.differing_keys = Some(keys),
+            Err(error) => cluster
+                .obstacles
+                .push(format!("The keys that differ could not be listed: {error}.")),
+        }
+    }
+}
+
+fn differing_pair<'a>(contacts: &'a [Contact], cluster: &Cluster) -> Option<[&'a Contact; 2]> {
+    let mut hashed = cluster.members.iter().filter_map(|member| {
+        let own = contacts.iter().filter(|contact| contact.id == member.id);
+        Some((own.max_by_key(|contact| contact.cluster_id)?, member.hash?))
+    });
+    let (one, hash) = hashed.next()?;
+    Some([one, hashed.find(|(_, other)| *other != hash)?.0])
+}
+
+/// Reads both members page by page, until one more than [`DIFFERING_KEYS_MAX`] keys have turned out to differ.
+async fn differing_keys(
+    options: &Options,
+    pair: [&Contact; 2],
+    revision: i64,
+) -> Result<Vec<Vec<u8>>, Error> {
+    let mut request = pb::RangeRequest {
+        key: Bytes::from_static(&[0]),
+        range_end: Bytes::from_static(&[0]),
+        limit: PAGE_KEYS,
+        revision,
+        serializable: true,
+        ..pb::RangeRequest::default()
+    };
+    let mut keys = BTreeSet::new();
+    while keys.len() <= DIFFERING_KEYS_MAX {
+        let page = |at: usize| {
+            within(
+                options.timeout,
+                pair[at].ask_with::<pb::RangeResponse>("KV/Range", &request, Some(COMPARE)),
+            )
+        };
+        let pages = [page(0).await?, page(1).await?];
+        let unfinished = pages.iter().filter(|page| page.more);
+        let last = unfinished.filter_map(|page| Some(&page.kvs.last()?.key)).min();
+        for (one, other) in [(&pages[0], &pages[1]), (&pages[1], &pages[0])] {
+            let on_both = one
+                .kvs
+                .iter()
+                .filter(|pair| last.is_none_or(|last| pair.key <= last));
+            let differing = on_both.filter(|pair| !other.kvs.contains(pair));
+            keys.extend(differing.map(|pair| pair.key.to_vec()));
+        }
+        let Some(last) = last else { break };
+        request.key = [last, &[0][..]].concat().into();
+    }
+    Ok(Vec::from_iter(keys))
+}

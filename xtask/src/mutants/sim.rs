@@ -9,6 +9,30 @@ const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: 
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "self-repair: forget the vote",
+        "crates/ops/recovery/src/repair.rs",
+        "if term > state.term {",
+        "if true {",
+    ),
+    mutant(
+        "self-repair: use a copy that the WAL doesn't continue",
+        "crates/ops/recovery/src/repair.rs",
+        "if self.dirs.wal_continues(end)? {",
+        "if true {",
+    ),
+    mutant(
+        "self-repair: rebuild from a WAL that lacks its beginning",
+        "crates/ops/recovery/src/repair.rs",
+        "self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))",
+        "Ok(true)",
+    ),
+    mutant(
+        "self-repair: mark records as synced too early",
+        "crates/storage/wal/src/wal.rs",
+        "!self.no_sync && !self.dirty",
+        "!self.no_sync",
+    ),
+    mutant(
         "replace an etcd leader early",
         "crates/core/member/src/raft_stage.rs",
         "if self.mainstay_term == Some(self.raft.term()) {",

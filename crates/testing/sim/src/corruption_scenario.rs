@@ -100,7 +100,7 @@ pub(crate) fn corrupt_disk(sim: &mut Simulation, node_index: usize) {
     crash_and_corrupt(sim, node_index, |disk, config, rng| match rng.u8(0..5) {
         0 => disk_corruption::flip_snapshot_file(disk, &config.snap_dir(), rng),
         1 | 2 => disk_corruption::flip_wal(disk, &config.wal_dir(), Part::All, rng),
-        _ => disk_corruption::flip_structure(disk, &config.db_path(), rng),
+        _ => disk_corruption::flip_data_file(disk, &config.db_path(), rng),
     });
 }
 
@@ -152,7 +152,7 @@ pub(crate) fn corrupt_running_disk(sim: &mut Simulation, node_index: usize) {
         }
         0 => disk_corruption::flip_snapshot_file(&node.disk, &node.config.snap_dir(), rng),
         1 => disk_corruption::flip_wal(&node.disk, &node.config.wal_dir(), Part::Sealed, rng),
-        _ => disk_corruption::flip_structure(&node.disk, &node.config.db_path(), rng),
+        _ => disk_corruption::flip_data_file(&node.disk, &node.config.db_path(), rng),
     };
     if let Some(corruption) = corruption {
         let before = before.filter(|_| corruption.undetectable);
@@ -305,8 +305,8 @@ pub(crate) fn may_run(sim: &mut Simulation, node_index: usize) -> bool {
     }
 }
 
-/// Returns whether injected disk damage explains why a member exited or refused to start. If so, the member is marked
-/// as lost.
+/// Returns whether injected disk damage explains why a member exited or refused to start. If so, the member repairs
+/// itself, or is marked as lost.
 pub(crate) fn explains_failure(sim: &mut Simulation, node_index: usize, reason: &str) -> bool {
     let node = &sim.nodes[node_index];
     if !matches!(node.health, DiskHealth::Damaged(_) | DiskHealth::Failing(_)) {
@@ -323,6 +323,13 @@ pub(crate) fn explains_failure(sim: &mut Simulation, node_index: usize, reason: 
         true => Counter::StoppedForDamage,
         false => Counter::StartsRefusedForDamage,
     };
+    if matches!(sim.nodes[node_index].health, DiskHealth::Damaged(_)) {
+        sim.crash(node_index, None);
+        if crate::self_repair::attempt(sim, node_index) {
+            sim.trace.count(count);
+            return true;
+        }
+    }
     lose_member(sim, node_index, count, reason);
     true
 }

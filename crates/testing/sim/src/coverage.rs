@@ -98,6 +98,8 @@ goals {
     NospaceDisarmed => "NOSPACE alarms disarmed",
     StartsRefusedForDamage => "members that refused to start from a damaged disk",
     DamagedMembersReplaced => "damaged members replaced",
+    RepairsFromWal => "data files repaired from the WAL",
+    RepairsFromMember => "data files repaired from another member",
     DamageHarmless => "damage without consequences",
     DataFilesBehindSnapshot => "data files set back behind the newest snapshot",
     LoneMembersForced => "single members restarted with --force-new-cluster",

@@ -121,8 +121,22 @@ pub fn flip_snapshot_file(disk: &MemDisk, snap_dir: &Path, rng: &mut fastrand::R
     })
 }
 
+/// Flips a bit in the data file's structure or, if the file has checksums, perhaps in a value.
+pub fn flip_data_file(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
+    let is_protected = open_copy(disk, db).is_ok_and(|db| db.snapshot().is_protected());
+    match is_protected && rng.bool() {
+        true => flip_value(disk, db, rng),
+        false => flip_structure(disk, db, rng),
+    }
+}
+
+/// Voids the checksums of a stopped member's data file, as a commit by etcd does.
+pub fn drop_checksums(disk: &MemDisk, db: &Path) {
+    drop(bbolt::raw::RawFile::open(disk, db, Open::Write).and_then(|file| file.drop_checksums()));
+}
+
 /// Flips a bit in the data file's structure, choosing one that the consistency check detects.
-pub fn flip_structure(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
+fn flip_structure(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
     for _ in 0..TRIES_MAX {
         let file = content(disk, db)?;
         let (name, at) = structure(&layout(&file), rng)?;
@@ -155,20 +169,20 @@ fn structure(layout: &Layout, rng: &mut fastrand::Rng) -> Option<(&'static str, 
 
 /// Whether a check of the data file reports an error.
 pub fn is_detected(disk: &MemDisk, db: &Path) -> bool {
-    // Check a copy, because the member may hold the lock on the original.
-    let copy = disk.crash(0, CrashMode::KeepAll).shared();
+    !open_copy(disk, db).is_ok_and(|db| db.check().is_empty())
+}
+
+/// The member may hold the lock on the original.
+fn open_copy(disk: &MemDisk, db: &Path) -> Result<bbolt::Db, bbolt::Error> {
     let options = bbolt::Options {
         read_only: true,
         ..bbolt::Options::default()
     };
-    match bbolt::Db::open(&copy, db, options) {
-        Ok(db) => !db.check().is_empty(),
-        Err(_) => true,
-    }
+    bbolt::Db::open(&disk.crash(0, CrashMode::KeepAll).shared(), db, options)
 }
 
-/// Flips a bit in a value that a client stored. The file format cannot detect this, so only comparing hashes between
-/// members will find it.
+/// Flips a bit in a value that a client stored. If the page has no checksum, only comparing hashes between members
+/// will find it.
 pub fn flip_value(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
     let layout = layout(&content(disk, db)?);
     let value = rng.choice(layout.values)?;
@@ -178,7 +192,7 @@ pub fn flip_value(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<
     Some(Corruption {
         path: db.to_path_buf(),
         description: format!("bit 0x01 of byte {at} flipped, in a stored value"),
-        undetectable: true,
+        undetectable: !is_detected(disk, db),
     })
 }
 
@@ -364,12 +378,14 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_in_a_value_changes_one_value_and_passes_the_check() {
+    fn a_flipped_bit_in_a_value_changes_one_value_and_only_checksums_show_it() {
         let flip = |disk: &MemDisk, config: &Config, rng: &mut fastrand::Rng| {
             flip_value(disk, &config.db_path(), rng)
         };
         check(flip, |disk, config, _, before, after| {
             one_bit(before, after);
+            assert!(is_detected(disk, &config.db_path()));
+            drop_checksums(disk, &config.db_path());
             assert!(!is_detected(disk, &config.db_path()));
             let values = |file: &[u8]| -> Vec<Vec<u8>> {
                 let ranges = layout(file).values.into_iter();

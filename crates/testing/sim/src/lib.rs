@@ -70,6 +70,7 @@ mod range_checker;
 mod replicas;
 mod restart;
 mod secrets;
+mod self_repair;
 mod shrink;
 mod simulation;
 mod slow_member;

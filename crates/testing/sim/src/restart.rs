@@ -31,6 +31,7 @@ pub fn draw(config: &mut Config, rng: &mut fastrand::Rng) {
     config.compaction_batch_limit = rng.usize(1..50);
     config.compaction_sleep_interval = Duration::from_millis(rng.u64(1..20));
     config.corrupt_check_time = Duration::from_millis(rng.u64(500..4000));
+    config.data_check_interval = 3 * config.corrupt_check_time;
     config.compact_hash_check_time = Duration::from_millis(rng.u64(500..4000));
     config.watch_progress_interval = Duration::from_millis(rng.u64(100..2000));
     config.snapshots_max = rng.usize(0..4);
@@ -118,6 +119,11 @@ fn restart(sim: &mut Simulation, node_index: usize) {
         }
         false => {
             sim.crash(node_index, None);
+            // etcd may have run in between.
+            let node = &sim.nodes[node_index];
+            if node.health.is_healthy() && node.incarnation.is_multiple_of(3) {
+                crate::disk_corruption::drop_checksums(&node.disk, &node.config.db_path());
+            }
             let delay = Duration::from_millis(sim.rng.u64(10..1000));
             sim.after(delay, Event::Start(node_index));
         }

@@ -81,7 +81,7 @@ impl Simulation {
                 request,
                 response: None,
             }),
-            ToPeer::HashRequest { to: id, revision } => self.send_hash_request(HashRequest {
+            ToPeer::HashRequest { to: id, revision, .. } => self.send_hash_request(HashRequest {
                 from: (from, incarnation),
                 to,
                 response: PeerHashResponse {

@@ -1,5 +1,5 @@
-//! Flips a bit in a value stored on one member. The file formats can't detect this damage, so the members have to find
-//! it by comparing hashes. We inject this fault last, because the damaged member may give wrong answers afterwards.
+//! Flips a bit in a value stored on one member whose data file has no checksums, so that the members have to find it by
+//! comparing hashes. We inject this fault last, because the damaged member may give wrong answers afterwards.
 
 use std::time::Duration;
 
@@ -33,6 +33,7 @@ impl Simulation {
         };
         self.crash(node_index, None);
         let node = &self.nodes[node_index];
+        disk_corruption::drop_checksums(&node.disk, &node.config.db_path());
         let Some(corruption) = disk_corruption::flip_value(&node.disk, &node.config.db_path(), &mut chance)
         else {
             return;

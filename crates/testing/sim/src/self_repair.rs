@@ -1,0 +1,116 @@
+//! Lets a member repair its own damaged data file with the code of the server. The other members answer from their
+//! files, the network between them may fail, and so may the machine.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use disk::{Disk, Open};
+use recovery::Directories;
+use recovery::repair::{Obstacle, Repair, Sources, Witness, find_damage, offer};
+use state_machine::Member;
+use types::LogIndex;
+
+use crate::corruption_scenario::DiskHealth;
+use crate::coverage::Counter;
+use crate::faults;
+use crate::simulation::{Event, Simulation};
+use crate::wal_checker::WalContent;
+
+/// Makes one attempt for a member whose process has ended. Returns `false` if it is left to the operator.
+pub(crate) fn attempt(sim: &mut Simulation, node_index: usize) -> bool {
+    let node = &sim.nodes[node_index];
+    let dirs = Directories {
+        disk: node.disk.shared(),
+        data: node.config.data_dir.clone(),
+        wal: node.config.wal_dir.clone(),
+    };
+    // The operator doesn't wait for ever.
+    if find_damage(&dirs).is_none() || sim.rng.u8(..8) == 0 {
+        return false;
+    }
+    if !sim.settling && sim.rng.u8(..3) == 0 {
+        node.disk.stop_at(node.disk.steps() + sim.rng.u64(1..30));
+    }
+    let before = WalContent::read(&node.disk, &dirs.wal_dir());
+    let run = |repair: Repair<'_>| repair.run(&mut Peers { sim, node_index }, 0);
+    let outcome = Repair::new(&dirs, usize::MAX, 0).and_then(run);
+    let disk = sim.nodes[node_index].disk.clone();
+    if let Some(promise) = before.violated_by(&WalContent::read(&disk, &dirs.wal_dir())) {
+        sim.fail(format!("the repair of m{node_index} breaks a promise: {promise}"));
+    }
+    let has_crashed = disk.stopped();
+    match &outcome {
+        _ if has_crashed => sim.crash_within_write(node_index),
+        Err(Obstacle::Lasting(reason)) => sim
+            .trace
+            .log(sim.now, format!("m{node_index} can't repair itself: {reason}")),
+        Err(Obstacle::Passing(_)) | Ok(_) => {
+            let delay = Duration::from_millis(sim.rng.u64(10..1000));
+            sim.after(delay, Event::Start(node_index));
+        }
+    }
+    if !has_crashed {
+        disk.resume();
+    }
+    match outcome {
+        Ok(repaired) => {
+            let counter = match repaired.source.as_str() {
+                "its own WAL" => Counter::RepairsFromWal,
+                _ => Counter::RepairsFromMember,
+            };
+            faults::report(
+                sim,
+                counter,
+                format!("m{node_index} is repaired from {}", repaired.source),
+            );
+            sim.nodes[node_index].health = DiskHealth::Healthy;
+            true
+        }
+        Err(obstacle) => has_crashed || matches!(obstacle, Obstacle::Passing(_)),
+    }
+}
+
+struct Peers<'a> {
+    sim: &'a Simulation,
+    node_index: usize,
+}
+
+impl Peers<'_> {
+    /// The node and the data file of a member that we can reach, and that has no reason to doubt the file.
+    fn reach(&self, member: &Member) -> Result<(usize, bbolt::Snapshot), Obstacle> {
+        let found = || {
+            let at = *self.sim.node_of_member.get(&member.id)?;
+            let running = self.sim.nodes[at].running.as_ref()?;
+            let rows = running.member.views.load().db.clone();
+            let is_reached = running.member.shared.member_id == member.id
+                && !self.sim.network.cut.contains(&(at, self.node_index));
+            (is_reached && rows.is_protected() && rows.damage().is_none()).then_some((at, rows))
+        };
+        found().ok_or_else(|| Obstacle::Passing("it doesn't respond".to_owned()))
+    }
+}
+
+impl Sources for Peers<'_> {
+    fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
+        let (at, rows) = self.reach(member)?;
+        let node = &self.sim.nodes[at];
+        offer(&node.disk.shared(), &node.config.wal_dir(), &rows, index)
+    }
+
+    fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle> {
+        let (rows, node) = (self.reach(member)?.1, &self.sim.nodes[self.node_index]);
+        let path = node.config.snap_dir().join("tmp-repair");
+        let copy = || {
+            let content: Vec<_> = rows.stream().into_chunks().collect::<Result<_, _>>()?;
+            let file = node.disk.open(&path, Open::Truncate)?;
+            file.write_at(&content.concat(), 0)?;
+            file.sync_all()
+        };
+        copy().map_err(|error| Obstacle::Passing(error.to_string()))?;
+        Ok(path)
+    }
+
+    fn restore(&mut self, _: &dyn Fn(Witness) -> Result<(), Obstacle>) -> Result<PathBuf, Obstacle> {
+        Err(Obstacle::Lasting("there are none".to_owned()))
+    }
+}

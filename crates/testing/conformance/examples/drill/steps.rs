@@ -1,6 +1,9 @@
 //! What each step of a story does. Any step may come in any state, because shrinking removes the steps before it.
 
-use crate::client::writes_in;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use crate::client::{FIRST_WRITE, writes_in};
 use crate::operator::SNAPSHOT;
 use crate::story::Step;
 use crate::world::{World, count};
@@ -108,6 +111,7 @@ fn act(world: &mut World, verb: &str, at: usize) {
         "lose-volume" => machine.has_foreign_data = false,
         "kill" => machine.kill(),
         "start" => world.start(at),
+        "damage" => damage(world, at),
         "freeze" | "thaw" => machine.set_frozen(verb == "freeze"),
         "cut" | "reconnect" => machine.set_cut(verb == "cut"),
         "fill-disk" | "free-disk" => machine.set_full(verb == "fill-disk"),
@@ -152,6 +156,23 @@ fn act(world: &mut World, verb: &str, at: usize) {
         "follow-doctor" => operator::follow(world, at, "$ mainstay doctor --window=0s --command-timeout=5s"),
         "follow-log" => operator::follow(world, at, &operator::complaints(world, at)),
         _ => unreachable!("{verb} has no action"),
+    }
+}
+
+/// Changes the value of the first write in the data file. etcd wouldn't notice, so its members are spared.
+fn damage(world: &mut World, at: usize) {
+    let (path, value) = (
+        world.machines[at].disk().join("member/snap/db"),
+        format!("<drill {FIRST_WRITE}>"),
+    );
+    let (Ok(bytes), Ok(file)) = (fs::read(&path), File::options().write(true).open(&path)) else {
+        return;
+    };
+    if !world.is_etcd(at) {
+        for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(value.as_bytes())) {
+            file.write_all_at(b"D", at as u64 + 1).expect("written");
+        }
+        world.record_loss([FIRST_WRITE], "the drill has damaged the last file that had them");
     }
 }
 

@@ -86,6 +86,13 @@ pub const VERBS: &[Verb] = &[
     verb("reconnect", 0, "", Takes::Many, &[]),
     verb("fill-disk", 2, "", Takes::Many, &["free-disk", "restart"]),
     verb("free-disk", 0, "", Takes::Many, &[]),
+    verb(
+        "damage",
+        5,
+        "",
+        Takes::Many,
+        &["restart", "kill", "cut", "damage"],
+    ),
     verb("lose-volume", 5, "", Takes::Many, &["follow-log"]),
     verb("boot-without-volume", 4, "", Takes::Many, &["boot-with-volume"]),
     verb("boot-with-volume", 0, "", Takes::Many, &[]),

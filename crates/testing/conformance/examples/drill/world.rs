@@ -189,6 +189,10 @@ impl World {
             (is_ours && story.has("raft target"), "--backup-log-interval=1s"),
             // No step cuts the power, and syncs would make the stories wait for each other.
             (story.has("raft"), "--unsafe-no-fsync"),
+            (
+                is_ours && story.does("damage", &machine.name),
+                "--data-check-interval=4s",
+            ),
             (machine.is_forced, "--force-new-cluster"),
             (machine.name == "r1", "--replica"),
             (is_ours && !join.is_empty(), &format!("--join={join}")),

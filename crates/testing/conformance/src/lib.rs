@@ -495,6 +495,17 @@ impl Member {
         self.data().join("member/snap/db")
     }
 
+    /// Erases the checksums from the meta pages of the stopped member's data file, as a commit by etcd does.
+    pub fn drop_checksums(&self) {
+        let file = std::fs::File::options()
+            .write(true)
+            .open(self.db())
+            .expect("a data file");
+        for offset in [96, 4096 + 96] {
+            std::os::unix::fs::FileExt::write_all_at(&file, &[0; 9], offset).expect("written");
+        }
+    }
+
     /// Starts a server on the data directory, without waiting for it.
     pub fn spawn(&self, harness: &Harness, program: Program, flags: &[&str]) -> Server {
         self.spawn_with(harness, program, flags, |path| Command::new(path))

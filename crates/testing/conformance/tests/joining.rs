@@ -259,6 +259,7 @@ fn a_member_whose_data_differs_does_not_start() {
         // An undamaged member passes the check.
         cluster.restart(2, Stop::Term);
         cluster.stop(2, Stop::Term);
+        cluster.members[2].drop_checksums();
         let db = cluster.members[2].db();
         let mut bytes = fs::read(&db).expect("the data file");
         let places: Vec<usize> = (0..bytes.len() - 30)

@@ -15,6 +15,7 @@ mod console_keys;
 mod console_pages;
 mod console_status;
 mod crowd;
+mod damage;
 mod descriptors;
 mod differential;
 mod discovery;

@@ -132,7 +132,14 @@ fn join_without_data(cluster: &mut Cluster, at: usize) {
 #[track_caller]
 fn does_not_start(cluster: &mut Cluster, at: usize, program: Program, expected: &str) {
     let usual = std::mem::replace(&mut cluster.programs[at], program);
-    cluster.spawn(at, &[]);
+    cluster.spawn(
+        at,
+        if program == OURS {
+            &["--auto-repair-limit=0"]
+        } else {
+            &[]
+        },
+    );
     cluster.programs[at] = usual;
     let mut server = cluster.servers[at].take().expect("it was started");
     assert!(

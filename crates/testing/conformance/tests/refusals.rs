@@ -220,7 +220,7 @@ fn check_refused(
 ) -> Result<(), String> {
     let pristine = member.dir.join("pristine");
     copy(&member.data(), &pristine);
-    let mut server = member.spawn(harness, Program::Mainstay(line), &[]);
+    let mut server = member.spawn(harness, Program::Mainstay(line), &["--auto-repair-limit=0"]);
     let mut healthy = false;
     let status = eventually(case, || {
         healthy |= member.healthy();

@@ -236,7 +236,7 @@ const SEGMENT: &str = "wal/0000000000000000-0000000000000000.wal";
 /// Starts a member with damaged files and checks that it exits with an error. Then runs the command that the member's
 /// log recommends, and returns that command's output.
 fn follow_advice(cluster: &mut Cluster, at: usize) -> String {
-    cluster.spawn(at, &[]);
+    cluster.spawn(at, &["--auto-repair-limit=0"]);
     assert!(!cluster.server(at).wait().success());
     let log = cluster.servers[at].take().expect("it was started").log();
     let command = after(&log, "Run '").split('\'').next().expect("a command");
@@ -329,7 +329,9 @@ fn only_a_lone_member_is_rebuilt_from_a_wal_that_has_lost_entries() {
     let harness = Harness::find();
     let check = |members: usize, expected: &str| {
         let mut cluster = Cluster::own(&harness, "forgotten", members);
-        cluster.start_all();
+        // Like one that etcd has written, this WAL has no sync marks.
+        (0..members).for_each(|at| cluster.spawn(at, &["--unsafe-no-fsync"]));
+        cluster.wait(0);
         install_unit(&cluster, 0, "");
         ["kept", "hidden", "later", "last"]
             .iter()

@@ -138,6 +138,7 @@ fn every_tool_knows_of_damage_that_only_the_checkpoint_revealed() {
         }
     }
     std::fs::write(member.db(), file).expect("written");
+    member.drop_checksums();
     for expected in ["key has changed", "an earlier run found a damaged row"] {
         let mut server = member.spawn(&harness, Program::Mainstay("3.7"), &[]);
         assert!(!server.wait().success());

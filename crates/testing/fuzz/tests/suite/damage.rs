@@ -23,8 +23,18 @@ const REVISIONS: usize = 27;
 
 #[derive(Clone, Copy, Debug)]
 enum Damage {
-    Flip { at: usize, bit: usize },
+    Flip {
+        at: usize,
+        bit: usize,
+    },
     Cut(usize),
+    /// A page of the data file is overwritten by another. If `is_stale`, the copy has the number of its new place, like a
+    /// page whose later write was lost.
+    Page {
+        from: usize,
+        to: usize,
+        is_stale: bool,
+    },
     Missing,
 }
 
@@ -109,6 +119,9 @@ struct Directory {
     config: Config,
     snapshot_record: wal::SnapshotRecord,
     intact: Observation,
+    /// Whether the data file has checksums, so that no damage to it may go unnoticed.
+    is_protected: bool,
+    page_bytes: usize,
 }
 
 impl Directory {
@@ -130,6 +143,14 @@ impl Directory {
                 }));
             }
         }
+        let pages = 2..self.files[path].len() / self.page_bytes
+            * usize::from(path == self.config.db_path() && self.is_protected);
+        for (from, to) in pages
+            .clone()
+            .flat_map(|from| pages.clone().map(move |to| (from, to)))
+        {
+            damages.extend([false, true].map(|is_stale| Damage::Page { from, to, is_stale }));
+        }
         damages
             .into_iter()
             .step_by(step)
@@ -142,6 +163,13 @@ impl Directory {
         match damage {
             Damage::Flip { at, bit } => files.get_mut(path).unwrap()[at] ^= 1 << bit,
             Damage::Cut(length) => files.get_mut(path).unwrap().truncate(length),
+            Damage::Page { from, to, is_stale } => {
+                let (file, bytes) = (files.get_mut(path).unwrap(), self.page_bytes);
+                file.copy_within(from * bytes..(from + 1) * bytes, to * bytes);
+                if is_stale {
+                    file[to * bytes..][..8].copy_from_slice(&(to as u64).to_le_bytes());
+                }
+            }
             Damage::Missing => _ = files.remove(path),
         }
         let wal_dir = self.config.wal_dir();
@@ -166,7 +194,7 @@ impl Directory {
         if !is_flip && path == self.files.keys().next_back().unwrap() && is_earlier_state {
             return Ok(Outcome::ShorterWal);
         }
-        if !is_flip || path != self.config.db_path() {
+        if !is_flip || path != self.config.db_path() || self.is_protected {
             return Err("wrong data".to_owned());
         }
         let db = bbolt::Db::open(&disk_with(&files).shared(), path, bbolt::Options::default()).unwrap();
@@ -178,14 +206,17 @@ impl Directory {
     }
 }
 
-fn check(files: Files, line: ReleaseLine) {
+fn check(files: Files, line: ReleaseLine, is_protected: bool) {
     let step = std::env::var("DAMAGE_STEP").map_or(STEP, |text| text.parse().unwrap());
     let config = sample::config(line);
     let (mut records, _) = wal::valid_snapshot_records(&disk_with(&files), &config.wal_dir()).unwrap();
     let snapshot_record = records.pop().unwrap();
     let intact = observe(&files, &config, &snapshot_record).unwrap();
     assert!(intact.hash.is_some() && intact.others.last().unwrap().is_some());
+    let page_bytes = u32::from_le_bytes(files[&config.db_path()][24..28].try_into().unwrap()) as usize;
     let directory = Directory {
+        is_protected,
+        page_bytes,
         files,
         config,
         snapshot_record,
@@ -211,10 +242,10 @@ fn check(files: Files, line: ReleaseLine) {
 
 #[test]
 fn damage_to_files_of_mainstay_is_refused_if_the_format_shows_it() {
-    check(sample::written_by_mainstay(), ReleaseLine::V3_7);
+    check(sample::written_by_mainstay(), ReleaseLine::V3_7, true);
 }
 
 #[test]
 fn damage_to_files_of_etcd_is_refused_if_the_format_shows_it() {
-    check(sample::written_by_etcd("3.5-snap"), ReleaseLine::V3_5);
+    check(sample::written_by_etcd("3.5-snap"), ReleaseLine::V3_5, false);
 }

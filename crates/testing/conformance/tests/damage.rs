@@ -1,0 +1,460 @@
+//! Damages the data files of real members, and checks that they never serve the damage and repair themselves.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use conformance::checking_client::CheckingClient;
+use conformance::cluster::Cluster;
+use conformance::{Harness, Member, Program, Stop, eventually, page, run};
+
+const VALUE: &str = "needle-in-the-haystack";
+const OFTEN: &str = "--data-check-interval=1s";
+
+/// Starts a cluster with one value that fills a page, so that later writes leave that page alone. A restored cluster has
+/// a WAL that doesn't reach back to that write.
+fn start<'a>(harness: &'a Harness, name: &str, members: usize, is_restored: bool) -> Cluster<'a> {
+    let mut cluster = Cluster::own(harness, name, members);
+    cluster.start_all();
+    cluster.ctl_until_success(0, &["put", "key", &format!("{VALUE:<4000}")]);
+    cluster.put(0, "next");
+    if is_restored {
+        let file = cluster.members[0].dir.join("snapshot").display().to_string();
+        cluster.ctl(0, &["snapshot", "save", &file]);
+        cluster.restore(&file);
+        cluster.start_all();
+    }
+    cluster
+}
+
+/// Changes every copy of the value in a data file, once it has arrived there.
+fn damage(cluster: &Cluster, at: usize) {
+    let path = cluster.members[at].db();
+    let places = eventually("the value is in the data file", || {
+        let mut bytes = fs::read(&path).expect("a data file");
+        bytes.truncate(1 << 20);
+        let places = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(VALUE.as_bytes())));
+        (!places.is_empty()).then_some(places)
+    });
+    let file = fs::File::options().write(true).open(path).expect("a data file");
+    for at in places {
+        file.write_all_at(b"N", at as u64).expect("written");
+    }
+}
+
+fn assert_serves_the_value(cluster: &Cluster, at: usize) {
+    let printed = cluster.ctl_until_success(at, &["get", "key", "--print-value-only"]);
+    assert_eq!(printed.split(' ').next(), Some(VALUE));
+}
+
+fn wait_for_log(cluster: &mut Cluster, at: usize, text: &str) {
+    eventually(text, || cluster.server(at).log().contains(text).then_some(()));
+}
+
+fn wait_for_metric(cluster: &Cluster, at: usize, line: &str) {
+    let has = || conformance::http(cluster.members[at].client_port(), "GET /metrics HTTP/1.0\r\n\r\n");
+    eventually(line, || {
+        has().ok()?.contains(&format!("\n{line}\n")).then_some(())
+    });
+}
+
+fn kept_files(cluster: &Cluster, at: usize) -> usize {
+    let names = fs::read_dir(cluster.members[at].data())
+        .expect("a directory")
+        .flatten();
+    let folders = names.filter(|entry| entry.file_name().to_string_lossy().starts_with("before-repair-"));
+    folders.filter(|folder| folder.path().join("db").exists()).count()
+}
+
+fn mainstay(cluster: &Cluster, at: usize, command: &str) -> String {
+    run(
+        &cluster.harness.mainstay,
+        &[command, "--endpoints", &cluster.endpoint(at)],
+    )
+    .1
+}
+
+#[test]
+fn a_lone_member_repairs_itself_from_its_wal_but_not_again_and_again() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-wal", 1, false);
+    for repairs in 1..=2 {
+        cluster.stop(0, Stop::Term);
+        damage(&cluster, 0);
+        cluster.spawn(0, &[]);
+        assert_serves_the_value(&cluster, 0);
+        assert!(cluster.server(0).log().contains("its own WAL"));
+        assert_eq!(kept_files(&cluster, 0), repairs);
+    }
+    assert!(mainstay(&cluster, 0, "doctor").contains("has repaired its damaged data file"));
+    cluster.stop(0, Stop::Term);
+    damage(&cluster, 0);
+    cluster.spawn(0, &[]);
+    assert!(!cluster.server(0).wait().success());
+    assert!(
+        cluster
+            .server(0)
+            .log()
+            .contains("its disk or its memory is probably failing")
+    );
+    assert_eq!(kept_files(&cluster, 0), 2);
+}
+
+#[test]
+fn a_lone_member_repairs_itself_from_its_backups_and_stops_without_them() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-backup", 1, true);
+    let target = cluster.members[0].dir.join("target");
+    fs::create_dir(&target).expect("a target");
+    let flags = [
+        &format!("--backup-target={}", target.display()),
+        "--backup-log-interval=1s",
+    ];
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &flags);
+    eventually("there is a backup", || {
+        let listed = run(&harness.mainstay, &["backup", "verify", flags[0]]);
+        listed.0.then_some(())
+    });
+    cluster.put(0, "late");
+    cluster.stop(0, Stop::Kill);
+    damage(&cluster, 0);
+    cluster.spawn(0, &[]);
+    assert!(!cluster.server(0).wait().success());
+    assert_eq!(kept_files(&cluster, 0), 0);
+    cluster.spawn(0, &flags);
+    assert_serves_the_value(&cluster, 0);
+    assert!(cluster.ctl(0, &["get", "late"]).contains("late"));
+    assert!(cluster.server(0).log().contains("the backups"));
+}
+
+#[test]
+fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-copy", 3, true);
+    cluster.put(2, "before");
+    let id = cluster.id(2);
+    cluster.stop(2, Stop::Term);
+    cluster.put(0, "after");
+    (0..2).for_each(|at| cluster.stop(at, Stop::Term));
+    damage(&cluster, 2);
+    cluster.spawn(2, &[]);
+    wait_for_log(&mut cluster, 2, "waiting for a good copy");
+    let port = cluster.members[2].client_port();
+    assert!(page(port, "/livez").contains("ok") && page(port, "/readyz").contains("repairing"));
+    assert!(mainstay(&cluster, 2, "status").contains("is repairing its damaged data file"));
+    cluster.spawn(0, &[]);
+    assert_serves_the_value(&cluster, 2);
+    assert!(cluster.server(2).log().contains("the member m0"));
+    assert_eq!((cluster.id(2), kept_files(&cluster, 2)), (id, 1));
+    cluster.restart(2, Stop::Kill);
+    cluster.agree(&[0, 2]);
+}
+
+#[test]
+fn a_member_with_another_history_is_no_source() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-history", 3, true);
+    (0..3).for_each(|n| cluster.put(2, &format!("lost{n}")));
+    cluster.stop(2, Stop::Term);
+    let (data, old) = (cluster.members[2].data(), cluster.members[2].dir.join("old"));
+    conformance::copy(&data, &old);
+    cluster.spawn(2, &[]);
+    // The same snapshot and token give the same IDs.
+    cluster.restore(&cluster.members[0].dir.join("snapshot").display().to_string());
+    (0..2).for_each(|at| cluster.spawn(at, &[]));
+    (0..20).for_each(|n| cluster.put(0, &format!("other{n}")));
+    cluster.ctl(
+        0,
+        &[
+            "snapshot",
+            "save",
+            &old.with_extension("db").display().to_string(),
+        ],
+    );
+    fs::remove_dir_all(&data).expect("removed");
+    conformance::copy(&old, &data);
+    damage(&cluster, 2);
+    cluster.spawn(2, &[]);
+    assert!(!cluster.server(2).wait().success());
+    assert!(cluster.server(2).log().contains("it has another history"));
+    assert_eq!(kept_files(&cluster, 2), 0);
+}
+
+#[test]
+fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_member() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-scrub", 3, true);
+    cluster.stop(0, Stop::Term);
+    // With etcd's check turned on, the members don't read each other's keys all the time.
+    cluster.spawn(0, &[OFTEN, "--corrupt-check-time=1h"]);
+    cluster.make_leader(0);
+    cluster.stop(1, Stop::Term);
+    damage(&cluster, 0);
+    wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
+    assert!(mainstay(&cluster, 2, "status").contains("The data file of m0 is damaged."));
+    cluster.put(2, "meanwhile");
+    cluster.spawn(1, &[]);
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert!(cluster.server(0).log().contains("leadership transfer finished"));
+    assert_serves_the_value(&cluster, 0);
+    cluster.agree(&cluster.all());
+}
+
+#[test]
+fn a_snapshot_of_a_damaged_file_fails_and_starts_the_repair() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-read", 3, false);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &[]);
+    cluster.put(0, "again");
+    damage(&cluster, 0);
+    let file = cluster.members[0].dir.join("snapshot");
+    let (is_saved, _) = cluster.try_ctl(0, &["snapshot", "save", &file.display().to_string()], "");
+    assert!(!is_saved && !file.exists());
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert_serves_the_value(&cluster, 0);
+}
+
+#[test]
+fn a_file_without_checksums_gets_them_unless_its_member_is_outvoted() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-outvoted", 3, false);
+    cluster.agree(&cluster.all());
+    for at in [1, 2] {
+        cluster.stop(at, Stop::Term);
+        cluster.members[at].drop_checksums();
+        if at == 2 {
+            damage(&cluster, at);
+            // Rewriting every page must not count as a comparison.
+            let dir = cluster.members[at].data().display().to_string();
+            assert!(run(&harness.mainstay, &["utl", "defrag", "--data-dir", &dir]).0);
+        }
+        cluster.spawn(at, &[]);
+        cluster.wait(0);
+        let line = ["mainstay_data_file_protected_ratio 1", "mainstay_outvoted 1"][at - 1];
+        wait_for_metric(&cluster, at, line);
+    }
+    assert!(mainstay(&cluster, 0, "status").contains("m2 has other keys than most voters"));
+    let args = [
+        "doctor",
+        "--compare-data",
+        "-w=json",
+        "--endpoints",
+        &cluster.endpoint(0),
+    ];
+    let (_, report) = run(&harness.mainstay, &args);
+    assert!(report.contains("These keys differ: key\""), "{report}");
+    cluster.put(0, "meanwhile");
+    cluster.stop(2, Stop::Kill);
+    cluster.spawn(2, &[]);
+    eventually("m2 refuses after a restart", || {
+        let (is_served, text) = cluster.try_ctl(2, &["get", "key", "--command-timeout=500ms"], "");
+        assert!(!is_served, "{text}");
+        text.contains("other keys").then_some(())
+    });
+    assert!(
+        !cluster.members[2]
+            .metrics()
+            .contains("mainstay_data_file_protected_ratio 1")
+    );
+    assert_eq!(kept_files(&cluster, 2), 0);
+}
+
+/// Zeroes a sector of the WAL's record of the value, which is how an interrupted write looks too.
+fn damage_wal(cluster: &Cluster, at: usize) {
+    let path = cluster.members[at]
+        .data()
+        .join("member/wal/0000000000000000-0000000000000000.wal");
+    let file = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .expect("a segment");
+    let mut bytes = vec![0; 1 << 16];
+    file.read_exact_at(&mut bytes, 0).expect("read");
+    let found = (0..bytes.len()).find(|at| bytes[*at..].starts_with(VALUE.as_bytes()));
+    let sector = found.expect("the value").next_multiple_of(512) as u64;
+    file.write_all_at(&[0; 512], sector).expect("written");
+}
+
+#[test]
+fn a_running_member_replaces_a_damaged_wal_segment_and_can_start_again() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-scrub-wal", 1, false);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &[OFTEN]);
+    assert_serves_the_value(&cluster, 0);
+    damage_wal(&cluster, 0);
+    wait_for_metric(&cluster, 0, "mainstay_wal_repairs_total 1");
+    assert!(mainstay(&cluster, 0, "doctor").contains("has repaired its damaged WAL"));
+    cluster.stop(0, Stop::Kill);
+    cluster.spawn(0, &[]);
+    assert_serves_the_value(&cluster, 0);
+}
+
+#[test]
+fn a_member_does_not_start_with_a_hole_in_what_it_had_synced() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-wal-hole", 1, false);
+    cluster.stop(0, Stop::Kill);
+    damage_wal(&cluster, 0);
+    // Without the data file, nothing but the WAL itself can tell.
+    fs::remove_file(cluster.members[0].db()).expect("removed");
+    cluster.spawn(0, &[]);
+    assert!(!cluster.server(0).wait().success());
+    assert!(
+        cluster
+            .server(0)
+            .log()
+            .contains("a record that had been synced is no longer there")
+    );
+}
+
+/// Flips a bit in some pages, or replaces them by other pages or by their content in `earlier`.
+fn damage_pages(member: &Member, earlier: &[u8], random: &mut fastrand::Rng) {
+    let bytes = fs::read(member.db()).expect("a data file");
+    let pages = Vec::from_iter(
+        bytes
+            .chunks(4096)
+            .enumerate()
+            .skip(2)
+            .filter(|(_, page)| *page != [0; 4096]),
+    );
+    let file = fs::File::options()
+        .write(true)
+        .open(member.db())
+        .expect("a data file");
+    for _ in 0..3 {
+        let (number, page) = pages[random.usize(..pages.len())];
+        let mut page = page.to_vec();
+        match (random.u8(..3), earlier.chunks(4096).nth(number)) {
+            (0, Some(old)) => page = old.to_vec(),
+            (1, _) => page = pages[random.usize(..pages.len())].1.to_vec(),
+            _ => page[random.usize(..1024)] ^= 1 << random.u8(..8),
+        }
+        file.write_all_at(&page, number as u64 * 4096).expect("written");
+    }
+}
+
+fn damage_newest_segment(member: &Member, random: &mut fastrand::Rng) {
+    let paths = fs::read_dir(member.data().join("member/wal"))
+        .expect("a WAL")
+        .flatten()
+        .map(|entry| entry.path());
+    let path = paths
+        .filter(|path| path.extension().is_some_and(|it| it == "wal"))
+        .max()
+        .expect("a segment");
+    let file = fs::File::options().write(true).open(path).expect("a segment");
+    file.write_all_at(&[0; 512], 512 * random.u64(..2))
+        .expect("written");
+}
+
+#[test]
+#[ignore = "needs the interop tool: run `cargo xtask interop`"]
+fn a_history_is_linearizable_while_one_member_after_another_is_damaged() {
+    let harness = Harness::find();
+    let flags = [OFTEN, "--auto-repair-limit=10000"];
+    let mut cluster = Cluster::start(&harness, "damage-history", &[Program::Mainstay("3.7"); 3], &flags);
+    let endpoints = Vec::from_iter(cluster.members.iter().map(Member::endpoint));
+    let mut client = CheckingClient::start(&harness, "endurance", &endpoints, &["-pause=200ms"]);
+    let (mut random, began) = (fastrand::Rng::with_seed(63), Instant::now());
+    let counter = |member: &Member, name: &str| {
+        let text = conformance::http(member.client_port(), "GET /metrics HTTP/1.0\r\n\r\n").ok()?;
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
+    };
+    let mut rounds = 0;
+    while rounds < 8 || harness.is_long && began.elapsed() < Duration::from_secs(3600) {
+        let at = rounds % 3;
+        wait_for_metric(&cluster, at, "mainstay_data_file_protected_ratio 1");
+        let earlier = fs::read(cluster.members[at].db()).expect("a data file");
+        client.wait(5);
+        rounds += 1;
+        if rounds % 4 == 0 {
+            let repairs = counter(&cluster.members[at], "mainstay_wal_repairs_total").expect("a counter");
+            damage_newest_segment(&cluster.members[at], &mut random);
+            wait_for_metric(
+                &cluster,
+                at,
+                &format!("mainstay_wal_repairs_total {}", repairs + 1),
+            );
+            continue;
+        }
+        damage_pages(&cluster.members[at], &earlier, &mut random);
+        if random.bool() {
+            cluster.stop(at, Stop::Kill);
+            cluster.spawn(at, &[]);
+        }
+        // The damage may have hit only free pages, so wait for a whole scrub without a finding instead of for a repair.
+        let mut last = u64::MAX;
+        let mut scrubs_in_a_row = 0;
+        while scrubs_in_a_row < 2 {
+            let now = eventually("another scrub", || {
+                counter(&cluster.members[at], "mainstay_data_file_scrubs_total").filter(|now| *now != last)
+            });
+            scrubs_in_a_row = if now > last { scrubs_in_a_row + 1 } else { 0 };
+            last = now;
+        }
+    }
+    client.wait(5);
+    let repairs: usize = (0..3).map(|at| kept_files(&cluster, at)).sum();
+    eprintln!(
+        "{rounds} rounds and {repairs} new data files in {:.0?}: {}",
+        began.elapsed(),
+        client.end()
+    );
+    assert!(repairs > 0);
+}
+
+#[test]
+fn the_restart_for_a_repair_does_not_force_a_new_cluster_again() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-forced", 1, false);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &[OFTEN, "--force-new-cluster"]);
+    cluster.ctl_until_success(
+        0,
+        &[
+            "member",
+            "add",
+            "new",
+            "--learner",
+            "--peer-urls=http://127.0.0.1:1",
+        ],
+    );
+    damage(&cluster, 0);
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert_serves_the_value(&cluster, 0);
+    assert_eq!(cluster.ctl(0, &["member", "list"]).lines().count(), 2);
+}
+
+#[test]
+fn a_hash_or_a_compaction_does_not_stop_a_member_that_waits_for_a_source() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-hash", 1, true);
+    // This value is too large for the page cache.
+    assert!(
+        cluster
+            .try_ctl(0, &["put", "cold"], &format!("{VALUE}{}", "x".repeat(1_200_000)))
+            .0
+    );
+    let put = cluster.ctl(0, &["put", "cold", "", "-w=json"]);
+    let put: serde_json::Value = serde_json::from_str(&put).expect("JSON");
+    // A snapshot waits for a commit to the data file.
+    cluster.ctl(
+        0,
+        &[
+            "snapshot",
+            "save",
+            &cluster.members[0].dir.join("unused").display().to_string(),
+        ],
+    );
+    damage(&cluster, 0);
+    let (is_hashed, text) = cluster.try_ctl(0, &["endpoint", "hashkv"], "");
+    assert!(!is_hashed && text.contains("is damaged"), "{text}");
+    cluster.ctl(0, &["compact", &put["header"]["revision"].to_string()]);
+    wait_for_log(&mut cluster, 0, "the repair of the data file has to wait");
+    cluster.put(0, "afterwards");
+}

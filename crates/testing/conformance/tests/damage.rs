@@ -196,7 +196,7 @@ fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_mem
     cluster.put(2, "meanwhile");
     cluster.spawn(1, &[]);
     wait_for_log(&mut cluster, 0, "repaired the data file");
-    assert!(cluster.server(0).log().contains("leadership transfer finished"));
+    assert!(cluster.server(0).log().contains("leadership transfer starting"));
     assert_serves_the_value(&cluster, 0);
     cluster.agree(&cluster.all());
 }

@@ -191,8 +191,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "the apply stage wakes up all the time while a compaction scans",
         "crates/core/member/src/apply/compaction.rs",
-        "self.next.filter(|_| !self.scanning)",
-        "self.next",
+        "!self.scanning && !self.is_blocked",
+        "!self.is_blocked",
     ),
     mutant(
         "--force-new-cluster keeps only entries up to the commit index in the WAL",

@@ -93,7 +93,7 @@ impl Wal {
                 offset,
             });
         }
-        records.check_tail()?;
+        let is_blank = records.check_tail()?;
         let mut recovered = replay.recovered;
         recovered.metadata = wal.metadata.clone();
         wal.offset = offset;
@@ -119,7 +119,7 @@ impl Wal {
             // We also clean up if the file ends in the middle of a length field.
             let file = &wal.tail().file;
             let len = file.len().at("read the length of", &tail_path)?;
-            recovered.erased = !zero_from(file, &tail_path, offset)?;
+            recovered.erased = !is_blank;
             wal.tail_has_garbage = len % LENGTH_BYTES != 0 || recovered.erased;
             if recovered.erased {
                 // Keep a backup copy of the segment. If damage zeroed a length field, the bytes that we are about to
@@ -221,22 +221,6 @@ fn copy_segment(disk: &dyn Disk, from: &Arc<dyn File>, from_path: &Path, to: &Pa
         offset = data + n as u64;
     }
     copy.sync_data().map_err(|error| poisoned(to, &error))
-}
-
-/// Whether all bytes of the file from `offset` on are zero.
-fn zero_from(file: &Arc<dyn File>, path: &Path, mut offset: u64) -> Result<bool, Error> {
-    let mut buf = vec![0; COPY_BYTES];
-    while let Some(data) = file.next_data(offset).at("search", path)? {
-        let n = file.read_at(&mut buf, data).at("read", path)?;
-        if buf[..n].iter().any(|&byte| byte != 0) {
-            return Ok(false);
-        }
-        if n == 0 {
-            break;
-        }
-        offset = data + n as u64;
-    }
-    Ok(true)
 }
 
 /// Rebuilds the raft log and the hard state by applying WAL records in order (etcd: server/storage/wal/wal.go ReadAll).

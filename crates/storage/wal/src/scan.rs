@@ -207,20 +207,23 @@ impl Records {
         self.tail
     }
 
-    /// Fails if the scan stopped early because of damage that looks like the end. Call this after `next` has returned
-    /// `None`.
-    pub(crate) fn check_tail(&self) -> Result<(), Error> {
+    /// Fails if the scan stopped early because of damage that looks like the end, and otherwise returns whether only
+    /// zeros follow the last record. Call this after `next` has returned `None`.
+    pub(crate) fn check_tail(&self) -> Result<bool, Error> {
         let (Some((path, file)), Some(Tail::Clean(offset) | Tail::Torn(offset))) = (&self.last, self.tail)
         else {
-            return Ok(());
+            return Ok(true);
         };
+        if is_zero_from(&**file, offset).at("read", path)? {
+            return Ok(true);
+        }
         let path = path.clone();
         if has_damaged_length(&**file, offset, self.crc).at("read", &path)? {
             let what = "the length of the record";
             return Err(Error::Undecodable { path, offset, what });
         }
         if !has_sync_mark_after(&**file, offset).at("read", &path)? {
-            return Ok(());
+            return Ok(false);
         }
         // A running member may have written both the record and the mark since we looked.
         let mut again = Records::from_files(vec![(path.clone(), file.clone())])?;
@@ -229,7 +232,7 @@ impl Records {
             .current
             .iter_mut()
             .for_each(|segment| segment.offset = offset.min(segment.len));
-        again.next()?.map(drop).ok_or(Error::Lost { path, offset })
+        again.next()?.map(|_| false).ok_or(Error::Lost { path, offset })
     }
 
     /// Reads one segment from the device instead of the page cache. `crc` is the checksum at the end of the previous
@@ -361,6 +364,18 @@ fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result
     let mut data = vec![0; record.data.len()];
     file.read_at(&mut data, start + record.data.start as u64)?;
     Ok(crc32c::crc32c_append(crc, &data) == record.crc)
+}
+
+fn is_zero_from(file: &dyn File, mut offset: u64) -> std::io::Result<bool> {
+    let mut buf = vec![0; CHUNK_BYTES as usize];
+    while let Some(data) = file.next_data(offset)? {
+        match file.read_at(&mut buf, data)? {
+            0 => break,
+            len if buf[..len].iter().fold(0, |all, byte| all | byte) != 0 => return Ok(false),
+            len => offset = data + len as u64,
+        }
+    }
+    Ok(true)
 }
 
 /// A mark at `offset` itself counts too, unless its length is in another sector, since that length must be damaged.

@@ -115,7 +115,13 @@ fn the_scrub_finds_any_lost_sector_and_a_snapshot_gets_rid_of_it() {
             };
             wal.save_snapshot_record(&snapshot).unwrap();
             wal.release_to(needed);
+            let files = memory.list(dir()).unwrap().len();
             assert_eq!(wal.discard(&path).unwrap(), None);
+            assert_eq!(
+                memory.list(dir()).unwrap().len(),
+                files,
+                "it may be the last copy"
+            );
             assert!(matches!(scrub(&wal), Scrubbed::Intact));
             drop(wal);
             wal::check(&memory, dir()).unwrap();

@@ -127,6 +127,19 @@ fn flipped_bits_and_lost_or_misdirected_writes_are_found() {
 }
 
 #[test]
+fn a_flipped_bit_in_the_meta_page_does_not_turn_the_checksums_off() {
+    let (file, ..) = sample(&mut fastrand::Rng::with_seed(1));
+    for bit in 8 * 96..8 * 105 {
+        let mut damaged = file.clone();
+        (0..2).for_each(|meta| damaged[meta * PAGE + bit / 8] ^= 1 << (bit % 8));
+        assert!(
+            open(&disk_with(&damaged)).unwrap().snapshot().is_protected(),
+            "{bit}"
+        );
+    }
+}
+
+#[test]
 fn a_commit_does_not_vouch_for_a_damaged_page() {
     let disk = MemDisk::new().shared();
     let put = |value: &'static [u8]| {

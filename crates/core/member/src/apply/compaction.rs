@@ -109,7 +109,10 @@ impl ApplyStage {
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
         self.replica.compaction.scanning = false;
-        if let Err(mvcc::Error::Backend(bbolt::Error::Corrupt { .. })) = result {
+        if result.as_ref().is_err_and(mvcc::Error::is_damaged_page) {
+            router.log(LogLine::warn(
+                "compactions have to wait for the repair, so the data file will grow",
+            ));
             self.replica.compaction.is_blocked = true;
             return Ok(());
         }

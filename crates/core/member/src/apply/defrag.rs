@@ -144,10 +144,11 @@ impl ApplyStage {
     /// Resumes a paused defragmentation, or starts a requested one once the compactions that it waits for have ended.
     pub(super) fn step_defragment(&mut self, router: &dyn Router) {
         if let Some(awaited) = self.defrag.after_compaction {
-            let unfinished = self.replica.machine.store().compactions();
-            // On a full disk the compaction would never finish, so stop waiting for it. The next commit then fails,
-            // which returns an error to the client.
-            if unfinished.front().is_none_or(|oldest| *oldest > awaited) || self.commits.is_full() {
+            let store = self.replica.machine.store();
+            // On a full disk or in a damaged file, the compaction may never finish, so stop waiting for it. The
+            // defragmentation then fails too, which returns an error to the client.
+            let is_hopeless = self.commits.is_full() || store.db().damage().is_some();
+            if is_hopeless || store.compactions().front().is_none_or(|oldest| *oldest > awaited) {
                 self.defrag.after_compaction = None;
                 self.commits.wait(Waiting::Defragment);
             }
@@ -216,14 +217,15 @@ impl ApplyStage {
         if result.is_ok() {
             self.check_data_file()?;
         }
-        let result = match result {
+        let is_out_of_space = result.as_ref().is_err_and(bbolt::Error::is_out_of_space);
+        let result = match result.map_err(mvcc::Error::Backend) {
             Ok(shrink) => self.after_step(shrink, router),
-            Err(error) if error.is_out_of_space() => {
+            Err(error) if is_out_of_space || error.is_damaged_page() => {
                 let reason = error.to_string();
                 router.log(LogLine::warn("failed to defragment").with("error", reason.clone()));
                 Some(Err(Status::with(Code::Unknown, reason)))
             }
-            Err(error) => return Err(mvcc::Error::Backend(error).into()),
+            Err(error) => return Err(error.into()),
         };
         if let Some(result) = result {
             self.finish_defragment(result, router);

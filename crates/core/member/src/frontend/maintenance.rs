@@ -128,10 +128,9 @@ impl Frontend {
         Ok(Outcome::Pending)
     }
 
-    /// A hash reads everything, so finding a damaged page doesn't mean that anybody needs it. The repair can wait.
     fn hash_result<T>(&mut self, result: Result<T, mvcc::Error>) -> Result<T, Status> {
         match result {
-            Err(mvcc::Error::Backend(error @ bbolt::Error::Corrupt { .. })) => Err(Status::with(
+            Err(error) if error.is_damaged_page() => Err(Status::with(
                 api::error::Code::Internal,
                 format!("mainstay: {error}"),
             )),

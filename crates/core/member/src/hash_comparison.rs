@@ -34,11 +34,17 @@ pub struct PeerHashResponse {
 /// The hashes of all other members.
 pub(crate) type PeerHashes = BTreeMap<MemberId, Option<PeerHash>>;
 
-/// How many members must agree on a hash for it to be trusted. Learners count, as in etcd, because they hold the same
-/// data as voters.
-fn majority(hashes: &PeerHashes) -> usize {
-    let members = hashes.len() + 1;
-    members / 2 + 1
+/// The answer that more than half of all `members` have given. Those that are silent count against every answer.
+fn majority<T: Copy + PartialEq>(answers: impl Iterator<Item = T>, members: usize) -> Option<T> {
+    let answers = Vec::from_iter(answers);
+    let has_majority = |answer: &T| 2 * answers.iter().filter(|other| *other == answer).count() > members;
+    answers.iter().copied().find(has_majority)
+}
+
+/// The hashes that are based on the same compaction as `own`.
+fn comparable(own: KeyValueHash, hashes: &PeerHashes) -> impl Iterator<Item = u32> + Clone {
+    let peers = hashes.values().flatten();
+    (peers.filter(move |peer| peer.compact_revision == own.compact_revision)).map(|peer| peer.hash)
 }
 
 /// The result of a comparison.
@@ -87,36 +93,40 @@ pub(crate) fn compare(
                 .with("hash-2", u64::from(again.hash)),
         );
     }
-    // etcd always blames the follower for a mismatch. We only name a member that differs from a majority.
-    let comparable = hashes.values().flatten();
-    let comparable = comparable.filter(|peer| peer.compact_revision == first.compact_revision);
-    let all = Vec::from_iter(comparable.map(|peer| peer.hash).chain([first.hash]));
-    let has_majority = |hash: &u32| all.iter().filter(|other| *other == hash).count() >= majority(hashes);
-    let culprit = |id: MemberId, hash: u32| match all.iter().copied().find(has_majority) {
-        Some(healthy) if healthy == hash => leader,
-        Some(_) => id,
+    // etcd always blames the follower. We only name a member that differs from a majority, in which learners count
+    // as they do in etcd's compaction check.
+    let members = hashes.len() + 1;
+    let healthy = majority(comparable(first, hashes).chain([first.hash]), members);
+    let culprit = |follower: MemberId, is_follower_right: Option<bool>| match is_follower_right {
+        Some(true) => leader,
+        Some(false) => follower,
         None => MemberId::NONE,
     };
+    let are_most = |is_ahead: &dyn Fn(&PeerHash) -> bool| {
+        majority(hashes.values().flatten().map(is_ahead).chain([false]), members)
+    };
+    let is_ahead = |peer: &PeerHash| peer.current_revision > current;
+    let has_compacted_more = |peer: &PeerHash| peer.compact_revision > again.compact_revision;
     let mut checked = 0;
     for (id, hash) in hashes {
         let (Some(peer), hex) = (hash, format!("{id:x}")) else {
             continue;
         };
         checked += 1;
-        if peer.current_revision > current {
+        if is_ahead(peer) {
             alarm(
                 lines,
-                *id,
+                culprit(*id, are_most(&is_ahead)),
                 LogLine::warn("revision from follower must be less than or equal to leader's")
                     .with("leader-revision", current)
                     .with("follower-revision", peer.current_revision)
                     .with("follower-peer-id", hex.clone()),
             );
         }
-        if peer.compact_revision > again.compact_revision {
+        if has_compacted_more(peer) {
             alarm(
                 lines,
-                *id,
+                culprit(*id, are_most(&has_compacted_more)),
                 LogLine::warn("compact revision from follower must be less than or equal to leader's")
                     .with("leader-compact-revision", again.compact_revision)
                     .with("follower-compact-revision", peer.compact_revision)
@@ -126,7 +136,7 @@ pub(crate) fn compare(
         if peer.compact_revision == first.compact_revision && peer.hash != first.hash {
             alarm(
                 lines,
-                culprit(*id, peer.hash),
+                culprit(*id, healthy.map(|hash| hash == peer.hash)),
                 LogLine::warn("same compact revision then hashes must match")
                     .with("leader-compact-revision", again.compact_revision)
                     .with("leader-hash", u64::from(first.hash))
@@ -189,10 +199,7 @@ pub(crate) fn compare_compaction(leader: MemberId, own: KeyValueHash, hashes: &P
         return finding;
     }
     finding.is_final = true;
-    let healthy = groups
-        .iter()
-        .find(|(_, ids)| ids.len() >= majority(hashes))
-        .map(|(hash, _)| *hash);
+    let healthy = majority(comparable(own, hashes).chain([own.hash]), hashes.len() + 1);
     let leaders = |line: LogLine| {
         line.with("leader-id", leader_id.clone())
             .with("leader-revision", own.revision)
@@ -240,21 +247,11 @@ pub(crate) enum Standing {
 /// Judges a member by its own hash and those of all other voters. Learners and read replicas have no say, because any
 /// number of them can have copied the same damage from one leader.
 pub(crate) fn standing(own: KeyValueHash, is_voter: bool, voters: &PeerHashes) -> Standing {
-    let comparable = voters
-        .values()
-        .flatten()
-        .filter(|peer| peer.compact_revision == own.compact_revision);
-    let hashes = Vec::from_iter(
-        comparable
-            .map(|peer| peer.hash)
-            .chain(is_voter.then_some(own.hash)),
-    );
-    let all = voters.len() + usize::from(is_voter);
-    let has_majority = |hash: &&u32| 2 * hashes.iter().filter(|other| other == hash).count() > all;
-    match hashes.iter().find(has_majority) {
-        Some(hash) if *hash == own.hash => Standing::Agrees,
+    let mut hashes = comparable(own, voters).chain(is_voter.then_some(own.hash));
+    match majority(hashes.clone(), voters.len() + usize::from(is_voter)) {
+        Some(hash) if hash == own.hash => Standing::Agrees,
         Some(_) => Standing::Outvoted,
-        None if hashes.iter().any(|hash| *hash != own.hash) => Standing::Differs,
+        None if hashes.any(|hash| hash != own.hash) => Standing::Differs,
         None => Standing::Unknown,
     }
 }
@@ -292,9 +289,13 @@ mod tests {
         assert_eq!(alarms(OWN, &[(2, good), (3, peer(8, 10, 20))]), [3]);
         // Hashes that are based on an older compaction cannot be compared. A member that does not respond is skipped.
         assert_eq!(alarms(OWN, &[(2, peer(8, 9, 20)), (3, None)]), NONE);
-        // The leader has just confirmed its leadership and caught up, so a member that is ahead of it must be corrupt.
-        assert_eq!(alarms(OWN, &[(2, peer(7, 10, 21))]), [2]);
-        assert_eq!(alarms(OWN, &[(2, peer(7, 11, 20))]), [2]);
+        // The leader has just confirmed its leadership and caught up, so nobody can rightly be ahead of it. If most
+        // members are, it has lost something.
+        for ahead in [peer(7, 10, 21), peer(7, 11, 20)] {
+            assert_eq!(alarms(OWN, &[(2, ahead), (3, good)]), [2]);
+            assert_eq!(alarms(OWN, &[(2, ahead), (3, ahead)]), [1]);
+            assert_eq!(alarms(OWN, &[(2, ahead), (3, None)]), [0]);
+        }
         let later = KeyValueHash {
             revision: Revision(21),
             hash: 9,

@@ -273,9 +273,12 @@ fn read_located(
 
 /// Measures the encoded key-value pairs at `revs`, and groups them into pieces of about `piece_bytes`.
 fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Part>, mvcc::Error> {
-    let mut places = vec![(None, 0); revs.len()];
+    let (mut places, mut seen, mut seen_bytes) = (vec![(None, 0); revs.len()], 0, 0);
     view.reader()
         .locate_records(revs, keys_only, Wait::Block, |position, kv, offset| {
+            // A location costs a checksum, which would be wasted on a list of small pairs.
+            (seen, seen_bytes) = (seen + 1, seen_bytes + kv.len());
+            let offset = offset.filter(|_| 2 * seen_bytes >= seen * LOCATED_BYTES_MIN);
             places[position] = (offset.map(|offset| Location::new(&kv, offset)), kv.len());
             true
         })?;

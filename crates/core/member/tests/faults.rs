@@ -401,6 +401,11 @@ fn a_read_error_of_the_data_file_does_not_panic() {
 
 #[test]
 fn a_read_of_a_damaged_page_ends_the_member_and_names_the_data_file() {
+    read_a_damaged_row(true, "its checksum is wrong");
+    read_a_damaged_row(false, "its row is missing");
+}
+
+fn read_a_damaged_row(has_checksums: bool, reason: &str) {
     let disk = MemDisk::new();
     let uncached = Config {
         page_cache_bytes_max: 0,
@@ -409,8 +414,12 @@ fn a_read_of_a_damaged_page_ends_the_member_and_names_the_data_file() {
     let mut driver = ready(&disk, &uncached);
     driver.call(put_sized("key", 3000)).unwrap().unwrap();
     driver.stop();
-    let mut driver = ready(&disk, &uncached);
     let path = uncached.db_path();
+    if !has_checksums {
+        let raw = bbolt::raw::RawFile::open(&disk, &path, Open::Write);
+        raw.unwrap().drop_checksums().unwrap();
+    }
+    let mut driver = ready(&disk, &uncached);
     let mut bytes = vec![0; 64 << 10];
     disk.open(&path, Open::Read)
         .unwrap()
@@ -436,7 +445,7 @@ fn a_read_of_a_damaged_page_ends_the_member_and_names_the_data_file() {
     let Some(Output::Fatal(fatal)) = front.poll() else {
         panic!("the member continues");
     };
-    for part in ["/data/member/snap/db: ", "its checksum is wrong", "--rejoin"] {
+    for part in ["/data/member/snap/db: ", reason, "--rejoin"] {
         assert!(fatal.to_string().contains(part), "{fatal}");
     }
 }

@@ -20,11 +20,11 @@ use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
 use crate::config::Config;
 use crate::hash_comparison::{Finding, PeerHashResponse, PeerHashes, compare, compare_compaction};
-use crate::message::{Hashed, JobDone, JobResult, RaftRequest, ToApply, ToRaft};
+use crate::message::{Comparison, Hashed, JobDone, JobResult, RaftRequest, ToApply, ToRaft};
 use crate::router::{Job, JobKind, Router};
 
 /// The number of rows that one job hashes before other jobs have their turn.
-pub(super) const HASH_ROWS_MAX: usize = 20_000;
+const HASH_ROWS_MAX: usize = 20_000;
 
 /// The schedule of the comparisons, and the progress of the current one.
 pub(super) struct CorruptionCheck {
@@ -274,9 +274,9 @@ impl ApplyStage {
 
     fn compute_own_hash(&mut self, router: &dyn Router) {
         let view = self.views.load();
-        let round = self.corruption.round;
+        let comparison = Comparison::CorruptionCheck(self.corruption.round);
         match view.hash_kv(Revision::ZERO) {
-            Ok(hash) => hash_step(Box::new(hash), round, router),
+            Ok(hash) => hash_step(Box::new(hash), comparison, router),
             Err(error) => self.hash_failed(&error, router),
         }
     }
@@ -287,14 +287,18 @@ impl ApplyStage {
     }
 
     /// Handles the result of a hashing job, either by starting the next job or by using the finished hash.
-    pub(super) fn own_hashed(&mut self, hashed: Hashed, router: &dyn Router) {
-        let Hashed { hash, result, round } = hashed;
+    pub(super) fn own_hashed(&mut self, hashed: Hashed, round: u64, router: &dyn Router) {
+        let Hashed {
+            hash,
+            result,
+            comparison,
+        } = hashed;
         if round != self.corruption.round || self.stopping {
             return;
         }
         match result {
             Err(error) => self.hash_failed(&error, router),
-            Ok(None) => hash_step(hash, round, router),
+            Ok(None) => hash_step(hash, comparison, router),
             Ok(Some(found)) => match std::mem::replace(&mut self.corruption.step, Step::Idle) {
                 Step::Hashing => self.request_hashes(found, None, 0, router),
                 Step::HashingAgain { first, hashes } => {
@@ -318,10 +322,14 @@ impl ApplyStage {
     }
 }
 
-fn hash_step(mut hash: Box<HashKv>, round: u64, router: &dyn Router) {
+pub(super) fn hash_step(mut hash: Box<HashKv>, comparison: Comparison, router: &dyn Router) {
     router.job(Job::new(JobKind::Hash, move |router: &dyn Router| {
         let result = hash.step(HASH_ROWS_MAX, Wait::Block);
-        let hashed = Hashed { hash, result, round };
+        let hashed = Hashed {
+            hash,
+            result,
+            comparison,
+        };
         router.to_apply(ToApply::JobDone(JobDone(JobResult::Hashed(hashed))));
     }));
 }

@@ -53,7 +53,8 @@ use crate::convert::committed;
 use crate::error::{ApplyError, Fatal, invariant};
 use crate::measure::{AppliedEntry, Author, Measure, Work};
 use crate::message::{
-    ApplyRequest, FrontendEvent, JobDone, JobResult, JournalEvent, Leadership, ToApply, ToFront, ToRaft,
+    ApplyRequest, Comparison, FrontendEvent, JobDone, JobResult, JournalEvent, Leadership, ToApply, ToFront,
+    ToRaft,
 };
 use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::{ClusterInfo, Shared};
@@ -153,7 +154,7 @@ impl ApplyStage {
     pub(crate) fn new(mut parts: Parts, now: Instant) -> ApplyStage {
         let (shared, config) = (parts.shared, parts.config);
         let revision = parts.machine.store().revision();
-        let is_in_doubt = !parts.views.peek().db.is_protected() || shared.is_outvoted();
+        let self_check = SelfCheck::new(&config, &shared, &parts.views.peek().db, now);
         let alarms = AlarmChecks::new(&mut parts.machine);
         let mut versions =
             VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);
@@ -187,7 +188,7 @@ impl ApplyStage {
             },
             retention: Retention::new(&config),
             corruption: CorruptionCheck::new(&config, now),
-            self_check: SelfCheck::new(&config, is_in_doubt, now),
+            self_check,
             scrubbing: Scrubbing::new(&config, now),
             defrag: Defrag::default(),
             checkpoints: Checkpoints::new(parts.checkpoint),
@@ -323,8 +324,10 @@ impl ApplyStage {
             ToApply::JobDone(JobDone(result)) => match result {
                 JobResult::Scanned(scan, result) => self.compaction_scanned(*scan, result, router)?,
                 JobResult::Shrunk(result) => self.shrunk(result, router)?,
-                JobResult::Hashed(hashed) => self.own_hashed(hashed, router),
-                JobResult::SelfHashed(hash, is_stable) => self.self_hashed(hash, is_stable, router),
+                JobResult::Hashed(hashed) => match hashed.comparison {
+                    Comparison::CorruptionCheck(round) => self.own_hashed(hashed, round, router),
+                    Comparison::SelfCheck(id) => self.self_hashed(hashed, id, router),
+                },
                 JobResult::Scrubbed(pass, is_done) => self.scrubbed(pass, is_done, router)?,
                 JobResult::Checkpoint(done) => self.checkpoint_job_done(done, router)?,
                 JobResult::Installed(machine) => self.installed(machine, router)?,

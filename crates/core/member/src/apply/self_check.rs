@@ -10,15 +10,16 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use gocompat::log::{Level, LogLine};
-use mvcc::{HashKv, KeyValueHash, Wait};
+use mvcc::KeyValueHash;
 use types::{MemberId, Revision};
 
 use super::ApplyStage;
-use super::corruption_check::HASH_ROWS_MAX;
+use super::corruption_check::hash_step;
 use crate::config::Config;
 use crate::hash_comparison::{PeerHash, PeerHashResponse, PeerHashes, Standing, standing};
-use crate::message::{FrontendEvent, JobDone, JobResult, ToApply, ToPeer};
+use crate::message::{Comparison, FrontendEvent, Hashed, ToPeer};
 use crate::router::{Job, JobKind, Router};
+use crate::shared::Shared;
 
 /// How long a voter may take to hash its keys.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,10 +36,10 @@ pub(super) struct SelfCheck {
 
 enum Step {
     Idle(Option<Instant>),
-    Hashing,
+    Hashing(u64),
     Asking {
         own: KeyValueHash,
-        /// See [`HashKv::is_stable`].
+        /// See [`mvcc::HashKv::is_stable`].
         is_stable: bool,
         missing: BTreeSet<MemberId>,
         hashes: PeerHashes,
@@ -47,7 +48,9 @@ enum Step {
 }
 
 impl SelfCheck {
-    pub(super) fn new(config: &Config, is_urgent: bool, now: Instant) -> SelfCheck {
+    /// Schedules the first comparison of the data file `rows`.
+    pub(super) fn new(config: &Config, shared: &Shared, rows: &bbolt::Snapshot, now: Instant) -> SelfCheck {
+        let is_urgent = !rows.is_protected() || shared.is_outvoted();
         let after = is_urgent.then_some(Duration::ZERO).or(config.first_self_check());
         SelfCheck {
             step: Step::Idle(after.map(|after| now + after)),
@@ -59,7 +62,7 @@ impl SelfCheck {
     pub(super) fn next_wake(&self) -> Option<Instant> {
         match self.step {
             Step::Idle(at) => at,
-            Step::Hashing => None,
+            Step::Hashing(_) => None,
             Step::Asking { until, .. } => Some(until),
         }
     }
@@ -81,8 +84,9 @@ impl ApplyStage {
         } else if !self.may_be_outvoted() && view.db.is_protected() && !self.shared.is_outvoted() {
             self.conclude(Standing::Unknown, router);
         } else if let Ok(hash) = view.hash_kv(Revision::ZERO) {
-            self.self_check.step = Step::Hashing;
-            hash_in_steps(Box::new(hash), router);
+            let id = self.proposals.next_id();
+            self.self_check.step = Step::Hashing(id);
+            hash_step(Box::new(hash), Comparison::SelfCheck(id), router);
         } else {
             self.conclude(Standing::Unknown, router);
         }
@@ -102,12 +106,16 @@ impl ApplyStage {
         self.config.first_self_check().is_some() && !self.other_voters().iter().any(runs_etcd)
     }
 
-    pub(super) fn self_hashed(&mut self, own: Option<KeyValueHash>, is_stable: bool, router: &dyn Router) {
-        let (Step::Hashing, missing) = (&self.self_check.step, self.other_voters()) else {
+    pub(super) fn self_hashed(&mut self, hashed: Hashed, id: u64, router: &dyn Router) {
+        // The hash of a file that a snapshot has replaced says nothing about the new file.
+        if self.stopping || !matches!(self.self_check.step, Step::Hashing(awaited) if awaited == id) {
             return;
-        };
-        let Some(own) = own.filter(|_| !missing.is_empty()) else {
-            return self.conclude(Standing::Unknown, router);
+        }
+        let missing = self.other_voters();
+        let own = match hashed.result {
+            Ok(None) => return hash_step(hashed.hash, hashed.comparison, router),
+            Ok(Some(own)) if !missing.is_empty() => own,
+            _ => return self.conclude(Standing::Unknown, router),
         };
         for &to in &missing {
             let (revision, timeout) = (revision_to_ask(&own), HASH_TIMEOUT);
@@ -119,7 +127,7 @@ impl ApplyStage {
         }
         self.self_check.step = Step::Asking {
             own,
-            is_stable,
+            is_stable: hashed.hash.is_stable(),
             hashes: missing.iter().map(|id| (*id, None)).collect(),
             missing,
             until: self.now + HASH_TIMEOUT,
@@ -231,16 +239,4 @@ fn revision_to_ask(own: &KeyValueHash) -> Revision {
         true => own.revision,
         false => Revision::ZERO,
     }
-}
-
-fn hash_in_steps(mut hash: Box<HashKv>, router: &dyn Router) {
-    router.job(Job::new(JobKind::Hash, move |router: &dyn Router| {
-        match hash.step(HASH_ROWS_MAX, Wait::Block) {
-            Ok(None) => hash_in_steps(hash, router),
-            found => router.to_apply(ToApply::JobDone(JobDone(JobResult::SelfHashed(
-                found.ok().flatten(),
-                hash.is_stable(),
-            )))),
-        }
-    }));
 }

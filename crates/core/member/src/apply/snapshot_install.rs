@@ -198,8 +198,7 @@ impl ApplyStage {
         );
         self.checkpoints.replaced();
         self.scrubbing = Scrubbing::new(&self.config, self.now);
-        let is_urgent = !db.snapshot().is_protected() || self.shared.is_outvoted();
-        self.self_check = SelfCheck::new(&self.config, is_urgent, self.now);
+        self.self_check = SelfCheck::new(&self.config, &self.shared, &db.snapshot(), self.now);
         router.job(find_free_pages(db, self.shared.clone()));
         if self.commits.replaced(snapshot.index) {
             log_space(router);

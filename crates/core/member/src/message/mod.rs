@@ -278,8 +278,6 @@ pub(crate) enum JobResult {
     /// A step of a defragmentation has ended.
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
-    /// The hash for a self check, or `None` if the keys can't be read.
-    SelfHashed(Option<KeyValueHash>, bool),
     /// A step of a pass has ended. The flag says whether that was its last.
     Scrubbed(Box<Pass>, Result<bool, bbolt::Error>),
     Checkpoint(CheckpointDone),
@@ -306,8 +304,14 @@ pub(crate) struct Hashed {
     pub(crate) hash: Box<HashKv>,
     /// The finished hash, or `None` if there are more rows to hash.
     pub(crate) result: Result<Option<KeyValueHash>, mvcc::Error>,
-    /// Identifies the comparison, so that late results from an abandoned comparison can be ignored.
-    pub(crate) round: u64,
+    pub(crate) comparison: Comparison,
+}
+
+/// What a hash is for. The number lets us ignore late results from an abandoned comparison.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    CorruptionCheck(u64),
+    SelfCheck(u64),
 }
 
 /// A message for the thread that writes the data file.

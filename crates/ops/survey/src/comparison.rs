@@ -18,10 +18,14 @@ const COMPARE: (&str, &str) = ("mainstay-compare", "true");
 
 /// Asks each member for a hash at the newest revision that all voters have. Ordinary learners refuse the request.
 pub(crate) async fn compare_data(options: &Options, contacts: &mut [Contact], cluster: &mut Cluster) {
-    let revisions = cluster
+    let revisions: BTreeSet<i64> = cluster
         .voters()
-        .filter_map(|member| Some(member.status.as_ref()?.header.as_ref()?.revision));
-    let Some(revision) = revisions.min() else { return };
+        .filter_map(|member| Some(member.status.as_ref()?.header.as_ref()?.revision))
+        .collect();
+    let Some(&revision) = revisions.first() else {
+        return;
+    };
+    let is_idle = revisions.len() == 1;
     // Hash one member at a time, because etcd accepts no writes while it computes a hash.
     for member in cluster
         .members
@@ -34,9 +38,20 @@ pub(crate) async fn compare_data(options: &Options, contacts: &mut [Contact], cl
         };
         let hash = within(options.timeout, async {
             contact.log_in(options).await;
-            contact
-                .ask::<pb::HashKvResponse>("Maintenance/HashKV", &pb::HashKvRequest { revision }, false)
-                .await
+            let contact = &*contact;
+            let hash_at = async |revision| {
+                let request = pb::HashKvRequest { revision };
+                (contact.ask::<pb::HashKvResponse>("Maintenance/HashKV", &request, false)).await
+            };
+            // For the revision of a compaction, a member answers with its hash from before that compaction, unless it
+            // has restarted since. So we ask an idle cluster for its newest hash instead.
+            if is_idle {
+                let newest = hash_at(0).await?;
+                if newest.header.is_some_and(|header| header.revision == revision) {
+                    return Ok(newest);
+                }
+            }
+            hash_at(revision).await
         });
         match hash.await {
             Ok(hash) => {

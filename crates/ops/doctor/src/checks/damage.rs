@@ -29,7 +29,7 @@ fn damaged(member: &Member) -> Option<Finding> {
     let name = member.label();
     let text = format!(
         "{name} has a damaged page in its data file. It never serves that page, and will stop to repair itself as soon \
-         as a good copy is available and the cluster can do without it."
+         as a good copy is available and the cluster can do without it. Until then, it may be unable to compact."
     );
     let finding = Finding::new(Severity::Error, &member.name, text)
         .causes(Impact::Risk, format!("The data file of {name} is damaged."))

@@ -31,7 +31,7 @@ pub(super) const SPLIT: Check = Check {
         let rivals = cluster
             .hosts()
             .filter(|(_, host)| host.fence_reason.is_none())
-            .find_map(|(member, host)| has_rivals(member, &host.fence));
+            .find_map(|(member, host)| has_rivals(cluster, member, &host.fence));
         Some(fenced.into_iter().chain(rivals).collect())
     },
 };
@@ -181,7 +181,7 @@ fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
     )
 }
 
-fn has_rivals(member: &Member, fence: &Fence) -> Option<Finding> {
+fn has_rivals(cluster: &Cluster, member: &Member, fence: &Fence) -> Option<Finding> {
     fence.rivals.values().next()?;
     let names = Vec::from_iter(fence.rivals.values().map(|rival| rival.name.as_str())).join(" and ");
     let text = format!(
@@ -189,15 +189,18 @@ fn has_rivals(member: &Member, fence: &Fence) -> Option<Finding> {
         positions(member, fence)
     );
     let summary = format!("The data of {names} belongs to a separate cluster.");
-    Some(
-        Finding::new(Severity::Error, "", text)
-            .causes(Impact::Reduced, summary)
-            .advise(COMPARE)
-            .run(
-                format!("mainstay recover --rejoin {}", url_of(member)),
-                format!("on {names}, once stopped, to set that data aside and join this cluster"),
-            ),
-    )
+    let finding = Finding::new(Severity::Error, "", text)
+        .causes(Impact::Reduced, summary)
+        .advise(COMPARE);
+    Some(match cluster.leader() {
+        Some(_) => finding.run(
+            format!("mainstay recover --rejoin {}", url_of(member)),
+            format!("on {names}, once stopped, to set that data aside and join this cluster"),
+        ),
+        None => finding.advise(format!(
+            "{names} can only join this cluster once it has a leader again."
+        )),
+    })
 }
 
 const COMPARE: &str = "Each cluster may have writes that the other lacks, whatever their revisions are. To compare them, \

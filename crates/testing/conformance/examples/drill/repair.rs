@@ -238,6 +238,12 @@ impl Operator<'_> {
             return Some(plan);
         }
         self.members.iter().for_each(|at| self.world.machines[*at].kill());
+        // A damaged member is only rebuilt at first, and we are told to start it and run the command again.
+        let (_, stopped) = self.world.run(at, &format!("{line} --dry-run"));
+        if stopped.contains("The plan is to rebuild") && operator::recover(self.world, at, &line).is_none() {
+            self.world.wait(3);
+            self.world.machines[at].kill();
+        }
         let (at, line) = match commands_in(&plan)
             .iter()
             .find(|command| command.contains(SAVE_REPLICA))

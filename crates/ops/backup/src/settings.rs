@@ -16,6 +16,7 @@ use crate::retention::Policy;
 use crate::schedule::Schedule;
 
 /// A member's validated backup settings.
+#[derive(Clone)]
 pub struct Settings {
     /// The target, protected by `guard`.
     pub location: Location,

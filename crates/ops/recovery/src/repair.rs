@@ -103,6 +103,8 @@ pub struct Repair<'a> {
     others: Vec<Member>,
     /// The last entry that the WAL knows to be committed.
     committed: (LogIndex, Term),
+    /// The last entry in the WAL. An entry may have been committed, and even archived, before the WAL records that.
+    last: (LogIndex, Term),
     /// The last entry in the damaged file, unless that can't be read.
     applied: Option<LogIndex>,
     newest_snapshot: SnapshotRecord,
@@ -229,10 +231,12 @@ impl<'a> Repair<'a> {
             .pop()
             .unwrap_or_default();
         let log = wal::read(disk, &wal_dir, &newest_snapshot)?;
-        let committed = log
-            .entries
-            .iter()
-            .rfind(|entry| entry.index <= log.hard_state.commit);
+        let last_up_to = |index: LogIndex| {
+            let entry = log.entries.iter().rfind(|entry| entry.index <= index);
+            entry.map_or((newest_snapshot.index, newest_snapshot.term), |entry| {
+                (entry.index, entry.term)
+            })
+        };
         let (mut members, mut applied) = (Members::default(), None);
         if let Ok(Some(db)) = local::open(dirs, &dirs.data_file()) {
             drop(members.add_file(&db.snapshot()));
@@ -250,22 +254,28 @@ impl<'a> Repair<'a> {
             member_id,
             cluster_id,
             others,
-            committed: committed.map_or((newest_snapshot.index, newest_snapshot.term), |entry| {
-                (entry.index, entry.term)
-            }),
+            committed: last_up_to(log.hard_state.commit),
+            last: last_up_to(LogIndex(u64::MAX)),
             applied,
             newest_snapshot,
         })
     }
 
-    /// Asks every other member, and checks that one of them or the WAL could replace the data file. Changes nothing.
-    /// A running member must not stop without this, because it may not be able to start again.
+    /// Asks every other member, and checks that one of them, the WAL or the backups could replace the data file. Changes
+    /// nothing. A running member must not stop without this, because it may not be able to start again.
     pub fn check_source(&self, sources: &mut dyn Sources) -> Result<(), Obstacle> {
         let answers = Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)));
         if answers.iter().any(Result::is_ok) || self.wal_has_everything()? {
             return Ok(());
         }
-        Err(no_source(answers.into_iter().filter_map(Result::err).collect()))
+        // Only a trial proves that backups can be restored.
+        let tried = self.restore(sources).and_then(|copy| {
+            let end = self.dirs.end_if_intact(&copy);
+            drop(self.dirs.disk.remove_file(&copy));
+            end.ok_or_else(|| Obstacle::Lasting("they are damaged too".to_owned()))
+        });
+        let obstacles = answers.into_iter().filter_map(Result::err);
+        (tried.map(drop)).map_err(|obstacle| no_source(obstacles.chain([obstacle.of("backups")]).collect()))
     }
 
     /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
@@ -320,15 +330,18 @@ impl<'a> Repair<'a> {
                 Err(obstacle) => obstacles.push(obstacle),
             }
         }
-        let restored = sources.restore(&|witness| match self.confirm(witness) {
-            Err(Obstacle::Passing(_)) => Err(Obstacle::Lasting("the WAL doesn't continue them".to_owned())),
-            confirmed => confirmed,
-        });
-        match restored.and_then(|copy| self.adopt(&copy, false)) {
+        match self.restore(sources).and_then(|copy| self.adopt(&copy, false)) {
             Ok(path) => return Ok(("the backups".to_owned(), Some(path))),
             Err(obstacle) => obstacles.push(obstacle.of("backups")),
         }
         Err(no_source(obstacles))
+    }
+
+    fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
+        sources.restore(&|witness| match self.confirm(witness) {
+            Err(Obstacle::Passing(_)) => Err(Obstacle::Lasting("the WAL doesn't continue them".to_owned())),
+            confirmed => confirmed,
+        })
     }
 
     fn ask(&self, member: &Member, sources: &mut dyn Sources) -> Result<(), Obstacle> {
@@ -336,14 +349,9 @@ impl<'a> Repair<'a> {
         (witness.and_then(|witness| self.confirm(witness))).map_err(|obstacle| obstacle.of(&label(member)))
     }
 
-    /// Checks that we have committed the same entry.
+    /// Checks that we have the same entry.
     fn confirm(&self, theirs: Witness) -> Result<(), Obstacle> {
-        match witness(
-            &self.dirs.disk,
-            &self.dirs.wal_dir(),
-            self.committed,
-            theirs.index,
-        )? {
+        match witness(&self.dirs.disk, &self.dirs.wal_dir(), self.last, theirs.index)? {
             Some(ours) if (ours.index, ours.fingerprint) == (theirs.index, theirs.fingerprint) => Ok(()),
             Some(ours) if ours.index == theirs.index => {
                 Err(Obstacle::Lasting("it has another history".to_owned()))

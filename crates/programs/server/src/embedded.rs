@@ -161,7 +161,7 @@ fn serve(server: &Server, progress: &Progress, log: &Log) -> Result<(), String> 
             Event::Signal(_) => return server.stop(DRAIN_MAX).map_err(failed),
             Event::Fatal(fatal) => return Err(failed(fatal)),
             Event::Stopped => return Ok(()),
-            Event::Drained | Event::Damaged => {}
+            Event::Drained | Event::Damaged | Event::MayRepair => {}
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The sockets and threads around `recovery::repair`, with which a member replaces its damaged data file.
 //!
 //! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
-//! program anew, at once if it can't go on, and otherwise as soon as [`Waiting::may_leave`] allows.
+//! program anew, at once if it can't go on, and otherwise as soon as [`wait_for_turn`] allows.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -28,6 +28,7 @@ use types::{LogIndex, MemberId};
 use crate::auto_cluster;
 use crate::bootstrap::{self, Gauge, StandIn, StartError, Waiter};
 use crate::clock::unix_ms;
+use crate::driver::Event;
 use crate::front_thread::Common;
 use crate::peer_codec::{REPAIR_PATH, REPAIRING_HEADER};
 
@@ -38,13 +39,22 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A cluster that has committed nothing for this long has no quorum to lose. It may be waiting for our snapshot.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// How long a running member waits before it downloads its backups for another trial.
+const TRIAL_PAUSE: Duration = Duration::from_secs(3600);
+
+/// A member's backups, and where its keys for them are.
+#[derive(Clone)]
+pub struct Backups {
+    pub settings: backup::Settings,
+    pub auto_cluster: Option<config::AutoCluster>,
+}
 
 /// A member that isn't open yet.
 pub struct Stopped<'a> {
-    pub given: &'a config::Config,
+    pub repairs_max: usize,
     pub config: &'a member::Config,
     pub dirs: &'a Directories,
-    pub backups: Option<&'a backup::Settings>,
+    pub backups: Option<&'a Backups>,
     pub dialer: &'a Dialer,
     pub listeners: &'a [Listener],
     pub log: &'a Log,
@@ -66,8 +76,8 @@ impl Stopped<'_> {
             .iter()
             .filter(|listener| listener.kind != ListenerKind::Peer);
         let _stand_in = StandIn::start(clients, receiver.clone(), log)?;
-        let mut others = Others::new(self.dialer);
-        others.stopped = Some((self, &receiver, arrivals));
+        let mut others = Others::new(self.dialer, self.dirs, self.backups);
+        others.inbox = Some((&receiver, arrivals));
         let (damaged, mut transport) = (self.dirs.disk.open(&path, Open::Read).ok(), None);
         let mut reasons = auto_cluster::Reasons::new();
         // Other processes may use the files between our attempts, and `recover` may well be one of them.
@@ -84,7 +94,7 @@ impl Stopped<'_> {
                 Ok(false) => Err(Obstacle::Passing(
                     "another process is using the data file".to_owned(),
                 )),
-                _ => Repair::new(self.dirs, self.given.auto_repair_limit, unix_ms()),
+                _ => Repair::new(self.dirs, self.repairs_max, unix_ms()),
             };
             if let (Ok(repair), None) = (&attempt, &transport) {
                 others.ids = (repair.cluster_id, repair.member_id);
@@ -150,42 +160,48 @@ impl Stopped<'_> {
 }
 
 /// How long to wait after an attempt, if the first one was made at `began`.
-pub fn pause(began: Instant) -> Duration {
+fn pause(began: Instant) -> Duration {
     // Two members that have got in each other's way must not keep doing so.
     let jitter = PAUSE_MIN.mul_f64((RandomState::new().hash_one(()) % 100) as f64 / 100.0);
     (began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX) + jitter
 }
 
-/// A running member that knows of damage, and waits for a chance to repair it.
-pub struct Waiting {
-    pub since: Instant,
-    /// The commit index that has been short of our log since this time.
-    stuck: Option<(LogIndex, Instant)>,
-}
-
-impl Waiting {
-    pub fn new() -> Waiting {
-        Waiting {
-            since: Instant::now(),
-            stuck: None,
+/// Waits in the background until a running member that knows of damage can stop, and then sends
+/// [`Event::MayRepair`]. Gives up if a snapshot from the leader replaces the data file first.
+pub fn wait_for_turn(common: &Arc<Common>, backups: Option<Backups>, events: Sender<Event>, log: &Log) {
+    static WAITING: Mutex<()> = Mutex::new(());
+    let (common, thread_log) = (common.clone(), log.clone());
+    let wait = move || {
+        let (_alone, began) = (lock(&WAITING), Instant::now());
+        let dirs = auto_cluster::directories(&common.config, &disk::RealDisk::shared());
+        let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
+        others.ids = (common.shared.cluster_id, common.shared.member_id);
+        // `stuck` is the commit index that has been short of our log since some time.
+        let (mut reasons, mut stuck) = (auto_cluster::Reasons::new(), None::<(LogIndex, Instant)>);
+        while common.views.load().db.damage().is_some() {
+            let committed = common.shared.raft_status.committed();
+            stuck = (stuck.filter(|(index, _)| *index == committed))
+                .or((common.shared.durable() > committed).then(|| (committed, Instant::now())));
+            let is_stuck = stuck.is_some_and(|(_, since)| since.elapsed() > STUCK_AFTER);
+            // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
+            let is_leaving = &common.driver.is_leaving_for_repair;
+            is_leaving.store(true, Ordering::SeqCst);
+            let Err(obstacle) = check_leaving(&common, &mut others, is_stuck) else {
+                return drop(events.send(Event::MayRepair));
+            };
+            is_leaving.store(false, Ordering::SeqCst);
+            let text = "the repair of the data file has to wait";
+            reasons.report(text, &obstacle.to_string(), &thread_log);
+            std::thread::sleep(pause(began));
         }
-    }
-
-    /// Checks that the member can stop: there is a source and room for its copy, and the cluster can do without the
-    /// member. After `Ok`, the others count it as gone.
-    pub fn may_leave(&mut self, common: &Common) -> Result<(), Obstacle> {
-        let committed = common.shared.raft_status.committed();
-        let stuck = self.stuck.filter(|(index, _)| *index == committed);
-        self.stuck = stuck.or((common.shared.durable() > committed).then(|| (committed, Instant::now())));
-        let is_stuck = stuck.is_some_and(|(_, since)| since.elapsed() > STUCK_AFTER);
-        // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
-        let is_leaving = &common.driver.is_leaving_for_repair;
-        is_leaving.store(true, Ordering::SeqCst);
-        check_leaving(common, is_stuck).inspect_err(|_| is_leaving.store(false, Ordering::SeqCst))
+    };
+    if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
+        log.error("this member can't repair itself").error(error).emit();
     }
 }
 
-fn check_leaving(common: &Common, is_stuck: bool) -> Result<(), Obstacle> {
+/// Checks that the member can stop: there is a source and room for its copy, and the cluster can do without the member.
+fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Result<(), Obstacle> {
     let (config, shared) = (&common.config, &common.shared);
     let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
     if shared.availability() != Availability::Available {
@@ -202,19 +218,20 @@ fn check_leaving(common: &Common, is_stuck: bool) -> Result<(), Obstacle> {
     if shared.journal.is_some() {
         return Ok(());
     }
-    let dirs = auto_cluster::directories(config, &disk::RealDisk::shared());
-    let repair = Repair::new(&dirs, config.auto_repair_limit, unix_ms())?;
-    let mut others = Others::new(&common.dialer);
-    others.ids = (shared.cluster_id, shared.member_id);
-    repair.check_source(&mut others)?;
-    let members = &shared.cluster_info().members;
-    let running = others
-        .answering
-        .into_iter()
-        .filter(|id| shared.active_since(*id).is_some());
+    let is_spared = |answers: &dyn Fn(&MemberId) -> bool| {
+        let members = &shared.cluster_info().members;
+        let ids = members.iter().map(|member| member.id);
+        let running = ids.filter(|id| shared.active_since(*id).is_some() && answers(id));
+        is_stuck || can_spare(shared.member_id, members, &running.collect())
+    };
+    (others.answering, others.one_is_repairing) = (Vec::new(), false);
+    // A trial of the backups is expensive, so we first make sure that it could lead somewhere.
+    if is_spared(&|_| true) {
+        Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others)?;
+    }
     if others.one_is_repairing {
         passing("another member is being repaired")
-    } else if !is_stuck && !can_spare(shared.member_id, members, &running.collect()) {
+    } else if !is_spared(&|id| others.answering.contains(id)) {
         passing("the cluster would lose its quorum")
     } else {
         Ok(())
@@ -224,22 +241,29 @@ fn check_leaving(common: &Common, is_stuck: bool) -> Result<(), Obstacle> {
 /// The other members and the backups.
 struct Others<'a> {
     dialer: &'a Dialer,
+    dirs: &'a Directories,
+    backups: Option<&'a Backups>,
     /// The IDs of our cluster and our member.
     ids: (u64, MemberId),
     /// `None` while the member is running, and only asks.
-    stopped: Option<(&'a Stopped<'a>, &'a Inbox, Receiver<Arrival>)>,
+    inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
     answering: Vec<MemberId>,
     one_is_repairing: bool,
+    /// When the running member last downloaded the backups, and what to say until it may do so again.
+    trial: Option<(Instant, Obstacle)>,
 }
 
 impl<'a> Others<'a> {
-    fn new(dialer: &'a Dialer) -> Others<'a> {
+    fn new(dialer: &'a Dialer, dirs: &'a Directories, backups: Option<&'a Backups>) -> Others<'a> {
         Others {
             dialer,
+            dirs,
+            backups,
             ids: (0, MemberId::NONE),
-            stopped: None,
+            inbox: None,
             answering: Vec::new(),
             one_is_repairing: false,
+            trial: None,
         }
     }
 
@@ -284,7 +308,7 @@ impl Sources for Others<'_> {
 
     fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle> {
         self.call(member, None)?;
-        let (stopped, inbox, arrivals) = self.stopped.as_ref().expect("only a stopped member fetches");
+        let (inbox, arrivals) = self.inbox.as_ref().expect("only a stopped member fetches");
         *lock(&inbox.reason) = "it is copying the data of another member".to_owned();
         // The transport ends a transfer that stalls.
         let mut is_receiving = false;
@@ -293,7 +317,7 @@ impl Sources for Others<'_> {
             match arrivals.recv_timeout(ANSWER_TIMEOUT) {
                 Ok(Arrival::Began(from)) => is_receiving |= from == member.id,
                 Ok(Arrival::File(from, path)) if from == member.id => return Ok(path),
-                Ok(Arrival::File(_, path)) => drop(stopped.dirs.disk.remove_file(&path)),
+                Ok(Arrival::File(_, path)) => drop(self.dirs.disk.remove_file(&path)),
                 Ok(Arrival::Failed(from)) if from == member.id && is_receiving => {
                     let text = "its copy was cut off, or this disk has no room for it";
                     return Err(Obstacle::Passing(text.to_owned()));
@@ -307,20 +331,28 @@ impl Sources for Others<'_> {
     }
 
     fn restore(&mut self, accept: &dyn Fn(Witness) -> Result<(), Obstacle>) -> Result<PathBuf, Obstacle> {
-        let (stopped, inbox, _) = self.stopped.as_ref().expect("only a stopped member restores");
+        if let Some((_, obstacle)) = self.trial.as_ref().filter(|(at, _)| at.elapsed() < TRIAL_PAUSE) {
+            return Err(obstacle.clone());
+        }
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
         let failed = |error: backup::Error| match error.is_damage() {
             true => Obstacle::Lasting(error.to_string()),
             false => Obstacle::Passing(error.to_string()),
         };
-        let backups = stopped.backups.ok_or_else(|| lasting("there are none"))?;
-        let identities = match &stopped.given.auto_cluster {
+        let Backups {
+            settings: backups,
+            auto_cluster,
+        } = self.backups.ok_or_else(|| lasting("there are none"))?;
+        let identities = match auto_cluster {
             Some(settings) => auto_cluster::identities(backups, settings).ok(),
             None => backups.options.recipients.is_empty().then(Vec::new),
         };
         let identities = identities.ok_or_else(|| lasting("this member can't decrypt them"))?;
         let archive = backups.location.archive(self.ids.0);
-        let inventory = archive.inventory().map_err(failed)?;
+        let mut inventory = archive.inventory().map_err(failed)?;
+        // A backup that a client has taken doesn't record its last entry, so nothing proves that it has our history.
+        let has_witness = |entry: &backup::Entry| entry.manifest().is_some_and(|it| it.point.is_some());
+        inventory.catalog.entries.retain(has_witness);
         let end = inventory.newest().ok_or_else(|| lasting("there are none"))?;
         let (index, fingerprint) = (end.index, end.fingerprint);
         accept(Witness {
@@ -328,22 +360,34 @@ impl Sources for Others<'_> {
             fingerprint,
             term: None,
         })?;
-        *lock(&inbox.reason) = "it is restoring a backup".to_owned();
+        if let Some((inbox, _)) = &self.inbox {
+            *lock(&inbox.reason) = "it is restoring a backup".to_owned();
+        }
         let restorer = Restorer {
             archive: &archive,
             inventory: &inventory,
             identities: &identities,
             work_dir: &backups.work_dir,
             progress: &|_, _, _| {
-                logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX))
+                if self.inbox.is_some() {
+                    logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
+                }
             },
         };
-        let restored = restorer.restore(&Moment::Latest).map_err(failed)?;
-        let path = stopped.config.snap_dir().join("db.tmp.repair");
-        let saved =
-            (restored.snapshot.save_data_file(&path)).and_then(|()| std::fs::File::open(&path)?.sync_all());
-        saved.map_err(|error| Obstacle::Passing(error.to_string()))?;
-        Ok(path)
+        let path = self.dirs.data_file().with_extension("tmp.repair");
+        let saved = (restorer.restore(&Moment::Latest).map_err(failed)).and_then(|restored| {
+            let saved = restored.snapshot.save_data_file(&path);
+            let synced = saved.and_then(|()| std::fs::File::open(&path)?.sync_all());
+            synced.map_err(|error| Obstacle::Passing(error.to_string()))
+        });
+        if self.inbox.is_none() {
+            let again = Obstacle::Passing("they have been tried within the last hour".to_owned());
+            self.trial = Some((Instant::now(), saved.clone().err().unwrap_or(again)));
+        }
+        if saved.is_err() {
+            drop(self.dirs.disk.remove_file(&path));
+        }
+        saved.map(|()| path)
     }
 }
 

@@ -247,7 +247,7 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
         config.force_new_cluster = false;
         std::thread::sleep(CLOSED_AFTER_DAMAGE);
     }
-    let server = match Server::start(config, log.clone(), RealDisk::shared(), sender, events) {
+    let server = match Server::start(config, log.clone(), RealDisk::shared(), sender.clone(), events) {
         Ok(server) => server,
         Err(StartError::Member(member::Error::Removed(_))) if is_listed() || list_may_change => {
             return auto_cluster::restart(Restart::Removed, log);
@@ -301,16 +301,10 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
     };
     started.store(true, Ordering::Release);
     let (mut is_waiting, mut has_waited) = (true, false);
-    let (mut damaged, mut reasons) = (None::<repair::Waiting>, auto_cluster::Reasons::new());
     let signal = loop {
-        let event = match (is_waiting, &damaged) {
-            (true, _) => server.next_event_within(START_REPORT),
-            (false, Some(waiting)) => Some(
-                server
-                    .next_event_within(repair::pause(waiting.since))
-                    .unwrap_or(Event::Damaged),
-            ),
-            (false, None) => Some(server.next_event()),
+        let event = match is_waiting {
+            true => server.next_event_within(START_REPORT),
+            false => Some(server.next_event()),
         };
         let Some(event) = event else {
             let status = format!("waiting: {}", server.why_not_ready());
@@ -366,21 +360,16 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
                     .emit();
                 return auto_cluster::restart(Restart::Damaged(damage), log);
             }
+            Event::Damaged if server.damage().is_none() => {}
             Event::Damaged => {
+                repair::wait_for_turn(&server.common, server.repair_backups.clone(), sender.clone(), log)
+            }
+            Event::MayRepair => {
                 // A snapshot from the leader may have replaced the file meanwhile.
                 let Some(damage) = server.damage() else {
-                    damaged = None;
+                    (server.common.driver.is_leaving_for_repair).store(false, Ordering::SeqCst);
                     continue;
                 };
-                let waiting = damaged.get_or_insert_with(repair::Waiting::new);
-                if let Err(obstacle) = waiting.may_leave(&server.common) {
-                    reasons.report(
-                        "the repair of the data file has to wait",
-                        &obstacle.to_string(),
-                        log,
-                    );
-                    continue;
-                }
                 log.warn("stopping to repair the data file").emit();
                 drop(server.stop(stop_timeout));
                 return auto_cluster::restart(Restart::Damaged(damage), log);

@@ -69,6 +69,7 @@ pub struct Server {
     backups: Option<backups::Backups>,
     auto_cluster: Option<Arc<auto_cluster::Running>>,
     has_repaired: bool,
+    pub repair_backups: Option<repair::Backups>,
     /// The address of each listener, with the port that the kernel has chosen.
     #[cfg(test)]
     pub addresses: Vec<(ListenerKind, String)>,
@@ -275,6 +276,7 @@ struct Resolved {
     lacks_line: bool,
     /// Whether this process has replaced a damaged data file.
     has_repaired: bool,
+    repair_backups: Option<repair::Backups>,
     root_password: Option<RootPassword>,
     backups: Option<backup::Settings>,
     tls_configs: TlsConfigs,
@@ -356,6 +358,10 @@ fn resolve(mut config: Config, log: Log, disk: Arc<dyn Disk>) -> Result<Resolved
     let clock = Clock::start();
     let member = member_config(&config, fronts, &log)?;
     let tls = tls_configs.for_dialing(&config.peer_tls.server_name, &log);
+    let repair_backups = backups.clone().map(|settings| repair::Backups {
+        settings,
+        auto_cluster: config.auto_cluster.clone(),
+    });
     Ok(Resolved {
         dialer: peers::dialer(&config, tls.map_err(Settings)?),
         disk: Arc::new(MeasuredDisk::new(disk, metrics.clone(), log.clone())),
@@ -366,6 +372,7 @@ fn resolve(mut config: Config, log: Log, disk: Arc<dyn Disk>) -> Result<Resolved
         has_data,
         lacks_line,
         has_repaired: false,
+        repair_backups,
         root_password,
         backups,
         tls_configs,
@@ -619,6 +626,7 @@ impl Opened {
             backups: self.backups,
             auto_cluster: self.auto_cluster,
             has_repaired: setup.has_repaired,
+            repair_backups: setup.repair_backups,
             #[cfg(test)]
             addresses,
             common,
@@ -705,10 +713,10 @@ fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
         },
     };
     let stopped = repair::Stopped {
-        given: &setup.config,
+        repairs_max: setup.config.auto_repair_limit,
         config: &setup.member,
         dirs: &dirs,
-        backups: setup.backups.as_ref(),
+        backups: setup.repair_backups.as_ref(),
         dialer: &setup.dialer,
         listeners: &setup.listeners,
         log: &setup.log,

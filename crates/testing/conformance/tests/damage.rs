@@ -29,11 +29,15 @@ fn start<'a>(harness: &'a Harness, name: &str, members: usize, is_restored: bool
 
 /// Changes every copy of the value in a data file, once it has arrived there.
 fn damage(cluster: &Cluster, at: usize) {
+    damage_text(cluster, at, VALUE);
+}
+
+fn damage_text(cluster: &Cluster, at: usize, text: &str) {
     let path = cluster.members[at].db();
     let places = eventually("the value is in the data file", || {
         let mut bytes = fs::read(&path).expect("a data file");
         bytes.truncate(1 << 20);
-        let places = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(VALUE.as_bytes())));
+        let places = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())));
         (!places.is_empty()).then_some(places)
     });
     let file = fs::File::options().write(true).open(path).expect("a data file");
@@ -100,32 +104,70 @@ fn a_lone_member_repairs_itself_from_its_wal_but_not_again_and_again() {
     assert_eq!(kept_files(&cluster, 0), 2);
 }
 
-#[test]
-fn a_lone_member_repairs_itself_from_its_backups_and_stops_without_them() {
-    let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-backup", 1, true);
+/// Restarts a lone member with a backup target, waits for a backup, and writes the key "late". Returns the target's flag.
+fn start_backups(cluster: &mut Cluster, more: &[&str]) -> String {
     let target = cluster.members[0].dir.join("target");
     fs::create_dir(&target).expect("a target");
-    let flags = [
-        &format!("--backup-target={}", target.display()),
-        "--backup-log-interval=1s",
-    ];
+    let flag = format!("--backup-target={}", target.display());
     cluster.stop(0, Stop::Term);
-    cluster.spawn(0, &flags);
+    cluster.spawn(0, &[&[&flag, "--backup-log-interval=1s"], more].concat());
     eventually("there is a backup", || {
-        let listed = run(&harness.mainstay, &["backup", "verify", flags[0]]);
+        let listed = run(&cluster.harness.mainstay, &["backup", "verify", &flag]);
         listed.0.then_some(())
     });
     cluster.put(0, "late");
-    cluster.stop(0, Stop::Kill);
-    damage(&cluster, 0);
-    cluster.spawn(0, &[]);
-    assert!(!cluster.server(0).wait().success());
-    assert_eq!(kept_files(&cluster, 0), 0);
-    cluster.spawn(0, &flags);
-    assert_serves_the_value(&cluster, 0);
-    assert!(cluster.ctl(0, &["get", "late"]).contains("late"));
-    assert!(cluster.server(0).log().contains("the backups"));
+    flag
+}
+
+#[test]
+fn a_running_member_only_stops_for_backups_that_it_can_restore() {
+    let harness = Harness::find();
+    for are_good in [true, false] {
+        let mut cluster = start(&harness, &format!("damage-trial-{are_good}"), 1, true);
+        start_backups(&mut cluster, &[OFTEN]);
+        if !are_good {
+            let target = cluster.members[0].dir.join("target").display().to_string();
+            let spoil = "for file in $(find $0 -name '*.zst'); do printf XXXX | dd of=$file bs=1 seek=40 conv=notrunc; done";
+            assert!(run("sh".as_ref(), &["-c", spoil, &target]).0);
+        }
+        damage(&cluster, 0);
+        if are_good {
+            wait_for_log(&mut cluster, 0, "repaired the data file");
+            assert_serves_the_value(&cluster, 0);
+        } else {
+            wait_for_log(&mut cluster, 0, "the repair of the data file has to wait");
+        }
+        assert!(cluster.ctl(0, &["get", "late"]).contains("late"));
+        assert_eq!(cluster.server(0).log().contains("stopping to repair"), are_good);
+    }
+}
+
+#[test]
+fn a_lone_member_repairs_itself_from_its_backups_and_stops_without_them() {
+    let harness = Harness::find();
+    for is_backup_newest in [false, true] {
+        let mut cluster = start(&harness, &format!("damage-backup-{is_backup_newest}"), 1, true);
+        let target = start_backups(&mut cluster, &[]);
+        if is_backup_newest {
+            // This backup lacks the entry that would prove its history, so the member has to use an older one.
+            assert!(
+                run(
+                    &harness.mainstay,
+                    &["backup", "now", "--endpoints", &cluster.endpoint(0)]
+                )
+                .0
+            );
+        }
+        cluster.stop(0, Stop::Kill);
+        damage(&cluster, 0);
+        cluster.spawn(0, &[]);
+        assert!(!cluster.server(0).wait().success());
+        assert_eq!(kept_files(&cluster, 0), 0);
+        cluster.spawn(0, &[&target]);
+        assert_serves_the_value(&cluster, 0);
+        assert!(cluster.ctl(0, &["get", "late"]).contains("late"));
+        assert!(cluster.server(0).log().contains("the backups"));
+    }
 }
 
 #[test]
@@ -149,6 +191,43 @@ fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
     assert_eq!((cluster.id(2), kept_files(&cluster, 2)), (id, 1));
     cluster.restart(2, Stop::Kill);
     cluster.agree(&[0, 2]);
+}
+
+/// Starts three members, of which m2 has stopped and would need a snapshot.
+fn start_with_straggler<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
+    let mut cluster = Cluster::own(harness, name, 3);
+    let flags = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
+    (0..3).for_each(|at| cluster.spawn(at, &flags));
+    cluster.wait(2);
+    cluster.stop(2, Stop::Term);
+    cluster.ctl_until_success(0, &["put", "key", &format!("{VALUE:<4000}")]);
+    (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
+    cluster.make_leader(0);
+    cluster
+}
+
+#[test]
+fn an_empty_file_is_replaced_even_right_after_a_snapshot_from_the_leader() {
+    let harness = Harness::find();
+    let mut cluster = start_with_straggler(&harness, "damage-empty");
+    cluster.spawn(2, &[]);
+    assert_serves_the_value(&cluster, 2);
+    cluster.stop(2, Stop::Term);
+    fs::write(cluster.members[2].db(), "").expect("emptied");
+    cluster.spawn(2, &[]);
+    assert_serves_the_value(&cluster, 2);
+    assert!(cluster.server(2).log().contains("the member m"));
+}
+
+#[test]
+fn a_leader_does_not_wait_for_a_quorum_that_needs_its_snapshot() {
+    let harness = Harness::find();
+    let mut cluster = start_with_straggler(&harness, "damage-stuck");
+    cluster.stop(1, Stop::Kill);
+    damage(&cluster, 0);
+    cluster.spawn(2, &[]);
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert_serves_the_value(&cluster, 2);
 }
 
 #[test]
@@ -188,15 +267,16 @@ fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_mem
     cluster.stop(0, Stop::Term);
     // With etcd's check turned on, the members don't read each other's keys all the time.
     cluster.spawn(0, &[OFTEN, "--corrupt-check-time=1h"]);
-    cluster.make_leader(0);
+    // A member doesn't hand the leadership straight back, so it must not come from m2.
+    [1, 0].into_iter().for_each(|at| cluster.make_leader(at));
     cluster.stop(1, Stop::Term);
     damage(&cluster, 0);
     wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
     assert!(mainstay(&cluster, 2, "status").contains("The data file of m0 is damaged."));
-    cluster.put(2, "meanwhile");
+    wait_for_metric(&cluster, 2, "etcd_server_is_leader 1");
+    cluster.ctl_until_success(2, &["put", "meanwhile", ""]);
     cluster.spawn(1, &[]);
     wait_for_log(&mut cluster, 0, "repaired the data file");
-    assert!(cluster.server(0).log().contains("leadership transfer starting"));
     assert_serves_the_value(&cluster, 0);
     cluster.agree(&cluster.all());
 }
@@ -220,6 +300,8 @@ fn a_snapshot_of_a_damaged_file_fails_and_starts_the_repair() {
 fn a_file_without_checksums_gets_them_unless_its_member_is_outvoted() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-outvoted", 3, false);
+    // At the revision of a compaction, a member would answer with its hash from before that compaction.
+    cluster.ctl(0, &["compact", "3", "--physical"]);
     cluster.agree(&cluster.all());
     for at in [1, 2] {
         cluster.stop(at, Stop::Term);
@@ -263,6 +345,10 @@ fn a_file_without_checksums_gets_them_unless_its_member_is_outvoted() {
 
 /// Zeroes a sector of the WAL's record of the value, which is how an interrupted write looks too.
 fn damage_wal(cluster: &Cluster, at: usize) {
+    zero_wal(cluster, at, 512);
+}
+
+fn zero_wal(cluster: &Cluster, at: usize, bytes_to_zero: usize) {
     let path = cluster.members[at]
         .data()
         .join("member/wal/0000000000000000-0000000000000000.wal");
@@ -275,7 +361,8 @@ fn damage_wal(cluster: &Cluster, at: usize) {
     file.read_exact_at(&mut bytes, 0).expect("read");
     let found = (0..bytes.len()).find(|at| bytes[*at..].starts_with(VALUE.as_bytes()));
     let sector = found.expect("the value").next_multiple_of(512) as u64;
-    file.write_all_at(&[0; 512], sector).expect("written");
+    file.write_all_at(&vec![0; bytes_to_zero], sector)
+        .expect("written");
 }
 
 #[test]
@@ -309,6 +396,28 @@ fn a_member_does_not_start_with_a_hole_in_what_it_had_synced() {
             .log()
             .contains("a record that had been synced is no longer there")
     );
+}
+
+#[test]
+fn a_repair_does_not_hide_that_the_end_of_the_wal_is_gone() {
+    let harness = Harness::find();
+    for is_index_readable in [true, false] {
+        let mut cluster = start(&harness, &format!("damage-wal-cut-{is_index_readable}"), 1, false);
+        cluster.stop(0, Stop::Term);
+        zero_wal(&cluster, 0, 1 << 16);
+        damage_text(
+            &cluster,
+            0,
+            if is_index_readable {
+                VALUE
+            } else {
+                "consistent_index"
+            },
+        );
+        cluster.spawn(0, &[]);
+        assert!(!cluster.server(0).wait().success());
+        assert_eq!(kept_files(&cluster, 0), 0);
+    }
 }
 
 /// Flips a bit in some pages, or replaces them by other pages or by their content in `earlier`.
@@ -431,7 +540,7 @@ fn the_restart_for_a_repair_does_not_force_a_new_cluster_again() {
 }
 
 #[test]
-fn a_hash_or_a_compaction_does_not_stop_a_member_that_waits_for_a_source() {
+fn work_that_reads_everything_does_not_stop_a_member_that_waits_for_a_source() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-hash", 1, true);
     // This value is too large for the page cache.
@@ -455,6 +564,9 @@ fn a_hash_or_a_compaction_does_not_stop_a_member_that_waits_for_a_source() {
     let (is_hashed, text) = cluster.try_ctl(0, &["endpoint", "hashkv"], "");
     assert!(!is_hashed && text.contains("is damaged"), "{text}");
     cluster.ctl(0, &["compact", &put["header"]["revision"].to_string()]);
+    wait_for_log(&mut cluster, 0, "compactions have to wait for the repair");
+    let (is_done, text) = cluster.try_ctl(0, &["defrag"], "");
+    assert!(!is_done && text.contains("is damaged"), "{text}");
     wait_for_log(&mut cluster, 0, "the repair of the data file has to wait");
     cluster.put(0, "afterwards");
 }

@@ -72,6 +72,8 @@ pub enum Event {
     Fatal(Fatal),
     /// The data file is damaged, but the member can continue for now.
     Damaged,
+    /// The member with the damaged data file has a source for its repair, and the cluster can spare it.
+    MayRepair,
     /// A front thread has finished its in-flight requests.
     Drained,
     /// The member is ready for clients.

@@ -75,12 +75,8 @@ fn answer(common: &Common, request: &Request) -> Result<Witness, Obstacle> {
     let Some(index) = request.index else {
         return send_copy(common, request, rows);
     };
-    let config = &common.config;
-    let wal_dir = config
-        .wal_dir
-        .clone()
-        .unwrap_or_else(|| config.data_dir.join("member/wal"));
-    offer(&disk::RealDisk::shared(), &wal_dir, &rows, index)
+    let dirs = crate::auto_cluster::directories(&common.config, &disk::RealDisk::shared());
+    offer(&dirs.disk, &dirs.wal_dir(), &rows, index)
 }
 
 fn send_copy(common: &Common, request: &Request, db: bbolt::Snapshot) -> Result<Witness, Obstacle> {

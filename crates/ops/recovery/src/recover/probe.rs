@@ -13,7 +13,7 @@ use prost::Message;
 use state_machine::Member;
 use survey::{Silence, pages};
 use tokio::time::timeout;
-use types::{LogIndex, Revision};
+use types::{LogIndex, MemberId, Revision};
 
 use super::Recovery;
 use crate::decision::{Probe, Response};
@@ -268,7 +268,9 @@ impl Recovery<'_> {
             .map_or_else(not_a_member, |status| Response::Member {
                 cluster_id: None,
                 member_id: metrics.member_id(),
-                has_leader: status.leader != 0,
+                // A learner never starts an election, so it goes on naming its last leader. Its peer URL tells the truth.
+                has_leader: status.leader != 0
+                    && (!status.is_learner || metrics.member_id().is_some_and(MemberId::is_replica)),
                 revision: status.header.map(|header| Revision(header.revision)),
             })
     }

@@ -7,7 +7,7 @@
 //! ```text
 //! header   format | revision | scheduled compaction | finished compaction
 //! row      length of the prefix shared with the previous key | length of the rest | the rest of the key
-//!          | sub * 4 + leased * 2 + tombstone | main | main - create | version | lease ID, if leased
+//!          | sub * 4 + leased * 2 + tombstone | main | main - create | version | size | lease ID, if leased
 //! ```
 //!
 //! The caller is responsible for matching a checkpoint with its data file, for which it can use the last checksum. See
@@ -21,11 +21,11 @@ use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 use types::{LeaseId, Revision};
 
-use crate::index::{KeyIndex, Row, SortedBuilder, VERSION_LIMIT, common_len};
+use crate::index::{KeyIndex, Newest, Row, SortedBuilder, VERSION_LIMIT, common_len};
 use crate::schema::{self, KEY};
 use crate::{Error, Record, Rev, RevKey, View};
 
-const FORMAT: u64 = 1;
+const FORMAT: u64 = 2;
 /// A block ends after the row that takes it to this size.
 const BLOCK_BYTES: usize = 256 << 10;
 /// Indexing a row at startup takes about as long as reading this many bytes.
@@ -106,12 +106,13 @@ pub fn write_checkpoint(
         encode_varint(shared as u64, &mut block);
         encode_varint((key.len() - shared) as u64, &mut block);
         block.extend_from_slice(&key[shared..]);
-        let leased = row.leased && !row.tombstone;
+        let leased = row.newest.leased && !row.tombstone;
         for number in [
             u64::from(row.sub) * 4 + u64::from(leased) * 2 + u64::from(row.tombstone),
             row.main.0 as u64,
             row.main.0.wrapping_sub(row.create.0) as u64,
             row.version as u64,
+            row.newest.bytes.into(),
         ] {
             encode_varint(number, &mut block);
         }
@@ -252,7 +253,10 @@ impl Rows {
             sub: u32::try_from(flags / 4).ok()?,
             create: Revision(main.0.wrapping_sub(number(rest)? as i64)),
             version: number(rest)? as i64,
-            leased: flags & 2 != 0,
+            newest: Newest {
+                leased: flags & 2 != 0,
+                bytes: u32::try_from(number(rest)?).ok()?,
+            },
             tombstone: flags & 1 != 0,
         };
         let rev = Rev::new(main, row.sub.into());
@@ -265,7 +269,7 @@ impl Rows {
         self.key.truncate(shared);
         self.key.extend_from_slice(suffix);
         self.rev = rev;
-        if row.leased {
+        if row.newest.leased {
             let lease = LeaseId(number(rest)? as i64);
             self.leased.push((lease, rev, Bytes::copy_from_slice(&self.key)));
         }

@@ -136,6 +136,12 @@ pub struct RangeResult {
     pub revision: Revision,
 }
 
+/// The first key that sorts after all keys with this prefix, or `None` if there is no such key.
+pub fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte < 0xff)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
+}
+
 /// Whether `key` is in the range from `start` to `range_end`, as [`RangeOptions::range_end`] defines it.
 pub fn covers(start: &[u8], range_end: &[u8], key: &[u8]) -> bool {
     match range_end {

@@ -12,7 +12,7 @@ use types::Revision;
 use crate::index::{KeyIndex, KeyRange};
 use crate::recent::RecentRevisions;
 use crate::schema::KEY;
-use crate::{Error, KeyInfo, RangeOptions, RangeResult, Rev, RevKey, Wait, range};
+use crate::{Error, KeyInfo, RangeOptions, RangeResult, Rev, RevKey, Size, Wait, range};
 
 /// Reads keys and key-value pairs as of any revision between the compact revision and the current revision.
 pub struct Reader<'a> {
@@ -106,6 +106,17 @@ impl Reader<'_> {
     /// access.
     pub fn count(&self, key: &[u8], range_end: &[u8], at: Revision) -> i64 {
         self.index.count(KeyRange::new(key, range_end), at) as i64
+    }
+
+    /// The current size of all keys with a prefix. This takes logarithmic time, and needs no file access.
+    pub fn size(&self, prefix: &[u8]) -> Size {
+        self.index.size_before(range::after_prefix(prefix).as_deref()) - self.index.size_before(Some(prefix))
+    }
+
+    /// The existing key that divides the [stored bytes](Size::stored_bytes) of all keys into two halves. Any prefix that
+    /// holds more than half of them is a prefix of this key.
+    pub fn middle_key(&self) -> Option<Vec<u8>> {
+        self.index.middle_key()
     }
 
     /// An upper bound on the number of keys that [`Reader::visit`] has to examine. Counting stops at `keys_max`.

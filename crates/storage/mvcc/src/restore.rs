@@ -8,7 +8,7 @@ use bytes::Bytes;
 use types::{LeaseId, Revision};
 
 use crate::checkpoint::{Checkpoint, ROW_COST};
-use crate::index::{IndexBuilder, KeyIndex, Row, VERSION_LIMIT};
+use crate::index::{IndexBuilder, KeyIndex, Newest, Row, VERSION_LIMIT};
 use crate::schema::{self, Compactions, KEY};
 use crate::{Error, Record, Rev, RevKey, View};
 
@@ -55,10 +55,10 @@ pub(crate) fn restore(db: &Snapshot, checkpoint: Option<Checkpoint>) -> Result<R
             sub,
             create: record.create,
             version: record.version,
-            leased: record.lease != LeaseId::NONE,
+            newest: Newest::of(&record),
             tombstone: at.tombstone,
         };
-        if row.leased && !row.tombstone {
+        if row.newest.leased && !row.tombstone {
             leased.push((record.lease, at.rev, Bytes::copy_from_slice(record.key)));
         }
         builder.push(record.key, row);

@@ -18,7 +18,7 @@ use crate::recent::RecentWriter;
 use crate::restore::{Restored, restore};
 use crate::{
     Backend, CommitDone, CommitJob, CompactionDone, CompactionNext, CompactionScan, Error, Event, EventBatch,
-    Extra, KeyValueHash, OpCounts, Reader, View, ViewSource, WriteTxn,
+    Extra, KeyValueHash, OpCounts, Reader, Size, View, ViewSource, WriteTxn,
 };
 
 /// Settings of a store.
@@ -98,6 +98,8 @@ pub struct Store {
     extra: Extra,
     attached: Vec<(LeaseId, Bytes)>,
     pub(crate) counts: OpCounts,
+    /// See [`View::added`].
+    pub(crate) added: Size,
     bytes_since_checkpoint: u64,
     /// Whether the data file needs a commit to record a new stamp.
     is_stamp_due: bool,
@@ -169,7 +171,11 @@ impl Store {
         let recent = RecentWriter::new(revision);
         let extra: Extra = Arc::new(());
         let hashes = Arc::new(Vec::new());
+        let added = source.map_or_else(Size::default, |source| {
+            source.peek().added + index.size_before(None)
+        });
         let view = View {
+            added,
             revision,
             compact_revision,
             applied_index: consistent.0,
@@ -204,6 +210,7 @@ impl Store {
             extra,
             attached,
             counts: OpCounts::default(),
+            added,
             bytes_since_checkpoint: scanned_bytes,
             is_stamp_due: false,
             options,
@@ -302,6 +309,7 @@ impl Store {
             db: self.snapshot.clone(),
             extra: self.extra.clone(),
             hashes: self.hashes.clone(),
+            added: self.added,
             index: self.index.clone(),
             recent: self.recent.reader().clone(),
             committed_revision: self.committed_revision,

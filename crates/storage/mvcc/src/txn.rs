@@ -11,7 +11,7 @@ use prost::encoding::encoded_len_varint;
 use types::{LeaseId, Revision};
 
 use crate::events::Previous;
-use crate::index::KeyRange;
+use crate::index::{KeyRange, Newest};
 use crate::record::{put_bytes, put_varint_field};
 use crate::{
     Error, Event, EventKind, KeyInfo, RangeOptions, RangeResult, Reader, Record, Rev, RevKey, Store, Wait,
@@ -105,7 +105,16 @@ impl<'a> WriteTxn<'a> {
         self.counts.puts += 1;
         self.counts.put_bytes += (key.len() + value.len()) as u64;
         let rev = self.next_rev();
-        let previous = self.store.index.put(key, index_rev(rev), lease != LeaseId::NONE);
+        let newest = Newest::of(&Record {
+            key,
+            value,
+            lease,
+            ..Record::default()
+        });
+        let previous = self.store.index.put(key, index_rev(rev), newest);
+        self.store.added.keys += u64::from(previous.is_none());
+        self.store.added.bytes +=
+            u64::from(newest.bytes.saturating_sub(previous.map_or(0, |info| info.bytes)));
         let (create, version) = previous.map_or((rev.main, 1), |info| (info.create, info.version + 1));
         let record = Record {
             key,

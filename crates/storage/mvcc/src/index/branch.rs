@@ -9,7 +9,7 @@ use std::sync::Arc;
 use types::Revision;
 
 use super::leaf::{Leaf, common_len};
-use super::{End, KeyInfo, KeyRange, Totals};
+use super::{End, KeyInfo, KeyRange, Size, Totals};
 use crate::Rev;
 
 /// The maximum number of children of a branch. We keep it low because copying a branch has to update the reference
@@ -366,6 +366,44 @@ pub(super) fn count(
                 );
             }
             sum
+        }
+    }
+}
+
+/// See [`super::KeyIndex::size_before`].
+pub(super) fn size_before(node: &Node, key: &[u8]) -> Size {
+    match node {
+        Node::Leaf(leaf) => {
+            let end = leaf.find(key).unwrap_or_else(|position| position);
+            (0..end).fold(Size::default(), |sum, position| sum + leaf.size(position))
+        }
+        Node::Branch(branch) => {
+            let position = branch.position_of(key);
+            let inside = size_before(branch.child(position), key);
+            (branch.children[..position].iter()).fold(inside, |sum, child| sum + child.totals.size())
+        }
+    }
+}
+
+/// The key that has the byte `offset`, if the existing keys are laid end to end with their [`Size::stored_bytes`].
+pub(super) fn key_at(node: &Node, mut offset: u64) -> Option<Vec<u8>> {
+    let mut has_offset = |size: Size| match offset.checked_sub(size.stored_bytes()) {
+        Some(rest) => {
+            offset = rest;
+            false
+        }
+        None => true,
+    };
+    match node {
+        Node::Leaf(leaf) => {
+            Some(leaf.key((0..leaf.len()).find(|position| has_offset(leaf.size(*position)))?))
+        }
+        Node::Branch(branch) => {
+            let child = branch
+                .children
+                .iter()
+                .find(|child| has_offset(child.totals.size()))?;
+            key_at(&child.node, offset)
         }
     }
 }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use types::Revision;
 
-use super::KeyIndex;
 use super::branch::{Branch, Node, separator};
 use super::leaf::{FirstRevision, LEAF_KEYS_MAX, Leaf};
+use super::{KeyIndex, Newest};
 
 /// The maximum number of rows that we buffer and sort at a time. Each row takes about 70 bytes, including its key.
 const RUN_ROWS_MAX: usize = 1 << 20;
@@ -26,7 +26,7 @@ pub(crate) struct Row {
     pub sub: u32,
     pub create: Revision,
     pub version: i64,
-    pub leased: bool,
+    pub newest: Newest,
     pub tombstone: bool,
 }
 
@@ -124,12 +124,12 @@ fn restore(leaf: &mut Leaf, position: Result<usize, usize>, key: &[u8], row: Row
             let first = FirstRevision {
                 create,
                 version,
-                leased: row.leased,
+                newest: row.newest,
                 tombstone: row.tombstone,
             };
             leaf.insert(position, key, rev, first);
         }
-        Ok(position) if !row.tombstone => leaf.put(position, rev, row.leased),
+        Ok(position) if !row.tombstone => leaf.put(position, rev, row.newest),
         // Ignore a tombstone for a key that is already deleted.
         Ok(position) if leaf.current(position).is_some() => leaf.delete(position, rev),
         Ok(_) => {}

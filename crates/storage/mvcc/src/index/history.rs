@@ -61,6 +61,7 @@ impl KeyRevision {
             create: self.create,
             version: (self.version >> 1) as i64,
             leased: false,
+            bytes: 0,
         };
         (!self.is_tombstone()).then_some(info)
     }

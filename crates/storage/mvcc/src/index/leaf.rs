@@ -1,7 +1,7 @@
 //! The leaves of the key index, which store adjacent keys in a compact form.
 //!
 //! A leaf that is shared with a reader has to be copied before it changes, so it is laid out to need only a few
-//! allocations. One vector holds the bytes of all keys, and a second holds a 32-byte slot with each key's newest
+//! allocations. One vector holds the bytes of all keys, and a second holds a 36-byte slot with each key's newest
 //! revision. A third holds a [`History`] for only those keys that have older revisions. The prefix that all keys share
 //! is stored once:
 //!
@@ -15,7 +15,7 @@ use std::ops::Range;
 use types::Revision;
 
 use super::history::{History, KeyRevision};
-use super::{KeyInfo, Totals};
+use super::{KeyInfo, Newest, Size, Totals};
 use crate::Rev;
 
 /// The maximum number of keys in a leaf. It must be below 127, because `Slot::bits` has only 7 bits for the position of
@@ -38,6 +38,7 @@ pub(crate) const VERSION_LIMIT: i64 = 1 << 54;
 
 /// The newest revision of a key.
 #[derive(Clone, Copy, Debug)]
+#[repr(Rust, packed(4))]
 struct Slot {
     main: Revision,
     create: Revision,
@@ -47,6 +48,8 @@ struct Slot {
     bits: u64,
     sub: u32,
     key_end: u32,
+    /// See [`Newest::bytes`].
+    bytes: u32,
 }
 
 impl Slot {
@@ -75,6 +78,13 @@ impl Slot {
         )
     }
 
+    fn newest(&self) -> Newest {
+        Newest {
+            leased: self.bits & LEASED != 0,
+            bytes: self.bytes,
+        }
+    }
+
     fn is_compactable(&self) -> bool {
         self.bits & (DELETED | HISTORY_MASK) != 0
     }
@@ -85,7 +95,7 @@ impl Slot {
 pub(super) struct FirstRevision {
     pub create: Revision,
     pub version: i64,
-    pub leased: bool,
+    pub newest: Newest,
     pub tombstone: bool,
 }
 
@@ -209,14 +219,24 @@ impl Leaf {
             create: slot.create,
             version: slot.version(),
             leased: slot.bits & LEASED != 0,
+            bytes: slot.bytes,
         };
         (!slot.is_deleted()).then_some(info)
+    }
+
+    /// The current size of the key, which is nothing if it is deleted.
+    pub(super) fn size(&self, position: usize) -> Size {
+        let slot = &self.slots[position];
+        Size {
+            keys: (!slot.is_deleted()).into(),
+            bytes: slot.bytes.into(),
+        }
     }
 
     /// The state of the key at revision `at`, if it existed.
     pub(super) fn get(&self, position: usize, at: Revision) -> Option<KeyInfo> {
         let slot = &self.slots[position];
-        if slot.main <= at {
+        if { slot.main } <= at {
             return self.current(position);
         }
         self.histories[slot.history()?].find(at)?.info()
@@ -225,7 +245,7 @@ impl Leaf {
     /// The newest put or deletion up to `at`.
     pub(super) fn last_change(&self, position: usize, at: Revision) -> Option<KeyRevision> {
         let slot = &self.slots[position];
-        if slot.main <= at {
+        if { slot.main } <= at {
             return Some(slot.revision());
         }
         self.histories[slot.history()?].find(at)
@@ -264,19 +284,21 @@ impl Leaf {
             self.keys.splice(start..start, suffix.iter().copied());
         }
         let mut bits = (first.version as u64) << VERSION_SHIFT;
-        bits |= if first.tombstone { DELETED } else { 0 } | if first.leased { LEASED } else { 0 };
+        bits |= if first.tombstone { DELETED } else { 0 } | if first.newest.leased { LEASED } else { 0 };
         let slot = Slot {
             main: rev.0,
             sub: rev.1,
             create: first.create,
             bits,
             key_end: start as u32,
+            bytes: if first.tombstone { 0 } else { first.newest.bytes },
         };
         self.slots.insert(position, slot);
         for slot in &mut self.slots[position..] {
             slot.key_end += suffix.len() as u32;
         }
         self.totals.live += u64::from(!first.tombstone);
+        self.totals.bytes += u64::from(slot.bytes);
         self.totals.compactable += u64::from(first.tombstone);
         self.totals.newest = self.totals.newest.max(rev.0);
     }
@@ -297,7 +319,7 @@ impl Leaf {
     }
 
     /// Records a put for a key that is already in the leaf. If the key was deleted, this creates it again.
-    pub(super) fn put(&mut self, position: usize, rev: (Revision, u32), leased: bool) {
+    pub(super) fn put(&mut self, position: usize, rev: (Revision, u32), newest: Newest) {
         self.add_to_history(position);
         let slot = &mut self.slots[position];
         let version = if slot.is_deleted() { 1 } else { slot.version() + 1 };
@@ -306,7 +328,9 @@ impl Leaf {
             self.totals.live += 1;
         }
         (slot.main, slot.sub) = rev;
-        let lease = if leased { LEASED } else { 0 };
+        self.totals.bytes = self.totals.bytes - u64::from(slot.bytes) + u64::from(newest.bytes);
+        slot.bytes = newest.bytes;
+        let lease = if newest.leased { LEASED } else { 0 };
         slot.bits = slot.bits & HISTORY_MASK | lease | (version as u64) << VERSION_SHIFT;
         self.totals.newest = self.totals.newest.max(rev.0);
     }
@@ -319,6 +343,7 @@ impl Leaf {
         (slot.main, slot.sub) = rev;
         slot.bits = slot.bits & HISTORY_MASK | DELETED | (version as u64) << VERSION_SHIFT;
         self.totals.live -= 1;
+        self.totals.bytes -= u64::from(std::mem::take(&mut slot.bytes));
         self.totals.newest = self.totals.newest.max(rev.0);
     }
 
@@ -360,7 +385,7 @@ impl Leaf {
 
     /// Drops the revisions that a compaction at `at` discards, along with any keys that have no revisions left.
     pub(super) fn compact(&mut self, at: Revision) {
-        let is_kept = |slot: &Slot| slot.main > at || slot.revision().is_kept_at(at);
+        let is_kept = |slot: &Slot| ({ slot.main } > at) || slot.revision().is_kept_at(at);
         let kept: Vec<usize> = (0..self.len())
             .filter(|&position| is_kept(&self.slots[position]))
             .collect();
@@ -371,7 +396,7 @@ impl Leaf {
         );
         for position in kept {
             let slot = self.slots[position];
-            let history = slot.history().filter(|_| slot.main > at).and_then(|history| {
+            let history = slot.history().filter(|_| { slot.main } > at).and_then(|history| {
                 let mut history = self.histories[history].clone();
                 history.compact(at).then_some(history)
             });
@@ -405,6 +430,7 @@ impl Leaf {
         slot.set_history(history.is_some().then_some(self.histories.len()));
         self.histories.extend(history);
         self.totals.live += u64::from(!slot.is_deleted());
+        self.totals.bytes += u64::from(slot.bytes);
         self.totals.compactable += u64::from(slot.is_compactable());
         self.totals.newest = self.totals.newest.max(slot.main);
         self.slots.push(slot);
@@ -458,14 +484,16 @@ impl Leaf {
             + self.histories.capacity() * size_of::<History>()
     }
 
-    /// Calls `each` with all revisions of a key, oldest first, and with whether the revision is known to have a lease.
-    pub(super) fn for_revisions(&self, position: usize, mut each: impl FnMut(KeyRevision, bool)) {
+    /// Calls `each` with all revisions of a key, oldest first. Only the last comes with its [`Newest`].
+    pub(super) fn for_revisions(&self, position: usize, mut each: impl FnMut(KeyRevision, Newest)) {
         let slot = &self.slots[position];
         if let Some(history) = slot.history() {
             let older = self.histories[history].to_vec();
-            older.into_iter().for_each(|revision| each(revision, false));
+            older
+                .into_iter()
+                .for_each(|revision| each(revision, Newest::default()));
         }
-        each(slot.revision(), slot.bits & LEASED != 0);
+        each(slot.revision(), slot.newest());
     }
 
     /// All revisions of a key, oldest first.
@@ -482,5 +510,5 @@ pub fn common_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-const _: () = assert!(size_of::<Slot>() == 32);
+const _: () = assert!(size_of::<Slot>() == 36);
 const _: () = assert!(LEAF_KEYS_MAX < HISTORY_MASK as usize);

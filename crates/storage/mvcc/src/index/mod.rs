@@ -3,7 +3,7 @@
 //! The data file is ordered by revision, so reads need this index to find a key's row. The index is a copy-on-write B+
 //! tree: a clone takes constant time and shares all nodes, and a later change copies only the path from the root to one
 //! leaf. That is what lets every view have its own index without locking. Each branch also stores the [`Totals`] of its
-//! children, so counting the current keys in a range visits only the nodes at its two ends.
+//! children, so counting the current keys or bytes in a range visits only the nodes at its two ends.
 //!
 //! Generations and compaction behave as in etcd (server/storage/mvcc/key_index.go), with one exception. Suppose that a
 //! transaction deletes a key and puts it again, which etcd allows only if the deleted range is open-ended, and that a
@@ -41,6 +41,66 @@ pub struct KeyInfo {
     pub version: i64,
     /// Whether the newest put had a lease. Always `false` for older revisions.
     pub leased: bool,
+    /// The length of the key plus that of its newest value. Always 0 for older revisions.
+    pub bytes: u32,
+}
+
+/// An amount of data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// The number of keys.
+    pub keys: u64,
+    /// The length of those keys and their values.
+    pub bytes: u64,
+}
+
+impl Size {
+    /// What the data file needs for each row besides its key and value: the revision, the other fields and a header.
+    const ROW_BYTES: u64 = 48;
+
+    /// The least that this data takes in the data file, in bytes. Partly filled pages can double that.
+    pub fn stored_bytes(self) -> u64 {
+        self.bytes + self.keys * Size::ROW_BYTES
+    }
+}
+
+impl std::ops::Add for Size {
+    type Output = Size;
+
+    fn add(self, other: Size) -> Size {
+        Size {
+            keys: self.keys + other.keys,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+}
+
+impl std::ops::Sub for Size {
+    type Output = Size;
+
+    fn sub(self, other: Size) -> Size {
+        Size {
+            keys: self.keys - other.keys,
+            bytes: self.bytes - other.bytes,
+        }
+    }
+}
+
+/// What the index keeps about a key's newest put, but not about older ones.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Newest {
+    pub leased: bool,
+    /// See [`KeyInfo::bytes`]. It is 0 for a tombstone.
+    pub bytes: u32,
+}
+
+impl Newest {
+    pub(crate) fn of(record: &crate::Record<'_>) -> Newest {
+        Newest {
+            leased: record.lease != types::LeaseId::NONE,
+            bytes: u32::try_from(record.key.len() + record.value.len()).unwrap_or(u32::MAX),
+        }
+    }
 }
 
 /// Summary statistics for the keys of a subtree.
@@ -48,6 +108,8 @@ pub struct KeyInfo {
 struct Totals {
     /// The number of keys that currently exist, which excludes deleted keys.
     live: u64,
+    /// The sum of their [`KeyInfo::bytes`].
+    bytes: u64,
     /// The number of keys that a compaction could affect, because they are deleted or have older revisions.
     compactable: u64,
     /// The highest main revision.
@@ -55,8 +117,16 @@ struct Totals {
 }
 
 impl Totals {
+    fn size(self) -> Size {
+        Size {
+            keys: self.live,
+            bytes: self.bytes,
+        }
+    }
+
     fn add(&mut self, other: Totals) {
         self.live += other.live;
+        self.bytes += other.bytes;
         self.compactable += other.compactable;
         self.newest = self.newest.max(other.newest);
     }
@@ -114,6 +184,19 @@ impl KeyIndex {
         self.len() == 0
     }
 
+    /// The size of the existing keys that sort before `key`, or of all keys.
+    pub(crate) fn size_before(&self, key: Option<&[u8]>) -> Size {
+        key.map_or_else(
+            || self.root.totals().size(),
+            |key| branch::size_before(&self.root, key),
+        )
+    }
+
+    /// See [`crate::Reader::middle_key`].
+    pub(crate) fn middle_key(&self) -> Option<Vec<u8>> {
+        branch::key_at(&self.root, self.size_before(None).stored_bytes() / 2)
+    }
+
     /// The state of a key at revision `at`, if it existed.
     pub fn get(&self, key: &[u8], at: Revision) -> Option<KeyInfo> {
         let leaf = self.leaf_of(key);
@@ -141,18 +224,18 @@ impl KeyIndex {
     }
 
     /// Puts a key. Returns its previous state.
-    pub(crate) fn put(&mut self, key: &[u8], rev: (Revision, u32), leased: bool) -> Option<KeyInfo> {
+    pub(crate) fn put(&mut self, key: &[u8], rev: (Revision, u32), newest: Newest) -> Option<KeyInfo> {
         let first = FirstRevision {
             create: rev.0,
             version: 1,
-            leased,
+            newest,
             tombstone: false,
         };
         let mut previous = None;
         self.change(key, |leaf, position| match position {
             Ok(position) => {
                 previous = leaf.current(position);
-                leaf.put(position, rev, leased);
+                leaf.put(position, rev, newest);
             }
             Err(position) => leaf.insert(position, key, rev, first),
         });
@@ -184,18 +267,18 @@ impl KeyIndex {
     }
 
     /// Calls `each` with every revision of every key, ordered by key and then by revision. Only a key's newest row has
-    /// `leased` set. Stops at the first error.
+    /// `newest` set. Stops at the first error.
     pub(crate) fn try_for_rows<E>(&self, mut each: impl FnMut(&[u8], Row) -> Result<(), E>) -> Result<(), E> {
         let mut result = Ok(());
         branch::for_leaves(&self.root, &mut |leaf| {
             leaf.for_keys(0..leaf.len(), |position, key| {
-                leaf.for_revisions(position, |revision, leased| {
+                leaf.for_revisions(position, |revision, newest| {
                     let row = Row {
                         main: revision.main,
                         sub: revision.sub,
                         create: revision.create,
                         version: revision.info().map_or(1, |info| info.version),
-                        leased,
+                        newest,
                         tombstone: revision.is_tombstone(),
                     };
                     if result.is_ok() {

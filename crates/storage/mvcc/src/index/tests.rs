@@ -159,6 +159,41 @@ fn key_of(random: &mut fastrand::Rng, keys: u32) -> Vec<u8> {
     }
 }
 
+/// Gives a put a size that the model can derive from its revision.
+fn sized(main: Revision) -> Newest {
+    Newest {
+        leased: false,
+        bytes: (main.0 as u32).wrapping_mul(7919) % 1000,
+    }
+}
+
+fn compare_sizes(index: &KeyIndex, model: &Model, end: &[u8]) {
+    let size_before = |end: Option<&[u8]>| {
+        let keys = model
+            .0
+            .iter()
+            .filter(|(key, _)| end.is_none_or(|end| &key[..] < end));
+        let puts = keys.filter_map(|(_, key)| key.get(Revision::MAX));
+        puts.fold(Size::default(), |sum, (rev, ..)| {
+            sum + Size {
+                keys: 1,
+                bytes: sized(rev.main).bytes.into(),
+            }
+        })
+    };
+    assert_eq!(index.size_before(Some(end)), size_before(Some(end)));
+    assert_eq!(index.size_before(None), size_before(None));
+    let half = size_before(None).stored_bytes() / 2;
+    match index.middle_key() {
+        Some(key) => {
+            let [before, with] =
+                [&key, &[&key[..], &[0]].concat()].map(|end| size_before(Some(end)).stored_bytes());
+            assert!((before..with).contains(&half));
+        }
+        None => assert_eq!(half, 0),
+    }
+}
+
 /// Compares the results of all queries for random keys and revisions.
 fn compare(
     index: &KeyIndex,
@@ -168,6 +203,7 @@ fn compare(
     newest: Revision,
     keys: u32,
 ) {
+    compare_sizes(index, model, &key_of(random, keys));
     for _ in 0..12 {
         let at = Revision(random.i64(oldest.0.max(0)..=newest.0 + 1));
         let (start, end) = (key_of(random, keys), key_of(random, keys));
@@ -254,7 +290,11 @@ fn run(seed: u64, operations: usize, keys: u32) {
                     .entry(key.clone())
                     .or_insert_with(|| ModelKey(vec![Generation::default()]))
                     .put(rev);
-                assert_eq!(flat(index.put(&key, (main, sub), sub == 1)), before);
+                let newest = Newest {
+                    leased: sub == 1,
+                    ..sized(main)
+                };
+                assert_eq!(flat(index.put(&key, (main, sub), newest)), before);
                 assert_eq!(index.get(&key, main).unwrap().leased, sub == 1);
             }
         }
@@ -306,7 +346,7 @@ fn an_index_from_the_builder_equals_one_from_single_changes() {
                     .entry(key.clone())
                     .or_insert_with(|| ModelKey(vec![Generation::default()]))
                     .put(rev);
-                single.put(&key, (main, 0), false);
+                single.put(&key, (main, 0), sized(main));
             }
             let (_, create, version) = model.get(&key, main).unwrap_or_default();
             built.push(
@@ -316,7 +356,7 @@ fn an_index_from_the_builder_equals_one_from_single_changes() {
                     sub: 0,
                     create,
                     version,
-                    leased: false,
+                    newest: sized(main),
                     tombstone,
                 },
             );
@@ -326,7 +366,7 @@ fn an_index_from_the_builder_equals_one_from_single_changes() {
         compare(&single, &model, &mut random, Revision::ZERO, newest, keys.max(1));
         for main in (newest + 1).until(newest + 300) {
             let key = key_of(&mut random, keys.max(1));
-            built.put(&key, (main, 0), false);
+            built.put(&key, (main, 0), sized(main));
             model
                 .0
                 .entry(key)
@@ -352,7 +392,7 @@ fn the_builder_accepts_keys_whose_first_revisions_are_compacted() {
         sub: 0,
         create: Revision(create),
         version,
-        leased: true,
+        newest: Newest::default(),
         tombstone,
     };
     built.push(b"a", row(10, 4, 7, false));
@@ -390,7 +430,7 @@ fn keys_that_arrive_in_order_fill_the_leaves() {
         index.put(
             format!("key-{number:08}").as_bytes(),
             (Revision(i64::from(number) + 2), 0),
-            false,
+            Newest::default(),
         );
     }
     let bytes = index.heap_bytes() / 100_000;
@@ -405,7 +445,7 @@ fn a_compaction_frees_memory() {
         index.put(
             format!("key-{number:08}").as_bytes(),
             (Revision(i64::from(number) + 2), 0),
-            false,
+            Newest::default(),
         );
     }
     let full = index.heap_bytes();

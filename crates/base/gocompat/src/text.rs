@@ -43,6 +43,22 @@ pub fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
+/// Parses a size such as `512MiB`, `4GB` or a number of bytes.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let units = [
+        ("KiB", 1 << 10),
+        ("MiB", 1 << 20),
+        ("GiB", 1 << 30),
+        ("kB", 1_000),
+        ("MB", 1_000_000),
+        ("GB", 1_000_000_000),
+        ("", 1),
+    ];
+    units
+        .into_iter()
+        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
+}
+
 /// A number of bytes in powers of 1000, as `humanize.Bytes` writes it: `20 kB`, `2.1 GB`.
 pub fn human_bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];

@@ -3,9 +3,6 @@
 /// The maximum length of a prefix. A path segment that would exceed it is left out.
 pub(crate) const BYTES_MAX: usize = 128;
 
-/// The key prefixes under which Kubernetes and OpenShift store their objects.
-const ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
-
 /// The prefix under which a key is counted. This is the key's first two path segments or, for a Kubernetes key,
 /// everything up to and including its namespace.
 #[inline]
@@ -37,15 +34,10 @@ pub fn parent(prefix: &[u8]) -> &[u8] {
     }
 }
 
-/// Returns the start and end offsets of the resource name in a Kubernetes key. The name is usually one path segment. It
-/// has two for custom resources, which begin with their API group (recognized by its dot), and for services, which are
-/// stored under `services/specs` and `services/endpoints`.
+/// Returns the start and end offsets of the resource name in a Kubernetes key.
 fn resource(key: &[u8]) -> Option<(usize, usize)> {
-    let start = ROOTS.iter().find(|root| key.starts_with(root))?.len();
-    let end = extend(key, start, 1).len();
-    let first = &key[start..end];
-    let has_second = first.contains(&b'.') || first == b"services/";
-    (end > start).then(|| (start, extend(key, end, usize::from(has_second)).len()))
+    let range = limits::kubernetes::resource(&key[..key.len().min(BYTES_MAX)])?;
+    Some((range.start, range.end))
 }
 
 /// Returns the first `end` bytes of the key plus up to `segments` more path segments. A leading slash doesn't count as

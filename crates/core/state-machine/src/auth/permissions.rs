@@ -46,6 +46,12 @@ impl Auth {
             .check(Type::Read, key, range_end)
     }
 
+    /// Checks that the caller may write a key. The check that counts is the one when the write is applied.
+    pub fn check_write(&self, caller: &Caller, key: &Bytes) -> Result<(), Status> {
+        self.checker(caller, None, TieBreak::ByEnd)
+            .check(Type::Write, key, &Bytes::new())
+    }
+
     /// Checks that the caller may execute a read-only txn.
     pub fn check_read_txn(&self, caller: &Caller, txn: &pb::TxnRequest) -> Result<(), Status> {
         self.checker(caller, None, TieBreak::ByEnd).check_txn(txn)

@@ -1,0 +1,283 @@
+//! Runs writes against a real store.
+
+use std::path::Path;
+
+use api::clock::Instant;
+use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use api::etcdserverpb::request_op::Request;
+use api::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
+use bytes::Bytes;
+use mvcc::{Store, ViewSource};
+use types::LeaseId;
+
+use super::*;
+
+struct Member {
+    store: Store,
+    views: ViewSource,
+    limits: Limits,
+}
+
+impl Member {
+    fn new(file: &str) -> Member {
+        let db = bbolt::Db::open(
+            &disk::mem::MemDisk::new().shared(),
+            Path::new("/db"),
+            Default::default(),
+        );
+        let (store, views) = Store::open(db.unwrap(), Default::default()).unwrap();
+        let limits = Limits::default();
+        limits.set_rules(Rules::parse(file.as_bytes()).unwrap());
+        Member { store, views, limits }
+    }
+
+    fn admit(&self, write: Write<'_>) -> Result<Charge, String> {
+        let client = Client {
+            user: &Bytes::from("alice"),
+            address: Some([10, 0, 0, 1].into()),
+            may_write: &|key| !key.ends_with(b"forbidden"),
+        };
+        (self.limits.admit(write, &client, &self.views, Instant::default()))
+            .map_err(|status| status.message.to_string())
+    }
+
+    /// Applies a put that has come through another member. `bytes` includes the key.
+    fn apply(&mut self, key: &str, bytes: usize) {
+        self.store
+            .begin()
+            .put(key.as_bytes(), &put(key, bytes).value, LeaseId::NONE);
+        self.store.publish();
+    }
+
+    fn put(&mut self, key: &str, bytes: usize) -> bool {
+        let admitted = self.admit(Write::Put(&put(key, bytes)));
+        admitted.map(|_charge| self.apply(key, bytes)).is_ok()
+    }
+
+    fn delete(&mut self, key: &str) {
+        self.store.begin().delete_range(key.as_bytes(), b"");
+        self.store.publish();
+    }
+
+    fn report(&self) -> Vec<Row> {
+        self.limits.report(&self.views.load(), Instant::default()).0
+    }
+}
+
+fn put(key: &str, bytes: usize) -> PutRequest {
+    PutRequest {
+        key: key.to_owned().into(),
+        value: vec![0; bytes - key.len()].into(),
+        ..PutRequest::default()
+    }
+}
+
+/// A transaction as Kubernetes sends it, except that `compared` may be another key.
+fn put_if(compared: &str, revision: i64, put: PutRequest) -> TxnRequest {
+    TxnRequest {
+        compare: vec![Compare {
+            key: compared.to_owned().into(),
+            target: CompareTarget::Mod as i32,
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            ..Compare::default()
+        }],
+        success: vec![RequestOp {
+            request: Some(Request::RequestPut(put)),
+        }],
+        failure: Vec::new(),
+    }
+}
+
+#[test]
+fn a_mistake_in_the_file_is_reported_with_its_line() {
+    for (line, problem) in [
+        ("/b/", "needs a limit"),
+        ("/b/ warn", "needs a limit"),
+        ("/b/ bytes=1TB", "needs a size"),
+        ("/b/ keys=-1", "whole number"),
+        ("/b/ keys=1 keys=2", "each of them once"),
+        ("/b/: 5", "only bytes="),
+        ("/b/* keys=1", "needs no *"),
+        ("/*/*/ keys=1", "one *"),
+        ("\"/b/\" keys=1", "no quotes"),
+        (r"/b\x2/ keys=1", "two hexadecimal digits"),
+        (r"/\x61/ keys=2", "same prefix"),
+    ] {
+        let error = Rules::parse(format!("/a/ keys=1 # comment\r\n\n{line}").as_bytes())
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("line 3: ") && error.contains(problem),
+            "{line}: {error}"
+        );
+    }
+    let summary = |file: &str| Rules::parse(file.as_bytes()).unwrap().summary();
+    assert_eq!(
+        summary("/a keys=1\n/b bytes=1KiB"),
+        summary("#\n/b bytes=1024\n/a keys=1\n")
+    );
+    assert_ne!(summary("/a keys=1"), summary("/a keys=1 warn"));
+}
+
+#[test]
+fn all_limits_of_a_key_apply_but_a_tenants_own_line_overrides_the_pattern() {
+    let file =
+        "/t/ keys=9\n/t/*/ keys=9\n/t/*/tmp/ keys=9\n/t/b/ keys=9\n/t/b/x keys=9\n/*/b/ keys=9\n/u keys=9";
+    let rules = Rules::parse(file.as_bytes()).unwrap();
+    for (key, expected) in [
+        ("/s", ""),
+        ("/t/a", "/t/=/t/"),
+        ("/t/a/tmp/1", "/t/*/tmp/=/t/a/tmp/ /t/*/=/t/a/ /t/=/t/"),
+        ("/t/b/y", "/t/b/=/t/b/ /t/=/t/"),
+        ("/t/c/", "/t/*/=/t/c/ /t/=/t/"),
+        ("/v/b/1", "/*/b/=/v/b/"),
+    ] {
+        let found = rules.matching(key.as_bytes()).into_iter();
+        let found = found.map(|(at, prefix)| format!("{}={}", rules.sorted[at].text, prefix.escape_ascii()));
+        assert_eq!(Vec::from_iter(found).join(" "), expected, "{key}");
+    }
+}
+
+#[test]
+fn each_tenant_fills_its_own_limit_exactly() {
+    let mut member = Member::new("/t/*/ keys=100 bytes=100kB");
+    let mut fill = |tenant: &str, bytes| {
+        (0..200)
+            .filter(|n| member.put(&format!("/t/{tenant}/{n}"), bytes))
+            .count()
+    };
+    assert_eq!([fill("small", 20), fill("large", 2500)], [100, 40]);
+    assert!(member.put("/t/small/0", 5000) && member.put("/t/large/0", 20) && member.put("/u", 200_000));
+    assert!(!member.put("/t/small/new", 20));
+    member.delete("/t/small/1");
+    assert!(member.put("/t/small/new", 20));
+    let error = member.admit(Write::Put(&put("/t/large/new", 9000))).unwrap_err();
+    assert!(
+        error.contains("the prefix /t/large/ over its limit of 100 kB"),
+        "{error}"
+    );
+    let rows = member.report();
+    let row = |at: usize| {
+        (
+            &rows[at].prefix[..],
+            rows[at].keys,
+            rows[at].refusals,
+            &rows[at].refused_client[..],
+        )
+    };
+    assert_eq!(
+        [row(0), row(1)],
+        [
+            ("/t/small/", 100, 101, "alice at 10.0.0.1"),
+            ("/t/large/", 40, 161, "alice at 10.0.0.1")
+        ]
+    );
+}
+
+#[test]
+fn writes_in_flight_and_through_other_members_count() {
+    let mut member = Member::new("/a/ keys=100");
+    assert!(member.put("/a/first", 20));
+    (0..59).for_each(|n| member.apply(&format!("/a/other{n}"), 20));
+    let admit = |n| member.admit(Write::Put(&put(&format!("/a/{n}"), 20))).ok();
+    let mut charges = Vec::from_iter((0..100).filter_map(admit));
+    assert_eq!(charges.len(), 40);
+    charges.pop();
+    assert!(admit(100).is_some());
+}
+
+#[test]
+fn a_full_prefix_accepts_small_updates_but_not_without_end() {
+    for (limit, expected) in [("100kB", 20), ("1KiB", 20)] {
+        let mut member = Member::new(&format!("/a/ bytes={limit}"));
+        member.apply("/a/1", 100_000);
+        assert!(!member.put("/a/1", 102_000) && !member.put("/a/2", 10));
+        assert_eq!(
+            (1..100).filter(|n| member.put("/a/1", 100_000 + 500 * n)).count(),
+            expected
+        );
+        assert!(member.put("/a/1", 50_000));
+    }
+}
+
+#[test]
+fn a_transaction_is_charged_for_the_branch_that_would_run() {
+    let mut member = Member::new("/a/ keys=1");
+    member.apply("/a/old", 20);
+    let admit =
+        |compared, revision, key| member.admit(Write::Txn(&put_if(compared, revision, put(key, 9000))));
+    assert!(admit("/a/new", 0, "/a/new").is_err());
+    assert!(admit("/a/old", 2, "/a/old").is_ok() && admit("/a/old", 0, "/a/old").is_ok());
+    // This would create a key if another write changed the flag first, so only one of its kind may be in flight.
+    let raced = admit("flag", 3, "/a/new").unwrap();
+    assert!(admit("flag", 3, "/a/newer").is_err());
+    // The updates of an object that is gone, or that hasn't arrived here yet, can't create it.
+    assert!(admit("/a/gone", 1, "/a/gone").is_ok() && admit("/a/late", 9, "/a/late").is_ok());
+    drop(raced);
+    assert!(admit("flag", 3, "/a/newer").is_ok());
+}
+
+#[test]
+fn a_warning_or_a_write_without_permission_is_not_refused() {
+    let mut member = Member::new("/a/ keys=0 warn\n/b/ keys=0\n/c/*/ keys=1");
+    assert!(member.put("/a/1", 9) && member.admit(Write::Put(&put("/b/forbidden", 20))).is_ok());
+    let rows = Vec::from_iter(
+        member
+            .report()
+            .into_iter()
+            .map(|row| (row.prefix, row.mode, row.refusals)),
+    );
+    let expected = [
+        ("/a/", Mode::Warn, 1),
+        ("/b/", Mode::Enforce, 0),
+        ("/c/*/", Mode::Enforce, 0),
+    ];
+    assert_eq!(
+        rows,
+        expected.map(|(prefix, mode, refusals)| (prefix.to_owned(), mode, refusals))
+    );
+}
+
+#[test]
+fn the_reserve_only_picks_a_resource_that_is_both_the_largest_and_growing() {
+    const REPORTS: &str = "/registry/kyverno.io/reports/ns/";
+    // The first prefix has 60% of the quota, and then the second grows by 1% at a time.
+    for (is_kubernetes, large, growing, refused_at) in [
+        (true, REPORTS, REPORTS, Some(85)),
+        (false, REPORTS, REPORTS, None),
+        (true, "/registry/pods/ns/", REPORTS, None),
+        (true, "/registry/leases/ns/", "/registry/leases/ns/", None),
+        (true, "/app/a/", "/app/a/", None),
+    ] {
+        let (mut member, mut reserve) = (Member::new(""), Reserve::default());
+        member.apply(if is_kubernetes { "compact_rev_key" } else { "other" }, 20);
+        let mut step = |member: &mut Member, percent: u64| {
+            member
+                .limits
+                .set_reserved(reserve.check(&member.store.reader(), percent * 1000, 100_000));
+            member.put(
+                &format!("{}{percent}", if percent < 60 { large } else { growing }),
+                1000,
+            )
+        };
+        assert_eq!(
+            (0..100).find(|percent| !step(&mut member, *percent)),
+            refused_at,
+            "{growing}"
+        );
+        if refused_at.is_some() {
+            let error = member
+                .admit(Write::Txn(&put_if("x", 0, put(&format!("{REPORTS}x"), 99))))
+                .unwrap_err();
+            assert!(
+                error.contains("no more reports.kyverno.io can be created"),
+                "{error}"
+            );
+            assert!(member.put(&format!("{REPORTS}1"), 5000) && member.put("/registry/pods/ns/new", 99));
+            [81, 79]
+                .iter()
+                .for_each(|percent| member.delete(&format!("{REPORTS}{percent}")));
+            assert!(!step(&mut member, 81) && step(&mut member, 79));
+        }
+    }
+}

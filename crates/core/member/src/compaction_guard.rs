@@ -1,9 +1,8 @@
-//! The compaction guard, a last resort for clusters that nobody compacts. Without it, history would grow until the
-//! store reached its quota and refused all writes.
+//! The compaction guard, which keeps history from filling the store.
 //!
-//! When the quota is nearly used up and no client has compacted for an hour, the guard asks for a compaction that keeps
-//! an hour of history, or ten minutes if that does not free enough. It only decides: `apply::retention` supplies the
-//! time and makes the proposal.
+//! The guard knows how many bytes each revision has made obsolete, and so what a compaction would free. When the quota is
+//! nearly used up, it picks the longest period of history that leaves enough room. It only decides: `apply::retention`
+//! supplies the time and makes the proposal.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,41 +10,41 @@ use std::time::Duration;
 use api::clock::Instant;
 use types::Revision;
 
-/// The guard acts once this percentage of the quota is in use.
-const USED_PERCENT_MIN: u64 = 90;
-/// The guard stays out of the way for this long after anyone else has compacted.
+/// The periods of history to choose from, in seconds. Only the first two are allowed unless writes are about to fail.
+const KEPT_SECONDS: [u64; 9] = [3600, 600, 300, 120, 60, 30, 15, 5, 2];
+/// Under [`Policy::IfNobodyCompacts`], the guard stays out of the way for this long after anyone else has compacted.
 const IDLE_MIN: Duration = Duration::from_secs(60 * 60);
-/// How much history the guard keeps when it first compacts.
-const KEPT_FIRST: Duration = Duration::from_secs(60 * 60);
-/// The guard always keeps at least this much history.
-const KEPT_MIN: Duration = Duration::from_secs(10 * 60);
-/// If the store is nearly full again this soon after a compaction, the guard concludes that the compaction freed too
-/// little. This is also the pause between compactions that keep only [`KEPT_MIN`] of history, which is needed because
-/// each compaction reads the whole data file.
-const PAUSE: Duration = Duration::from_secs(5 * 60);
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+/// A compaction takes time, so we expect as many more bytes as have been written in this period, but at most this share
+/// of the quota.
+const FORECAST: Duration = Duration::from_secs(10);
+const FORECAST_SHARE_MAX: f64 = 0.25;
 
-/// The compaction guard of a member.
-#[derive(Debug)]
-pub(crate) struct CompactionGuard {
-    /// The revisions seen during the last hour, plus one older revision, each with the time it was first seen.
-    revisions: VecDeque<(Instant, Revision)>,
-    compact_revision: Revision,
-    /// When we last saw a compaction that this guard did not propose.
-    foreign_at: Option<Instant>,
-    proposed: Option<Compaction>,
-    /// When the guard's last compaction finished, and how much history it kept.
-    finished: Option<(Instant, Duration)>,
-    was_compacting: bool,
+/// What the guard may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Policy {
+    Nothing,
+    /// Keep at least ten minutes of history, and leave the store alone if anyone else compacts it.
+    IfNobodyCompacts,
+    /// Discard as much history as it takes to keep writes going.
+    WhenFull,
 }
 
-/// The state of the store at a check.
+/// The state of the store at a check. Its sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
     pub(crate) revision: Revision,
     pub(crate) compact_revision: Revision,
+    /// Whether `used` may still include rows that a compaction is deleting.
     pub(crate) is_compacting: bool,
-    /// The percentage of the quota that is in use.
-    pub(crate) used_percent: u64,
+    pub(crate) has_alarm: bool,
+    pub(crate) quota: u64,
+    /// The part of the data file that is in use.
+    pub(crate) used: u64,
+    /// The least that the current keys need.
+    pub(crate) live: u64,
+    /// The size of all rows that have been written since the store was opened.
+    pub(crate) written: u64,
 }
 
 /// A compaction to propose.
@@ -54,76 +53,132 @@ pub(crate) struct Compaction {
     pub(crate) revision: Revision,
     /// The compaction keeps at least this much history.
     pub(crate) kept: Duration,
+    /// Whether that is less than ten minutes.
+    pub(crate) is_emergency: bool,
+}
+
+/// The compaction guard of a member.
+#[derive(Debug, Default)]
+pub(crate) struct CompactionGuard {
+    /// The states of the last hour, plus an older one.
+    samples: VecDeque<Sample>,
+    /// The revision of the last finished compaction, and [`Sample::obsolete`] at that revision.
+    compacted: Option<(Revision, i64)>,
+    /// The bytes that we have taken for history at the start, although they may be the unused ends of pages.
+    doubtful: u64,
+    /// When we last saw a compaction that this guard did not propose.
+    foreign_at: Option<Instant>,
+    proposed: Revision,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    revision: Revision,
+    written: u64,
+    /// The bytes that have been overwritten or deleted so far. Only differences between samples have a meaning.
+    obsolete: i64,
+}
+
+impl Usage {
+    fn obsolete(&self) -> i64 {
+        self.written as i64 - self.live as i64
+    }
 }
 
 impl CompactionGuard {
-    pub(crate) fn new() -> CompactionGuard {
-        CompactionGuard {
-            revisions: VecDeque::new(),
-            // Compaction times are not stored on disk. Starting at zero makes the first check treat any earlier
-            // compaction as if it had just happened.
-            compact_revision: Revision::ZERO,
-            foreign_at: None,
-            proposed: None,
-            finished: None,
-            was_compacting: false,
-        }
-    }
-
-    /// Records the state of the store, and returns a compaction if one is due. All members call this about twice a
-    /// minute, so that a new leader knows the age of the revisions. If the proposal for a compaction is lost, a later
-    /// call asks for a compaction again.
-    pub(crate) fn check(&mut self, usage: Usage, is_leader: bool, now: Instant) -> Option<Compaction> {
-        self.record_revision(usage.revision, now);
-        let is_settled = self.record_compaction(usage, now);
-        let is_idle = self.foreign_at.is_none_or(|at| now - at >= IDLE_MIN);
-        if !is_leader || !is_settled || !is_idle || usage.used_percent < USED_PERCENT_MIN {
-            return None;
-        }
-        let due = match self.finished.filter(|(at, _)| now - *at < PAUSE) {
-            Some((_, kept)) if kept == KEPT_MIN => None,
-            Some(_) => self.keeping(KEPT_MIN, now),
-            None => self
-                .keeping(KEPT_FIRST, now)
-                .or_else(|| self.keeping(KEPT_MIN, now)),
-        }?;
-        self.proposed = Some(due);
-        Some(due)
-    }
-
-    fn record_revision(&mut self, revision: Revision, now: Instant) {
-        if self.revisions.back().is_none_or(|(_, last)| *last != revision) {
-            self.revisions.push_back((now, revision));
+    /// Records the state of the store. All members call this about once a second, so that a new leader knows the age of
+    /// the revisions.
+    pub(crate) fn record(&mut self, usage: Usage, now: Instant) {
+        let is_due = |last: &Sample| last.revision != usage.revision && now - last.at >= SAMPLE_EVERY;
+        if self.samples.back().is_none_or(is_due) {
+            self.samples.push_back(Sample {
+                at: now,
+                revision: usage.revision,
+                written: usage.written,
+                obsolete: usage.obsolete(),
+            });
         }
         while self
-            .revisions
+            .samples
             .get(1)
-            .is_some_and(|(at, _)| now - *at >= KEPT_FIRST)
+            .is_some_and(|sample| (now - sample.at).as_secs() >= KEPT_SECONDS[0])
         {
-            self.revisions.pop_front();
+            self.samples.pop_front();
+        }
+        // Nothing on disk says how old the history is, or when it was compacted. So after a start, we take everything
+        // but the current keys for new history, and any compaction for a recent one.
+        let (revision, obsolete) = self.compacted.get_or_insert_with(|| {
+            let unknown = usage.used.saturating_sub(usage.live);
+            self.doubtful = unknown.min(usage.live);
+            (Revision::ZERO, usage.obsolete() - unknown as i64)
+        });
+        if usage.compact_revision > *revision && !usage.is_compacting {
+            *revision = usage.compact_revision;
+            if let Some(sample) = self.samples.iter().rfind(|sample| sample.revision <= *revision) {
+                (*obsolete, self.doubtful) = (sample.obsolete, 0);
+            }
+            self.foreign_at = Some(now)
+                .filter(|_| *revision != self.proposed)
+                .or(self.foreign_at);
         }
     }
 
-    /// Tracks compactions, and returns true if none has run since the last check. When it returns false, the store's
-    /// size in use may still include space that a compaction is freeing.
-    fn record_compaction(&mut self, usage: Usage, now: Instant) -> bool {
-        let was_compacting = std::mem::replace(&mut self.was_compacting, usage.is_compacting);
-        if usage.compact_revision <= self.compact_revision && !was_compacting && !usage.is_compacting {
-            return true;
-        }
-        self.compact_revision = usage.compact_revision;
-        match self.proposed.filter(|own| own.revision == usage.compact_revision) {
-            Some(own) => self.finished = Some((now, own.kept)),
-            None => self.foreign_at = Some(now),
-        }
-        false
+    /// How many bytes a compaction of all history would free. It may well free more.
+    pub(crate) fn history_bytes(&self, usage: Usage) -> u64 {
+        self.freed_at(usage.obsolete(), usage)
+            .saturating_sub(self.doubtful)
     }
 
-    /// Returns a compaction that keeps `kept` of history, or `None` if no history is known to be older than that.
-    fn keeping(&self, kept: Duration, now: Instant) -> Option<Compaction> {
-        let &(_, revision) = self.revisions.iter().rfind(|(at, _)| now - *at >= kept)?;
-        // Compacting to revision 1 would free nothing, because that revision is the empty store.
-        (revision > self.compact_revision.max(Revision(1))).then_some(Compaction { revision, kept })
+    fn freed_at(&self, obsolete: i64, usage: Usage) -> u64 {
+        let freed = self.compacted.map_or(0, |(_, before)| obsolete - before);
+        (freed.max(0) as u64).min(usage.used.saturating_sub(usage.live))
+    }
+
+    /// Returns a compaction if one is due. If its proposal is lost, a later call returns a compaction again.
+    pub(crate) fn check(&mut self, usage: Usage, policy: Policy, now: Instant) -> Option<Compaction> {
+        let share = |bytes: u64| bytes as f64 / usage.quota as f64;
+        let older_than = |age: Duration| {
+            let count = self.samples.partition_point(|sample| now - sample.at >= age);
+            self.samples.get(count.checked_sub(1)?)
+        };
+        let recent = usage.written - older_than(FORECAST).or(self.samples.front())?.written;
+        let (used, expected) = (
+            share(usage.used),
+            share(usage.used) + share(recent).min(FORECAST_SHARE_MAX),
+        );
+        let is_idle = self.foreign_at.is_none_or(|at| now - at >= IDLE_MIN);
+        // How many periods we may choose from, and the shares of the quota that we want to free and that are worth reading
+        // the whole file for. An alarm may be another member's, whose file is a little larger than ours.
+        let (periods, wanted, worthwhile) = match policy {
+            _ if usage.is_compacting => return None,
+            Policy::WhenFull if usage.has_alarm && used >= 0.8 => (KEPT_SECONDS.len(), used - 0.75, 0.001),
+            Policy::WhenFull if expected >= 0.95 => (KEPT_SECONDS.len(), expected - 0.85, 0.01),
+            Policy::WhenFull if expected >= 0.9 => (2, expected - 0.85, 0.01),
+            Policy::IfNobodyCompacts if is_idle && used >= 0.9 => (2, used - 0.85, 0.01),
+            _ => return None,
+        };
+        let choices = Vec::from_iter(KEPT_SECONDS[..periods].iter().filter_map(|seconds| {
+            // Revision 1 is the empty store.
+            let sample = older_than(Duration::from_secs(*seconds))?;
+            let is_new = sample.revision > usage.compact_revision.max(Revision(1));
+            is_new.then(|| {
+                (
+                    *seconds,
+                    sample.revision,
+                    share(self.freed_at(sample.obsolete, usage)),
+                )
+            })
+        }));
+        // If we can't have what we want, half of the possible gain is a fair price for much more history.
+        let enough = wanted.min(choices.last()?.2 / 2.0).max(worthwhile);
+        let (seconds, revision, _) = *choices.iter().find(|(.., freed)| *freed >= enough)?;
+        self.proposed = revision;
+        Some(Compaction {
+            revision,
+            kept: Duration::from_secs(seconds),
+            is_emergency: seconds < KEPT_SECONDS[1],
+        })
     }
 }
 
@@ -131,77 +186,65 @@ impl CompactionGuard {
 mod tests {
     use super::*;
 
-    /// Runs the guard's check once a minute until minute `end`, with the store's revision equal to the minute. Before
-    /// each check, `change` adjusts the usage and returns whether the member is the leader. Returns the minute and the
-    /// revision of each compaction.
-    fn run(end: i64, change: impl Fn(i64, &mut Usage) -> bool) -> Vec<(i64, i64)> {
-        let mut guard = CompactionGuard::new();
-        let mut usage = Usage {
-            revision: Revision::ZERO,
-            compact_revision: Revision(-1),
-            is_compacting: false,
-            used_percent: 95,
-        };
-        let mut seen = Vec::new();
-        for minute in 1..=end {
-            usage.revision = Revision(minute);
-            let is_leader = change(minute, &mut usage);
-            let now = Instant::from_start(Duration::from_secs(60 * minute as u64));
-            if let Some(due) = guard.check(usage, is_leader, now) {
-                usage.compact_revision = due.revision;
-                seen.push((minute, due.revision.0));
+    const QUOTA: u64 = 1_000_000;
+
+    /// Runs a store for three hours, in which one write per second makes `rate` bytes obsolete. It has `live` percent
+    /// of live data, and someone else compacts it once at the second `foreign_at`. Returns the first second in which
+    /// the guard compacts, the shortest history that it keeps, and the highest percentage in use.
+    fn run(policy: Policy, live: u64, rate: u64, foreign_at: u64) -> (Option<u64>, Option<u64>, u64) {
+        let (mut guard, mut compacted) = (CompactionGuard::default(), 0);
+        let (mut first, mut kept, mut peak) = (None, None, 0);
+        for second in 0..3 * 3600 {
+            if second == foreign_at {
+                compacted += 1;
             }
-            assert!(guard.revisions.len() <= 61);
+            let usage = Usage {
+                revision: Revision(second as i64),
+                compact_revision: Revision(compacted as i64),
+                is_compacting: false,
+                has_alarm: false,
+                quota: QUOTA,
+                used: live * QUOTA / 100 + (second - compacted) * rate,
+                live: live * QUOTA / 100,
+                written: second * rate,
+            };
+            let now = Instant::from_start(Duration::from_secs(second));
+            guard.record(usage, now);
+            if let Some(due) = guard.check(usage, policy, now) {
+                compacted = due.revision.0 as u64;
+                assert!(second - compacted >= due.kept.as_secs());
+                (first, kept) = (
+                    first.or(Some(second)),
+                    Some(due.kept.as_secs().min(kept.unwrap_or(u64::MAX))),
+                );
+            }
+            assert!(guard.samples.len() <= 3601);
+            peak = peak.max(usage.used * 100 / QUOTA);
         }
-        seen
+        (first, kept, peak.min(100))
     }
 
     #[test]
-    fn an_hour_of_history_stays_if_that_frees_enough() {
-        let seen = run(150, |minute, usage| {
-            usage.used_percent = (minute - usage.compact_revision.0.max(0)) as u64;
-            true
-        });
-        assert_eq!(seen, [(90, 30), (120, 60), (150, 90)]);
-    }
-
-    #[test]
-    fn ten_minutes_of_history_stay_if_the_store_remains_full() {
-        assert_eq!(
-            run(110, |minute, _| minute >= 100),
-            [(100, 40), (102, 92), (108, 98)]
-        );
-        assert_eq!(run(12, |_, _| true), [(12, 2)]);
-    }
-
-    #[test]
-    fn the_second_compaction_waits_for_the_end_of_the_first() {
-        let seen = run(112, |minute, usage| {
-            usage.is_compacting = (101..110).contains(&minute);
-            minute >= 100
-        });
-        assert_eq!(seen, [(100, 40), (111, 101)]);
-    }
-
-    #[test]
-    fn a_lost_proposal_does_not_shorten_the_history() {
-        let seen = run(102, |minute, usage| {
-            usage.compact_revision = Revision(-1);
-            minute >= 100
-        });
-        assert_eq!(seen, [(100, 40), (101, 41), (102, 42)]);
-    }
-
-    #[test]
-    fn a_compaction_by_a_client_or_before_the_start_stops_the_guard_for_an_hour() {
-        for (at, expected) in [(5, (65, 5)), (1, (61, 51))] {
-            let seen = run(at + 60, |minute, usage| {
-                if minute == at {
-                    usage.compact_revision = Revision(1);
-                }
-                true
-            });
-            assert_eq!(seen, [expected]);
+    fn the_guard_keeps_as_much_history_as_fits_and_its_policy_demands() {
+        use Policy::*;
+        const NEVER: u64 = u64::MAX;
+        for (policy, live, rate, foreign_at, expected) in [
+            (Nothing, 0, 200, NEVER, (None, None, 100)),
+            (IfNobodyCompacts, 0, 200, NEVER, (Some(4500), Some(3600), 90)),
+            (IfNobodyCompacts, 0, 1000, NEVER, (Some(900), Some(600), 90)),
+            (IfNobodyCompacts, 0, 10_000, NEVER, (Some(602), Some(600), 100)),
+            (IfNobodyCompacts, 0, 200, 4000, (Some(7600), Some(3600), 100)),
+            (WhenFull, 0, 200, 4000, (Some(4491), Some(3600), 89)),
+            (WhenFull, 0, 10_000, NEVER, (Some(85), Some(60), 85)),
+            (WhenFull, 85, 5000, NEVER, (Some(10), Some(5), 90)),
+            // No compaction would help a store that is full of live data.
+            (WhenFull, 99, 0, NEVER, (None, None, 99)),
+        ] {
+            assert_eq!(
+                run(policy, live, rate, foreign_at),
+                expected,
+                "{policy:?} {live} {rate}"
+            );
         }
     }
 }

@@ -83,6 +83,8 @@ pub struct StageCounters {
     pub snapshots_installed: Counter,
     /// Rows deleted by compactions.
     pub compacted_rows: Counter,
+    /// Compactions that this member has proposed to keep writes going, and that keep less than ten minutes of history.
+    pub emergency_compactions: Counter,
     /// The auth revision.
     pub auth_revision: Counter,
     /// Promoted learners.

@@ -69,6 +69,7 @@ mod journal_stage;
 mod journal_state;
 mod journal_transfer;
 pub mod lessor;
+mod limits_file;
 mod measure;
 mod message;
 mod open;
@@ -100,6 +101,7 @@ pub use error::{Error, Fatal};
 pub use gocompat::human_bytes;
 pub use hash_comparison::{PeerHash, PeerHashResponse};
 pub use ids::{IdOrigin, IdSource, RequestIds};
+pub use limits_file::LimitsReport;
 pub use measure::{AppliedBatch, AppliedEntry, Author, Cause, Measure, Work};
 pub use message::{
     ApplyRequest, CatchUpEntries, CommittedBatch, FromJournal, FrontendEvent, FullDisk, JobDone,

@@ -28,6 +28,7 @@ use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
 use crate::inflight_commit::InflightCommit;
 use crate::interest::Interest;
+use crate::limits_file::LimitsReport;
 use crate::password_sources::PasswordSources;
 use crate::raft_status::RaftStatus;
 use crate::tokens::Tokens;
@@ -95,6 +96,9 @@ pub struct Shared {
     pub front_counters: Vec<FrontCounters>,
     /// The budget for memory held on behalf of clients. Each connection gets a child of this budget.
     pub memory: Budget,
+    /// Decides which writes are refused because their prefix is too large.
+    pub limits: limits::Limits,
+    pub(crate) limits_report: ArcSwap<LimitsReport>,
     /// The number of front threads.
     pub fronts: usize,
     /// The simple tokens that were granted.
@@ -189,6 +193,8 @@ impl Shared {
             journal: None,
             counters: StageCounters::default(),
             memory: Budget::default(),
+            limits: limits::Limits::default(),
+            limits_report: ArcSwap::default(),
             front_counters: (0..fronts).map(|_| FrontCounters::default()).collect(),
             fronts,
             ids: Arc::new(ids),
@@ -269,6 +275,11 @@ impl Shared {
     /// Members, versions and alarms as of the newest applied entries.
     pub fn cluster_info(&self) -> Arc<ClusterInfo> {
         self.cluster_info.load_full()
+    }
+
+    /// The use of each limit. It is a few seconds old at most, unless there are thousands of tenants.
+    pub fn limits_report(&self) -> Arc<LimitsReport> {
+        self.limits_report.load_full()
     }
 
     /// The index up to which the WAL of this member is synced.

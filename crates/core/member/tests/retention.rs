@@ -75,6 +75,50 @@ fn the_guard_does_nothing_if_it_is_off_or_there_is_a_retention() {
 }
 
 #[test]
+fn history_never_keeps_a_store_of_kubernetes_full() {
+    let day = AutoCompaction::Periodic(Duration::from_secs(24 * 3600));
+    // The last two columns are the minutes of history that remain, and whether writes are refused.
+    for (first_key, guard, value_bytes, kept, is_refused) in [
+        ("compact_rev_key", true, 60_000, Some(10), false),
+        ("compact_rev_key", true, 400_000, Some(2), false),
+        ("compact_rev_key", false, 60_000, None, true),
+        ("other", true, 60_000, None, true),
+    ] {
+        let mut driver = start(day, guard);
+        assert!(minute(&mut driver, first_key, 1));
+        let minutes =
+            Vec::from_iter((0..50).map(|_| (minute(&mut driver, "a", value_bytes), history(&driver))));
+        assert_eq!(
+            minutes.iter().any(|(is_done, _)| !is_done),
+            is_refused,
+            "{minutes:?}"
+        );
+        let shortest = minutes.iter().filter_map(|(_, history)| *history).min();
+        assert!(
+            shortest >= kept && shortest <= kept.map(|kept| kept + 2),
+            "{minutes:?}"
+        );
+    }
+}
+
+#[test]
+fn a_full_store_of_kubernetes_recovers_within_30_seconds_even_after_a_restart() {
+    let mut trio = Trio::start(|config| config.quota_backend_bytes = 1 << 20);
+    trio.call(0, put("compact_rev_key", "0"));
+    for _ in 0..30 {
+        trio.members[0].propose(put("a", vec![0; 60_000]));
+    }
+    trio.pass(Duration::from_millis(500));
+    trio.members[0].propose(put("a", vec![0; 60_000]));
+    trio.pass(Duration::from_millis(500));
+    let alarms = |trio: &Trio| trio.members[0].member.shared.cluster_info().alarms.len();
+    assert!(alarms(&trio) > 0);
+    (0..3).for_each(|at| trio.restart(at));
+    trio.pass(Duration::from_secs(29));
+    assert_eq!(alarms(&trio), 0);
+}
+
+#[test]
 fn automatic_compaction_pauses_for_15_minutes_after_one_by_kubernetes() {
     for retention in [
         AutoCompaction::Periodic(Duration::from_secs(60)),

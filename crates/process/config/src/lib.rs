@@ -43,6 +43,7 @@ pub use auto_cluster::AutoCluster;
 pub use backup::Backup;
 pub use console::{ConsoleMode, ConsoleSettings};
 pub use discovery::Discovery;
+pub use gocompat::parse_size;
 use gocompat::{of_system, quote};
 pub use join::Join;
 pub use journal::{Durability, Journal};
@@ -55,7 +56,6 @@ pub use tracing::Tracing;
 pub use usage::{USAGE, arch, command};
 pub use value::ALL_GATES;
 use value::Value;
-pub use value::parse_size;
 
 /// The server's validated settings, with all defaults filled in.
 #[derive(Clone, Debug)]
@@ -133,8 +133,12 @@ pub struct Config {
     pub auto_shrink: bool,
     pub auto_disarm: bool,
     pub serve_before_ready: bool,
-    /// The value of `--auto-compaction-guard`. Giving `--auto-compaction-retention`, even as 0, turns the guard off.
     pub auto_compaction_guard: bool,
+    /// Whether `--auto-compaction-retention` was given, even as 0.
+    pub has_retention: bool,
+    pub auto_compaction_when_full: bool,
+    pub quota_reserve: bool,
+    pub limits_file: Option<PathBuf>,
     pub console: ConsoleSettings,
     pub doctor_ignore: Vec<String>,
     pub bootstrap_defrag_threshold_megabytes: u64,

@@ -281,8 +281,13 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         auto_shrink: s.flag("auto-shrink"),
         auto_disarm: s.flag("auto-disarm"),
         serve_before_ready: s.flag("serve-before-ready"),
-        auto_compaction_guard: s.flag("auto-compaction-guard")
-            && s.0.get("auto-compaction-retention").is_none(),
+        auto_compaction_guard: s.flag("auto-compaction-guard"),
+        has_retention: s.0.get("auto-compaction-retention").is_some(),
+        auto_compaction_when_full: s.flag("auto-compaction-when-full"),
+        quota_reserve: s.flag("quota-reserve"),
+        limits_file: Some(s.text("limits-file"))
+            .filter(|path| !path.is_empty())
+            .map(PathBuf::from),
         console: console_of(s),
         doctor_ignore: s.list("doctor-ignore"),
         bootstrap_defrag_threshold_megabytes: s.uint("bootstrap-defrag-threshold-megabytes"),

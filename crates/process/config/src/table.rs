@@ -422,7 +422,7 @@ const CONSOLE: [Flag; 8] = section("Console", [
 ]);
 
 #[rustfmt::skip]
-const FEATURES: [Flag; 21] = section("Features", [
+const FEATURES: [Flag; 24] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "How often to check that all members have the same data. 0 turns the check off."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "How often to compare the members' compaction hashes, if the CompactHashCheck feature gate is on."),
     ("compaction-batch-limit", INT, "0", USED, "Maximum number of revisions that a compaction deletes in one batch. 0 means 1000."),
@@ -434,7 +434,10 @@ const FEATURES: [Flag; 21] = section("Features", [
     ("auto-repair-limit", UINT, "2", USED, "How many times a day the member may replace its damaged data file by itself. 0 leaves all repairs to the operator."),
     ("auto-shrink", BOOL, "true", USED, "Shrink the data file in the background when more than half of it is free."),
     ("auto-disarm", BOOL, "true", USED, "Clear a NOSPACE alarm once usage has stayed below 90% of the quota for 10 seconds. Also clear alarms left by a removed member or a restored snapshot."),
-    ("auto-compaction-guard", BOOL, "true", USED, "Compact old revisions when 90% of the quota is in use and no client has compacted for an hour. Applies only if --auto-compaction-retention isn't set."),
+    ("auto-compaction-guard", BOOL, "true", USED, "Compact old revisions when the quota is nearly used up. Outside Kubernetes, this applies only if --auto-compaction-retention isn't set and no client has compacted for an hour."),
+    ("auto-compaction-when-full", BOOL, "false", USED, "Discard as much history as it takes to keep a nearly full store writable, whatever the retention. This is always the case in a store that Kubernetes uses."),
+    ("quota-reserve", BOOL, "true", USED, "In a store that Kubernetes uses, refuse new objects of a growing resource that holds most of the data once 85% of the quota is needed."),
+    ("limits-file", TEXT, "", USED, "File with limits on the bytes and keys of prefixes, in lines such as '/tenants/*/ bytes=100MiB keys=10000'. Changes take effect without a restart."),
     ("serve-before-ready", BOOL, "false", USED, "After a restart, serve serializable reads and snapshots even before there is a leader. Access is checked against the stored users and roles, which may be out of date."),
     ("client-memory-limit", TEXT, "", USED, "Total memory for client connections, requests, responses and watchers, such as 512MiB. By default, it is derived from the memory of the cgroup or machine."),
     ("doctor-ignore", Kind::List, "", USED, "Names of the doctor checks whose findings should be ignored, separated by commas."),

@@ -70,20 +70,6 @@ pub enum Value {
     Nothing,
 }
 
-/// Parses a size such as `512MiB`, `4GB` or a number of bytes.
-pub fn parse_size(text: &str) -> Option<u64> {
-    let units = [
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("MB", 1_000_000),
-        ("GB", 1_000_000_000),
-        ("", 1),
-    ];
-    units
-        .into_iter()
-        .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
-}
-
 /// Converts a number of nanoseconds to a `Duration`. A negative number becomes zero.
 pub fn duration(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
@@ -101,7 +87,7 @@ pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
             .map_err(|error| uint32_error(text, error)),
         Kind::Int => parse_int(text).map(Value::Int).map_err(NumberError::text),
         Kind::Size => parse(Kind::Int, text).or_else(|error| {
-            let size = parse_size(text).and_then(|size| i64::try_from(size).ok());
+            let size = gocompat::parse_size(text).and_then(|size| i64::try_from(size).ok());
             size.map(Value::Int).ok_or(error)
         }),
         Kind::Text => Ok(Value::Text(text.to_string())),

@@ -860,6 +860,10 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         auto_disarm: config.auto_disarm,
         serves_before_ready: config.serve_before_ready,
         auto_compaction_guard: config.auto_compaction_guard,
+        has_retention: config.has_retention,
+        auto_compaction_when_full: config.auto_compaction_when_full,
+        quota_reserve: config.quota_reserve,
+        limits_file: config.limits_file.clone(),
         bootstrap_defrag_threshold_megabytes: config.bootstrap_defrag_threshold_megabytes,
         unsafe_no_fsync: config.unsafe_no_fsync,
         fronts,
@@ -1086,15 +1090,14 @@ mod tests {
     }
 
     #[test]
-    fn any_retention_turns_the_compaction_guard_off() {
-        for (flag, is_on) in [
-            ("--auto-compaction-mode=periodic", true),
-            ("--auto-compaction-guard=false", false),
-            ("--auto-compaction-retention=0", false),
+    fn a_retention_of_zero_counts_as_a_retention() {
+        for (flag, expected) in [
+            ("--auto-compaction-mode=periodic", false),
+            ("--auto-compaction-retention=0", true),
         ] {
             let config = config_of(&[flag]);
             let member = member_config(&config, 1, &Log::start(&config.log).unwrap());
-            assert_eq!(member.unwrap().auto_compaction_guard, is_on, "{flag}");
+            assert_eq!(member.unwrap().has_retention, expected, "{flag}");
         }
     }
 

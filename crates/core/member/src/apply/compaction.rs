@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use gocompat::human_bytes;
 use gocompat::log::LogLine;
+use types::Revision;
 
 use super::ApplyStage;
 use super::commit_schedule::Waiting;
@@ -28,6 +29,8 @@ pub(super) struct Compaction {
     scanning: bool,
     /// Whether a scan has met a damaged page. The compaction then waits for the repair.
     is_blocked: bool,
+    /// The last compaction that has finished, as long as its deletions aren't in the data file.
+    uncommitted: Option<Revision>,
     started: Instant,
     scan_started: Instant,
 }
@@ -39,6 +42,7 @@ impl Compaction {
             next: Some(now),
             scanning: false,
             is_blocked: false,
+            uncommitted: None,
             started: now,
             scan_started: now,
         }
@@ -52,6 +56,14 @@ impl Compaction {
 
     pub(super) fn is_scanning(&self) -> bool {
         self.scanning
+    }
+
+    pub(super) fn is_uncommitted(&self) -> bool {
+        self.uncommitted.is_some()
+    }
+
+    pub(super) fn committed(&mut self, revision: Revision) {
+        self.uncommitted.take_if(|last| *last <= revision);
     }
 
     pub(super) fn scheduled(&mut self, now: Instant) {
@@ -143,6 +155,7 @@ impl ApplyStage {
                         .with("compact-revision", done.hash.compact_revision),
                 );
             }
+            self.replica.compaction.uncommitted = Some(done.revision);
             self.commits.wait(Waiting::Compacted(done.revision));
         }
         let pause = match self.config.compaction_sleep_interval {

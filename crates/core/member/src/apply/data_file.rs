@@ -161,7 +161,8 @@ impl ApplyStage {
                     arrived: false,
                 }),
                 Waiting::JournalSnapshot => self.pin_for_journal(false, router),
-                Waiting::Compacted(_) | Waiting::Rescue | Waiting::Stop => {}
+                Waiting::Compacted(revision) => self.replica.compaction.committed(revision),
+                Waiting::Rescue | Waiting::Stop => {}
             }
         }
         if ended.can_stop {
@@ -196,6 +197,7 @@ impl ApplyStage {
                     self.replies.push(id, FrontendEvent::Pinned(id, result));
                 }
                 Waiting::Compacted(revision) => {
+                    self.replica.compaction.committed(revision);
                     let ended =
                         |after: &ReplyAfter| matches!(after, ReplyAfter::Compaction(at) if *at <= revision);
                     self.release_held(ended, router);

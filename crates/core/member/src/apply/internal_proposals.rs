@@ -73,12 +73,12 @@ impl InternalProposal {
             | InternalProposal::ClearCheckpoint { .. }
             | InternalProposal::ClusterVersion(_)
             | InternalProposal::CancelDowngrade
-            | InternalProposal::GuardCompaction
             | InternalProposal::CorruptAlarm(_) => true,
             InternalProposal::Attributes
             | InternalProposal::NoSpaceAlarm
             | InternalProposal::Disarm
             | InternalProposal::Filler
+            | InternalProposal::GuardCompaction
             | InternalProposal::Compaction(_) => false,
         }
     }

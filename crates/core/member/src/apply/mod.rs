@@ -186,7 +186,7 @@ impl ApplyStage {
                 AutoCompaction::Periodic(period) => Some(Compactor::periodic(period, revision, now)),
                 AutoCompaction::Revision(count) => Some(Compactor::revision(count, revision, now)),
             },
-            retention: Retention::new(&config),
+            retention: Retention::new(now),
             corruption: CorruptionCheck::new(&config, now),
             self_check,
             scrubbing: Scrubbing::new(&config, now),
@@ -330,6 +330,7 @@ impl ApplyStage {
                 },
                 JobResult::Scrubbed(pass, is_done) => self.scrubbed(pass, is_done, router)?,
                 JobResult::Checkpoint(done) => self.checkpoint_job_done(done, router)?,
+                JobResult::LimitsRefreshed(file) => self.retention.limits_file = Some(file),
                 JobResult::Installed(machine) => self.installed(machine, router)?,
             },
             ToApply::SendSnapshot(message) => self.send_snapshot(message, router),
@@ -627,6 +628,7 @@ impl ApplyStage {
         self.step_leader_requests(router);
         self.step_leases(router);
         self.step_compactor(router);
+        self.step_retention(router);
         self.step_defragment(router);
         self.step_self_check(router);
         self.step_scrubbing(router);
@@ -644,7 +646,6 @@ impl ApplyStage {
             self.purge_at = self.now + PURGE_EVERY;
             self.purge(router);
             self.shrink_if_half_free(router);
-            self.check_retention(router);
         } else if self.unpurged_bytes >= PURGE_EVERY_BYTES {
             self.purge(router);
         }

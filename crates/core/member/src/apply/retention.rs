@@ -1,25 +1,31 @@
-//! Two history retention rules that etcd does not have.
+//! What keeps the store from filling up, beyond etcd's automatic compaction.
 //!
-//! The compaction guard compacts a store that is about to hit its quota and has no automatic compaction configured. The
-//! second rule pauses automatic compaction while a Kubernetes API server is compacting the store itself. Both run from
-//! the apply stage's existing timers.
+//! The compaction guard discards history when the quota is nearly used up, and the reserve stops a Kubernetes resource
+//! whose live objects would use it up. Automatic compaction pauses while Kubernetes compacts the store itself. All of
+//! this runs from the apply stage's existing timers.
 
 use std::time::Duration;
 
 use api::clock::Instant;
-use api::etcdserverpb::{CompactionRequest, InternalRaftRequest};
+use api::etcdserverpb::{AlarmType, CompactionRequest, InternalRaftRequest};
 use gocompat::log::LogLine;
+use limits::Reserve;
+use limits::kubernetes::COMPACTION_KEY;
+use mvcc::Size;
 use state_machine::Quota;
 use types::Revision;
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
-use crate::compaction_guard::{CompactionGuard, Usage};
-use crate::config::{AutoCompaction, Config};
-use crate::router::Router;
+use crate::compaction_guard::{CompactionGuard, Policy, Usage};
+use crate::config::AutoCompaction;
+use crate::limits_file::LimitsFile;
+use crate::message::{JobDone, JobResult, ToApply};
+use crate::router::{Job, JobKind, Router};
 
-/// The API server of Kubernetes writes this key before each compaction (k8s.io/apiserver: pkg/storage/etcd3/compact.go).
-const KUBERNETES_KEY: &[u8] = b"compact_rev_key";
+/// How often a busy member looks at its size. An idle one does so whenever it wakes up, which is once a second.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+const REFRESH_EVERY: Duration = Duration::from_millis(900);
 
 /// Kubernetes counts as inactive after this long without a compaction. This is three times its default compaction
 /// interval.
@@ -30,53 +36,163 @@ const KUBERNETES_IDLE: Duration = Duration::from_secs(15 * 60);
 /// does not fit.
 const YIELD_PERCENT_MAX: u64 = 50;
 
-/// The state of the compaction guard, and of the rule that pauses automatic compaction for Kubernetes.
 pub(super) struct Retention {
-    guard: Option<CompactionGuard>,
-    /// The last change of [`KUBERNETES_KEY`], and when this member first saw it.
+    check_at: Instant,
+    guard: CompactionGuard,
+    reserve: Reserve,
+    /// What the current keys take in the data file beyond [`Usage::live`].
+    overhead_bytes: u64,
+    /// The last change of [`COMPACTION_KEY`], and when this member first saw it.
     kubernetes: Option<(mvcc::Rev, Instant)>,
     is_yielding: bool,
+    /// `None` while a job has it.
+    pub(super) limits_file: Option<Box<LimitsFile>>,
+    refresh_at: Instant,
 }
 
 impl Retention {
-    pub(super) fn new(config: &Config) -> Retention {
-        let is_guarded =
-            config.auto_compaction_guard && matches!(config.auto_compaction, AutoCompaction::Off);
+    pub(super) fn new(now: Instant) -> Retention {
         Retention {
-            guard: is_guarded.then(CompactionGuard::new),
+            check_at: now,
+            guard: CompactionGuard::default(),
+            reserve: Reserve::default(),
+            overhead_bytes: 0,
             kubernetes: None,
             is_yielding: false,
+            limits_file: Some(Box::default()),
+            refresh_at: now,
         }
+    }
+
+    /// Forgets the sizes of a store that a snapshot has replaced.
+    pub(super) fn store_replaced(&mut self) {
+        self.guard = CompactionGuard::default();
     }
 }
 
 impl ApplyStage {
-    /// Records the state of the store, and proposes a compaction if the guard asks for one.
-    pub(super) fn check_retention(&mut self, router: &dyn Router) {
+    pub(super) fn step_retention(&mut self, router: &dyn Router) {
+        if self.now < self.retention.check_at {
+            return;
+        }
+        self.retention.check_at = self.now + CHECK_EVERY;
         self.observe_kubernetes();
-        let (used_percent, is_leader) = (self.used_percent(), self.is_leader());
+        if let Some(usage) = self.usage() {
+            self.retention.guard.record(usage, self.now);
+            self.check_reserve(usage, router);
+            self.check_guard(usage, router);
+        }
+        self.refresh_limits(router);
+    }
+
+    /// `None` without a quota, and until the file's free pages are known.
+    fn usage(&mut self) -> Option<Usage> {
+        let quota = Quota::of_member(self.shared.member_id, self.config.quota_backend_bytes).bytes_max()?;
+        let has_alarm = self.replica.machine.alarms().any(AlarmType::Nospace);
         let store = self.replica.machine.store();
-        let usage = Usage {
+        store.db().size_occupied()?;
+        let (keys, bytes) = (store.counts().puts, store.counts().put_bytes);
+        Some(Usage {
             revision: store.revision(),
             compact_revision: store.compact_revision(),
-            is_compacting: store.is_compacting(),
-            used_percent,
-        };
-        let guard = self.retention.guard.as_mut();
-        let Some(due) = guard.and_then(|guard| guard.check(usage, is_leader, self.now)) else {
+            is_compacting: store.is_compacting() || self.replica.compaction.is_uncommitted(),
+            has_alarm,
+            quota: Some(quota).filter(|quota| *quota > 0)?,
+            used: store.db().size_in_use() + store.pending().bytes as u64,
+            live: store.reader().size(b"").stored_bytes(),
+            written: Size { keys, bytes }.stored_bytes(),
+        })
+    }
+
+    fn check_reserve(&mut self, usage: Usage, router: &dyn Router) {
+        if !self.config.quota_reserve {
             return;
+        }
+        // While a compaction runs, we don't know how much of the history is left. The overhead was known before it.
+        if !usage.is_compacting {
+            let needed = usage.used - self.retention.guard.history_bytes(usage);
+            self.retention.overhead_bytes = needed.saturating_sub(usage.live);
+        }
+        let needed = usage.live + self.retention.overhead_bytes;
+        let (reader, limits) = (self.replica.machine.store().reader(), &self.shared.limits);
+        if limits.set_reserved(self.retention.reserve.check(&reader, needed, usage.quota)) {
+            router.log(match limits.reserved() {
+                Some(name) => {
+                    LogLine::warn("one Kubernetes resource is filling the store; refusing its new objects")
+                        .with("resource", name)
+                }
+                None => LogLine::info("accepting new objects of all Kubernetes resources again"),
+            });
+        }
+    }
+
+    fn check_guard(&mut self, usage: Usage, router: &dyn Router) {
+        let (config, leader) = (&self.config, self.leadership.leader);
+        let is_kubernetes = self.retention.kubernetes.is_some();
+        let is_unattended = config.auto_compaction == AutoCompaction::Off && !config.has_retention;
+        // A leader that runs etcd would let the store fill up.
+        let stands_in =
+            || self.shared.knows_replicas(leader) == Some(false) && !self.shared.raft_status.is_learner();
+        let policy = match config.auto_compaction_guard {
+            true if (is_kubernetes || config.auto_compaction_when_full)
+                && (self.is_leader() || stands_in()) =>
+            {
+                Policy::WhenFull
+            }
+            true if is_unattended && self.is_leader() => Policy::IfNobodyCompacts,
+            _ => Policy::Nothing,
+        };
+        if self
+            .proposals
+            .contains(|pending| *pending == InternalProposal::GuardCompaction)
+        {
+            return;
+        }
+        let Some(due) = self.retention.guard.check(usage, policy, self.now) else {
+            return;
+        };
+        let advice = match policy {
+            Policy::WhenFull => "'mainstay top' shows who writes the most",
+            _ => "set --auto-compaction-retention, or keep all history with --auto-compaction-guard=false",
         };
         router.log(
             LogLine::warn("the quota is almost used up; compacting old revisions")
                 .with("revision", due.revision)
                 .with("history-kept", due.kept)
-                .with("quota-used-percent", used_percent)
-                .with(
-                    "advice",
-                    "set --auto-compaction-retention, or keep all history with --auto-compaction-guard=false",
-                ),
+                .with("quota-used-percent", self.used_percent())
+                .with("advice", advice),
         );
+        self.shared
+            .counters
+            .emergency_compactions
+            .add(due.is_emergency.into());
         self.propose_compaction(InternalProposal::GuardCompaction, due.revision, router);
+        // If the proposal fails at once, we must not repeat it at once.
+        self.retention.check_at = self.now + 10 * CHECK_EVERY;
+    }
+
+    fn refresh_limits(&mut self, router: &dyn Router) {
+        let (shared, config, now) = (&self.shared, &self.config, self.now);
+        let has_work = || {
+            config.limits_file.is_some()
+                || shared.limits.is_active()
+                || !shared.limits_report().rows.is_empty()
+        };
+        let is_due = now >= self.retention.refresh_at;
+        let Some(mut file) = self.retention.limits_file.take_if(|_| is_due && has_work()) else {
+            return;
+        };
+        self.retention.refresh_at = now + REFRESH_EVERY;
+        let (shared, config, disk, views) = (
+            shared.clone(),
+            config.clone(),
+            self.disk.clone(),
+            self.views.clone(),
+        );
+        router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
+            file.refresh(&*disk, &config, &shared, &views, now, router);
+            router.to_apply(ToApply::JobDone(JobDone(JobResult::LimitsRefreshed(file))));
+        }));
     }
 
     pub(super) fn propose_compaction(
@@ -117,7 +233,7 @@ impl ApplyStage {
         let store = self.replica.machine.store();
         let changed = store
             .reader()
-            .info(KUBERNETES_KEY, store.revision())
+            .info(COMPACTION_KEY, store.revision())
             .map(|key| key.modified);
         if changed != self.retention.kubernetes.map(|(known, _)| known) {
             self.retention.kubernetes = changed.map(|changed| (changed, self.now));

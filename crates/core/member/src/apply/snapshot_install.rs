@@ -197,6 +197,7 @@ impl ApplyStage {
             self.now,
         );
         self.checkpoints.replaced();
+        self.retention.store_replaced();
         self.scrubbing = Scrubbing::new(&self.config, self.now);
         self.self_check = SelfCheck::new(&self.config, &self.shared, &db.snapshot(), self.now);
         router.job(find_free_pages(db, self.shared.clone()));

@@ -285,7 +285,9 @@ impl Frontend {
             return self.raise_no_space(token, context);
         }
         validate::check_put(&request)?;
-        self.write(token, field::PUT, &request, 1, context)
+        self.within_limits(limits::Write::Put(&request), context, |this| {
+            this.write(token, field::PUT, &request, 1, context)
+        })
     }
 
     fn txn(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
@@ -295,7 +297,9 @@ impl Frontend {
         }
         validate::check_txn(&request, self.config.txn_ops_max)?;
         if !validate::is_read_only(&request) {
-            return self.write(token, field::TXN, &request, operations_of(&request), context);
+            return self.within_limits(limits::Write::Txn(&request), context, |this| {
+                this.write(token, field::TXN, &request, operations_of(&request), context)
+            });
         }
         let serializable = validate::is_serializable(&request);
         // Charge the memory budget for the decoded operations, which take far more memory than their few bytes on the
@@ -426,6 +430,32 @@ impl Frontend {
             response.encode_to_vec().into()
         });
         self.finish(id, result);
+    }
+
+    /// Calls `propose` unless a limit refuses the write, and holds the write's room under the limits while it is pending.
+    fn within_limits(
+        &mut self,
+        write: limits::Write<'_>,
+        context: &Context,
+        propose: impl FnOnce(&mut Frontend) -> Answer,
+    ) -> Answer {
+        if !self.shared.limits.is_active() {
+            return propose(self);
+        }
+        self.writes.forget_lost(self.now);
+        let (view, caller) = (self.views.peek(), &context.caller);
+        let auth = auth_of(&view)?;
+        let client = limits::Client {
+            user: &caller.user,
+            address: context.client,
+            may_write: &|key| auth.check_write(caller, key).is_ok(),
+        };
+        let charge = self.shared.limits.admit(write, &client, &self.views, self.now)?;
+        let outcome = propose(self)?;
+        if let Some(waiting) = self.waiting.get_mut(&self.last_wait) {
+            waiting.charge = charge;
+        }
+        Ok(outcome)
     }
 
     fn has_space(&self, cost: u64) -> bool {

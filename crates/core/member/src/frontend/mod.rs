@@ -275,6 +275,7 @@ struct PendingRequest {
     /// Whether the request has been proposed to raft, in which case its reply depends on the outcome of that proposal.
     proposed: bool,
     admission: Option<write_queue::Admission>,
+    charge: limits::Charge,
     queued_read: Option<Arc<linearizable::QueuedRead>>,
     /// The budget that is charged for the response.
     memory: Budget,
@@ -480,6 +481,11 @@ impl Frontend {
     /// The total cost of the in-flight writes whose calls are still open. The simulation checks that it returns to 0.
     pub fn write_load(&self) -> u64 {
         self.writes.load()
+    }
+
+    /// Whether no write is queued or in flight, not even one whose call has ended. This is meant for the simulation.
+    pub fn has_no_writes(&self) -> bool {
+        self.writes.is_empty() && self.waiting.is_empty()
     }
 
     /// The data that all threads may read.
@@ -770,6 +776,7 @@ impl Frontend {
             deadline,
             proposed: false,
             admission: None,
+            charge: limits::Charge::default(),
             queued_read: None,
             memory: Budget::default(),
         };
@@ -805,7 +812,7 @@ impl Frontend {
 
     /// Removes a request and all references to it.
     fn forget(&mut self, id: u64) -> Option<PendingRequest> {
-        let waiting = self.waiting.remove(&id)?;
+        let mut waiting = self.waiting.remove(&id)?;
         if let Some((at, _)) = &waiting.deadline {
             self.deadlines.remove(&(*at, id));
         }
@@ -814,7 +821,8 @@ impl Frontend {
         }
         self.reads.forget(id);
         if let Some(admission) = waiting.admission {
-            self.writes.abandon(id, admission, self.now);
+            self.writes
+                .abandon(id, admission, std::mem::take(&mut waiting.charge), self.now);
         }
         self.leader.transfers.remove(&id);
         if waiting.proposed {

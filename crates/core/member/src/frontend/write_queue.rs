@@ -17,6 +17,7 @@ use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{RequestOp, TxnRequest};
 use budget::{Budget, Purpose, Reservation};
 use bytes::Bytes;
+use limits::Charge;
 
 use crate::message::RaftRequest;
 
@@ -63,9 +64,9 @@ pub(super) struct WriteQueue {
     /// The sequence number of the latest write.
     sequence: u64,
     in_flight_cost: u64,
-    /// In-flight writes whose calls have already ended. Maps the request ID to the write's cost and the time its call
-    /// ended.
-    abandoned: BTreeMap<u64, (u64, Instant)>,
+    /// In-flight writes whose calls have already ended. Maps the request ID to the write's cost, the time its call
+    /// ended, and the room that it holds under the limits.
+    abandoned: BTreeMap<u64, (u64, Instant, Charge)>,
     /// When the queue will count as idle, because no write has left it for [`IDLE_INTERVAL`].
     idle_at: Instant,
     /// See [`WINDOW_COST`].
@@ -178,7 +179,7 @@ impl WriteQueue {
             // same ID. Our write never entered the window, so there is nothing to free.
             Some(admission) if self.take(admission.connection, admission.sequence, 0).is_some() => 0,
             Some(admission) => admission.cost,
-            None => self.abandoned.remove(&id).map_or(0, |(cost, _)| cost),
+            None => self.abandoned.remove(&id).map_or(0, |(cost, ..)| cost),
         };
         self.free_window(cost);
     }
@@ -194,10 +195,10 @@ impl WriteQueue {
     /// Handles a write whose call has ended without a result. A write that is still queued is dropped. A write that is
     /// in flight keeps counting towards the window, because otherwise clients with short deadlines could push their
     /// whole backlog into the raft log.
-    pub(super) fn abandon(&mut self, id: u64, admission: Admission, now: Instant) {
+    pub(super) fn abandon(&mut self, id: u64, admission: Admission, charge: Charge, now: Instant) {
         self.forget_lost(now);
         if self.take(admission.connection, admission.sequence, 0).is_none() {
-            self.abandoned.insert(id, (admission.cost, now));
+            self.abandoned.insert(id, (admission.cost, now, charge));
         }
     }
 
@@ -209,19 +210,23 @@ impl WriteQueue {
 
     /// Stops counting a write towards the window once [`WAIT_MAX`] has passed since its call ended. A proposal that a
     /// failed leader has dropped never gets a result, and would otherwise occupy the window forever.
-    fn forget_lost(&mut self, now: Instant) {
+    pub(super) fn forget_lost(&mut self, now: Instant) {
         while let Some(first) = self.abandoned.first_entry()
             && now >= first.get().1 + WAIT_MAX
         {
-            let (cost, _) = first.remove();
+            let (cost, ..) = first.remove();
             self.free_window(cost);
         }
     }
 
     /// The total cost of the in-flight writes whose calls are still open.
     pub(super) fn load(&self) -> u64 {
-        let abandoned: u64 = self.abandoned.values().map(|(cost, _)| cost).sum();
+        let abandoned: u64 = self.abandoned.values().map(|(cost, ..)| cost).sum();
         self.in_flight_cost - abandoned
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight_cost == 0
     }
 
     /// When to call [`WriteQueue::release`] at the latest. `None` if no write is queued.

@@ -278,6 +278,7 @@ pub(crate) enum JobResult {
     /// A step of a defragmentation has ended.
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
+    LimitsRefreshed(Box<crate::limits_file::LimitsFile>),
     /// A step of a pass has ended. The flag says whether that was its last.
     Scrubbed(Box<Pass>, Result<bool, bbolt::Error>),
     Checkpoint(CheckpointDone),

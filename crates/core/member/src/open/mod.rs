@@ -250,6 +250,7 @@ impl Loaded {
             .map_err(|error| Error::io(&marker, error))?
             .is_some();
         shared.set_outvoted(was_outvoted && config.first_self_check().is_some());
+        crate::limits_file::load(&**disk, config, &shared)?;
         shared.journal = identity.journal;
         let storage_version = storage_version(&db, config)?;
         shared.set_cluster_info(ClusterInfo::of(&machine, storage_version));

@@ -36,6 +36,8 @@ const CONSOLE_WAIT_MAX: Duration = Duration::from_millis(500);
 const READING_EVERY: Duration = Duration::from_secs(60);
 /// Stored metric readings older than this are discarded, because they no longer reflect the member's current state.
 const READING_AGE_MAX: Duration = Duration::from_secs(10 * 60);
+/// The most limits that the `doctor` command is told about.
+const LIMITS_MAX: usize = 100;
 /// The most revisions whose times one call can ask for.
 const TIMES_MAX: usize = 16;
 
@@ -78,8 +80,14 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
             || tokio::time::timeout(CALL_WAIT_MAX, last.changed()).await.is_ok();
         let host = last.borrow().as_ref().map(|last| last.facts.host.clone());
         let host = host.filter(|_| is_current && access == Access::Root);
+        let report = common.shared.limits_report();
+        let limits = report
+            .rows
+            .iter()
+            .filter(|_| access == Access::Root && common.shared.is_ready());
         page["facts"] = json!(PageFacts {
             space,
+            limits: limits.take(LIMITS_MAX).cloned().collect(),
             ..facts(common, host)
         });
         let _turn = front.metrics_turn.lock().await;
@@ -293,7 +301,12 @@ fn host(common: &Common) -> doctor::Host {
     let fence = common.fencing.current();
     // The lock must not be held while we read files, because the disk may hang.
     let roster = mutex::lock(&common.metrics.findings.roster).clone();
+    let mut process = doctor_host::of_this_process(&common.config);
+    process
+        .settings
+        .insert("limits-file".to_owned(), common.shared.limits.rules().summary());
     doctor::Host {
+        limits_problem: common.shared.limits_report().problem.clone(),
         fence_reason: fence.reason(),
         fence,
         roster,
@@ -312,7 +325,7 @@ fn host(common: &Common) -> doctor::Host {
         wal_is_stalled: common.shared.raft_status.wal_is_stalled(),
         data_file_is_stalled: common.shared.raft_status.data_file_is_stalled(),
         journal: journal_facts::collect(common),
-        ..doctor_host::of_this_process(&common.config)
+        ..process
     }
 }
 
@@ -354,6 +367,7 @@ fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
             .is_some_and(|shared| shared.auth.is_enabled()),
         host,
         space: None,
+        limits: Vec::new(),
     }
 }
 

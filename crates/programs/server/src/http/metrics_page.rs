@@ -1,11 +1,13 @@
 //! Renders `/metrics` in the Prometheus text format, using etcd's metric names so that existing dashboards keep
 //! working.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use api::error::Code;
 use api::version::ReleaseLine;
 use config::{ALL_GATES, Gates};
+use limits::Mode;
 use listener::metrics::process::{Process, one, write_go, write_process};
 use listener::metrics::text::{Text, label};
 use member::counters::{Counter, LEASE_TTL_BUCKETS};
@@ -29,6 +31,7 @@ pub fn page(common: &Common) -> String {
     write_watches(&mut text, common);
     write_leases(&mut text, common);
     write_memory(&mut text, &common.shared.memory);
+    write_limits(&mut text, &common.shared, common.config.console.metrics);
     write_calls(&mut text, metrics);
     write_requests(&mut text, metrics);
     write_stages(&mut text, metrics);
@@ -68,6 +71,36 @@ fn write_memory(text: &mut Text, memory: &budget::Budget) {
     }
     text.counter("mainstay_client_memory_refusals_total", "Requests, responses and watchers that were refused for lack of client memory.", memory.refusals());
     text.counter("mainstay_client_memory_evictions_total", "Connections that were closed to free client memory.", memory.evictions());
+}
+
+/// Anybody can read this page, so tenants are only named `with_names`. Otherwise, a pattern stands for its fullest tenant.
+#[rustfmt::skip]
+fn write_limits(text: &mut Text, shared: &member::Shared, with_names: bool) {
+    const SERIES_MAX: usize = 50;
+    let report = shared.limits_report();
+    let mut series = BTreeMap::<String, (f64, bool)>::new();
+    for row in report.rows.iter().filter(|row| row.mode != Mode::Reserve) {
+        let name = label(if with_names { &row.prefix } else { &row.limit });
+        let (used, is_hit) = series.entry(format!("limit=\"{name}\",mode=\"{}\"", Mode::ALL[row.mode as usize].1)).or_default();
+        (*used, *is_hit) = (used.max(row.used), *is_hit || row.is_hit());
+        if series.len() == SERIES_MAX {
+            break;
+        }
+    }
+    text.head("mainstay_limit_used_ratio", "gauge", "The use of the fullest limits, where 1 means full.");
+    series.iter().for_each(|(labels, (used, _))| text.labelled("mainstay_limit_used_ratio", labels, used));
+    text.head("mainstay_limit_hit", "gauge", "Whether a write has run into the limit in the last five minutes.");
+    series.iter().for_each(|(labels, (_, is_hit))| text.labelled("mainstay_limit_hit", labels, u8::from(*is_hit)));
+    text.head("mainstay_limits_refusals_total", "counter", "Writes that have run into a limit.");
+    for (mode, name) in Mode::ALL {
+        text.labelled("mainstay_limits_refusals_total", &format!("mode=\"{name}\""), shared.limits.refusals(mode));
+    }
+    text.gauge("mainstay_limits_file_invalid", "Whether --limits-file can't be used, so that the previous limits stay in force.", u8::from(report.problem.is_some()));
+    text.head("mainstay_quota_reserve_refusing", "gauge", "The Kubernetes resource whose new objects are refused.");
+    if let Some(resource) = shared.limits.reserved() {
+        text.labelled("mainstay_quota_reserve_refusing", &format!("resource=\"{}\"", label(&resource)), 1);
+    }
+    text.counter("mainstay_emergency_compactions_total", "Compactions that kept less than ten minutes of history, so that writes could go on.", shared.counters.emergency_compactions.get());
 }
 
 #[rustfmt::skip]

@@ -8,7 +8,7 @@ use usage_stats::Window;
 
 use crate::context::{Context, Right};
 use crate::error::{Error, Kind};
-use crate::figures::{space, traffic};
+use crate::figures::{limits, space, traffic};
 use crate::series::Period;
 use crate::sign_in;
 use crate::source::Member;
@@ -56,6 +56,7 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("delete", Right::Editing, keys::edit::delete),
     route!("put-back", Right::Editing, keys::edit::put_back),
     route!("space", Right::SignedIn, space::space),
+    route!("limits", Right::Root, limits::limits),
     route!("traffic", Right::Root, traffic::traffic),
     route!("users", Right::Root, users::users),
 ];
@@ -84,6 +85,7 @@ pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[
     ("traffic-1d", |_, member| {
         json!(member.usage().traffic(Window::Day))
     }),
+    ("limits", |_, member| limits::report(member)),
     ("slow", |_, member| traffic::slow_report(member)),
     ("watchers", |_, member| traffic::watchers_report(member)),
 ];

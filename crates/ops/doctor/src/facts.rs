@@ -19,11 +19,14 @@ use crate::metrics::{SOME_LEADER, Window};
 pub const SETTINGS: &[&str] = &[
     "auto-compaction-guard",
     "auto-compaction-retention",
+    "auto-compaction-when-full",
     "election-timeout",
     "feature-gates",
     "heartbeat-interval",
+    "limits-file",
     "max-request-bytes",
     "max-txn-ops",
+    "quota-reserve",
 ];
 
 /// The quota of a member without `--quota-backend-bytes`.
@@ -66,6 +69,8 @@ pub struct Cluster {
     /// The largest prefixes in the store. `None` if the store has not been scanned, or if the caller may not see key
     /// names.
     pub space: Option<Space>,
+    /// The use of the limits, with the refusals of all members. Empty if the caller may not see key names.
+    pub limits: Vec<limits::Row>,
     /// The alarms, with the IDs of the members that have raised them. `None` if they are not known.
     pub alarms: Option<Vec<(MemberId, AlarmType)>>,
     /// Whether clients must log in. `None` if this is not known.

@@ -46,7 +46,12 @@ impl Metrics {
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
             // Skip the metrics whose labels name keys or users. Whatever we parse here ends up in support bundles and
             // in reports to other members, which must not contain such names.
-            if name.starts_with("mainstay_usage_prefix_") || name.starts_with("mainstay_usage_user_") {
+            let named = [
+                "mainstay_usage_prefix_",
+                "mainstay_usage_user_",
+                "mainstay_limit_",
+            ];
+            if named.iter().any(|start| name.starts_with(start)) {
                 continue;
             }
             // The value may be followed by a timestamp.
@@ -163,6 +168,11 @@ impl Metrics {
     /// Whether the member refuses writes because another cluster may have taken the place of its own.
     pub fn is_fenced(&self) -> bool {
         self.sum("mainstay_fenced") > Some(0.0)
+    }
+
+    /// The Kubernetes resource whose new objects the member refuses.
+    pub(crate) fn reserved_resource(&self) -> Option<&str> {
+        self.labels("mainstay_quota_reserve_refusing", "resource").next()
     }
 
     /// Whether these are the metrics of a journal's member.

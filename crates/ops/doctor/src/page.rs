@@ -64,6 +64,8 @@ pub struct PageFacts {
     /// A breakdown of what takes up space in the store. It is only sent to root, and only in the response to
     /// [`EXAMINE_METHOD`].
     pub space: Option<Space>,
+    /// The limits that most need attention. They are sent in the same cases as `space`.
+    pub limits: Vec<limits::Row>,
 }
 
 /// An element of the member list. The fields are those of [`Member`].

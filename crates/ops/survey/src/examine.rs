@@ -105,6 +105,13 @@ async fn examine(
     cluster.space = contacts
         .iter()
         .find_map(|contact| contact.facts.as_ref()?.space.clone());
+    // A member may have been reached at several URLs, and its refusals must count only once.
+    let by_member = BTreeMap::from_iter(
+        contacts
+            .iter()
+            .filter_map(|contact| Some((contact.id, contact.facts.as_ref()?))),
+    );
+    cluster.limits = limits::merge(by_member.into_values().flat_map(|facts| facts.limits.clone()));
     judge_silent_members(cluster, &contacts, has_quorum);
     if let Depth::Full { compares_data, .. } = depth {
         ask_for_more(options, cluster, &mut contacts, &observations, &limited).await;

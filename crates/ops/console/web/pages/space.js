@@ -24,6 +24,7 @@ import {
 import { KeyName } from "../parts/value.js";
 
 const GROUPS = { prefix: "Prefix", kind: "Kind", namespace: "Namespace" };
+const LIMIT_MODES = { enforce: "Refuses", warn: "Only warns", reserve: "Refuses new objects" };
 const CSV_FIELDS = ["name", "keys", "bytes", "old_revisions", "old_bytes", "total", "growth_hour", "growth_day"];
 
 /** The page `#/space`. */
@@ -35,6 +36,7 @@ export function Space({ params }) {
   const counted = (data) => html`
     ${data.restricted && html`<${Notice}>This page counts only the keys that you may read.<//>`}
     ${data.file && html`<${DataFile} ...${data} />`}
+    ${data.file && html`<${Limits} />`}
     <${Groups} data=${data} ...${query.body} />
     <div class="halves">
       <${Ranking} title="Largest keys" rows=${data.largest} column=${numeric("Size", "bytes", format.bytes)} />
@@ -61,6 +63,30 @@ function DataFile({ file: { quota, size, live, old, overhead, free }, advice }) 
         <${Breakdown} parts=${parts} total=${Math.max(size, quota)} show=${format.bytes} look="thick" />
       </div>
     <//>`;
+}
+
+function Limits() {
+  const { rows: all = [], advice = [] } = useQuery("limits", {}, { everyMs: LIVE_MS }).data ?? {};
+  const [rows, unfold] = useFolded(all);
+  const outOf = (used, max, show) => (max === null ? show(used) : `${show(used)} of ${show(max)}`);
+  const name = (row) => html`<code>${row.prefix}</code><${Bar} values=${[Math.min(row.used, 1)]} total=${1} look="thin" />`;
+  const refused = (row) =>
+    row.refusals > 0 &&
+    html`${format.count(row.refusals)}<small>${row.refused_client}, ${format.seconds(row.refused_seconds_ago)} ago</small>`;
+  const columns = [
+    { title: "Prefix", look: "wide", cell: name },
+    numeric("Used", "used", format.percent),
+    { title: "Keys", look: "number minor", cell: (row) => outOf(row.keys, row.keys_max, format.count) },
+    { title: "Size", look: "number minor", cell: (row) => outOf(row.bytes, row.bytes_max, format.bytes) },
+    { title: "When full", look: "minor", cell: (row) => LIMIT_MODES[row.mode] },
+    { title: "Writes over the limit", look: "author", cell: refused },
+  ];
+  return (
+    all.length + advice.length > 0 &&
+    html`<${Card} title="Limits" foot=${html`${advice.join(" ")}${unfold}`}>
+      <${Table} columns=${columns} rows=${rows} id=${(row) => row.mode + row.prefix} />
+    <//>`
+  );
 }
 
 function Groups({ data, by, open, sort }) {

@@ -186,7 +186,10 @@ pub(super) const LEARNER_READY: Check = Check {
             until it can vote.",
     run: |cluster| {
         let newest = cluster.newest_applied()?;
-        let learners = cluster.running().filter(|(member, _)| member.awaits_promotion());
+        let can_promote = cluster.has_quorum();
+        let learners = cluster
+            .running()
+            .filter(|(member, _)| can_promote && member.awaits_promotion());
         let ready = learners.filter(|(_, status)| {
             let applied = LogIndex(status.raft_applied_index);
             newest - applied < READY_MAX && applied.0 >= newest.0 / 10 * 9

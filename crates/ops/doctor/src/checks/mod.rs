@@ -13,6 +13,7 @@ mod certificates;
 mod damage;
 mod disk;
 mod journal;
+mod limits;
 mod machine;
 mod members;
 mod migration;
@@ -97,8 +98,10 @@ pub const CHECKS: &[Check] = &[
     space::ALARM,
     disk::FULL,
     disk::STALLED,
+    limits::RESERVE,
     space::QUOTA,
     space::FORECAST,
+    limits::LIMITS,
     machine::FREE,
     machine::MEMORY,
     settings::FORCE_NEW,

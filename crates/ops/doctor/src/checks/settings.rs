@@ -10,7 +10,7 @@ const LIMIT: &str = "A request that one member accepts may be refused by another
 const HISTORY: &str = "How much history is kept depends on which member is the leader.";
 
 /// The flags that should be equal on all members, each with the consequence of a mismatch.
-const SHARED: [(&str, &str); 8] = [
+const SHARED: [(&str, &str); 11] = [
     (
         QUOTA,
         "The member with the smallest quota will stop writes for the whole cluster.",
@@ -21,6 +21,9 @@ const SHARED: [(&str, &str); 8] = [
     ("max-txn-ops", LIMIT),
     ("auto-compaction-retention", HISTORY),
     ("auto-compaction-guard", HISTORY),
+    ("auto-compaction-when-full", HISTORY),
+    ("limits-file", LIMIT),
+    ("quota-reserve", LIMIT),
     (
         "feature-gates",
         "The cluster's behaviour depends on which member leads or responds.",
@@ -29,7 +32,7 @@ const SHARED: [(&str, &str); 8] = [
 
 pub(super) const DIFFER: Check = Check {
     name: "settings-differ",
-    about: "Reports a warning if the members have different quotas, timeouts, request limits, automatic compaction or \
+    about: "Reports a warning if the members have different quotas, timeouts, limits, automatic compaction or \
             feature gates. For members that run etcd, only the quota is compared.",
     run: |cluster| {
         cluster.measured().next()?;

@@ -828,6 +828,23 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("data-damaged", Severity::Warning, "m2 has repaired", |c| {
         c.members[1].metrics = window("mainstay_data_file_damaged 0\nmainstay_data_file_repaired 1")
     }),
+    (
+        "quota-reserve",
+        Severity::Error,
+        "New reports.x.io are being refused",
+        |c| c.members[1].metrics = window("mainstay_quota_reserve_refusing{resource=\"reports.x.io\"} 1"),
+    ),
+    ("limits", Severity::Warning, "keeps its previous limits", |c| {
+        c.members[1].host.as_mut().unwrap().limits_problem = Some("/limits: line 2".into())
+    }),
+    ("limits", Severity::Note, "/a/ uses 85 % of its limit", |c| {
+        let (prefix, used) = ("/a/".to_owned(), 0.85);
+        c.limits.push(::limits::Row {
+            prefix,
+            used,
+            ..Default::default()
+        })
+    }),
     ("unprotected", Severity::Note, "checksums for 40%", |c| {
         c.members[1].metrics = window("mainstay_data_file_protected_ratio 0.4")
     }),
@@ -1037,8 +1054,8 @@ fn a_healthy_cluster_has_no_findings_and_no_check_lacks_facts() {
 }
 
 /// The programs that findings may ask the operator to run.
-const PROGRAMS: &str = "cat chmod df dmesg etcdctl findmnt iostat ip journalctl kubeadm mainstay namei openssl \
-    ping rm sed ss systemctl timedatectl";
+const PROGRAMS: &str = "cat chmod df dmesg etcdctl findmnt iostat ip journalctl kubeadm kubectl mainstay namei \
+    openssl ping rm sed ss systemctl timedatectl";
 
 #[test]
 fn each_problem_is_found() {

@@ -14,7 +14,7 @@ use crate::{EXIT_ERROR, Failure, json, table, text};
 
 pub(crate) const TOP: Command = command(
     &["top"],
-    "[options] [prefixes|clients|slow|watchers|space]",
+    "[options] [prefixes|clients|slow|watchers|space|limits]",
     "Shows which key prefixes and clients put the most load on the cluster",
 )
 .flags(&[
@@ -97,6 +97,18 @@ fn columns(view: &str) -> Option<Vec<Column>> {
             ("GROWTH 1D", "/growth_day", bytes),
             ("LAST WRITER", "/last_write/by", plain),
         ]],
+        "limits" => &[&[
+            ("PREFIX", "/prefix", plain),
+            ("MODE", "/mode", plain),
+            ("USED", "/used", percent),
+            ("KEYS", "/keys", plain),
+            ("OF", "/keys_max", plain),
+            ("SIZE", "/bytes", bytes),
+            ("OF", "/bytes_max", optional_bytes),
+            ("REFUSED", "/refusals", plain),
+            ("AGO", "/refused_seconds_ago", seconds),
+            ("LAST CLIENT", "/refused_client", plain),
+        ]],
         _ => return None,
     };
     Some(parts.concat())
@@ -108,8 +120,9 @@ pub(crate) async fn top(context: &Context) -> Result<(), Failure> {
     }
     let view = context.args().first().map_or("prefixes", String::as_str);
     let columns = columns(view).filter(|_| context.args().len() <= 1);
-    let columns = columns
-        .ok_or_else(|| Failure::bad_args("top shows one of prefixes, clients, slow, watchers and space"))?;
+    let columns = columns.ok_or_else(|| {
+        Failure::bad_args("top shows one of prefixes, clients, slow, watchers, space and limits")
+    })?;
     let mut session = Session::open(context).await?;
     let shown = show(&mut session, view, &columns).await;
     if !session.cookie.is_empty() {
@@ -124,6 +137,7 @@ async fn show(session: &mut Session<'_>, view: &str, columns: &[Column]) -> Resu
     let parsed = &context.parsed;
     let sort = parsed.given("sort").then(|| parsed.text("sort"));
     let (name, request) = match view {
+        "limits" => ("limits", json!({})),
         "space" => ("space", json!({"by": parsed.text("by"), "sort": sort})),
         _ => (
             "traffic",
@@ -351,6 +365,18 @@ fn bytes(value: &Value) -> String {
     let number = value.as_f64().unwrap_or_default();
     let sign = if number < 0.0 { "-" } else { "" };
     format!("{sign}{}", text::bytes(number.abs() as u64))
+}
+
+fn optional_bytes(value: &Value) -> String {
+    value.as_u64().map(text::bytes).unwrap_or_default()
+}
+
+fn percent(value: &Value) -> String {
+    format!("{:.0}%", value.as_f64().unwrap_or_default() * 100.0)
+}
+
+fn seconds(value: &Value) -> String {
+    (value.as_u64().map(Duration::from_secs).map(text::duration)).unwrap_or_default()
 }
 
 fn stages(value: &Value) -> String {

@@ -138,7 +138,7 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
     }
     if parsed.given("bundle") {
         // Build a separate report for the bundle, because the printed report may name key prefixes and the user.
-        cluster.space = None;
+        (cluster.space, cluster.limits) = (None, Vec::new());
         bundle::write(
             Path::new(parsed.text("bundle")),
             &cluster,

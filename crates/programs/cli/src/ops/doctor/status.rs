@@ -5,6 +5,7 @@ use std::time::Duration;
 use api::etcdserverpb::StatusResponse;
 use clap::builder::styling::Style;
 use doctor::{Cluster, Health, Impact, Member, Report, Scope, Severity, Usage, Verdict};
+use limits::Mode;
 use serde_json::{Value, json};
 use survey::Depth;
 
@@ -23,6 +24,7 @@ pub(crate) const STATUS: Command = command(
 );
 
 const COLUMNS: usize = 80;
+const LIMITS_SHOWN: usize = 3;
 /// How long a member may take to respond, unless `--command-timeout` is given.
 const PATIENCE: Duration = Duration::from_millis(600);
 
@@ -234,6 +236,18 @@ impl Overview {
                 });
             line("Space", &text);
         }
+        for (at, row) in self.cluster.limits.iter().take(LIMITS_SHOWN).enumerate() {
+            let state = match row.mode {
+                Mode::Warn if row.is_hit() => format!(", would refuse {}", row.refused_client),
+                _ if row.is_hit() => format!(", refusing {}", row.refused_client),
+                _ => String::new(),
+            };
+            let title = if at == 0 { "Limits" } else { "" };
+            line(title, &format!("{} {:.0}%{state}", row.prefix, row.used * 100.0));
+        }
+        if self.cluster.limits.len() > LIMITS_SHOWN {
+            line("", "'mainstay top limits' shows the others.");
+        }
         line("Backup", &self.backup());
         let rows = self.cluster.members.iter().map(|member| {
             let of_status = |cell: fn(&StatusResponse) -> String| member.status.as_ref().map(cell);
@@ -300,6 +314,7 @@ impl Overview {
             "leader": self.cluster.leader().map(Member::label),
             "used_bytes": self.space().map(|space| space.0.used_bytes),
             "quota_bytes": self.space().and_then(|space| space.0.quota_bytes),
+            "limits": self.cluster.limits,
             "last_backup": time("mainstay_backup_last_timestamp_seconds"),
             "last_verified_backup": time("mainstay_backup_last_verified_timestamp_seconds"),
             "log_archive_lag_seconds": self.highest("mainstay_backup_log_lag_seconds"),

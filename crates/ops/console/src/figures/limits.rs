@@ -1,0 +1,41 @@
+//! The API call that shows the limits on prefixes. Each member counts its own refusals, so we add up their reports.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::error::Error;
+use crate::source::{Member, PeerState};
+
+const ROWS_MAX: usize = 2000;
+
+#[derive(Deserialize)]
+pub(crate) struct LimitsRequest {}
+
+pub(crate) fn limits(context: &Context<'_>, _: LimitsRequest) -> Result<Value, Error> {
+    let own = context.member.shared().limits_report();
+    let (mut rows, mut is_partial) = (own.rows.to_vec(), false);
+    for peer in context.ask_peers::<Vec<limits::Row>>("limits") {
+        match (peer.state, peer.value) {
+            (PeerState::Reported, Some(theirs)) => rows.extend(theirs),
+            _ => is_partial = true,
+        }
+    }
+    let rows = limits::merge(rows);
+    let problem =
+        (own.problem.as_ref()).map(|problem| format!("The previous limits stay in force. {problem}."));
+    let partial = "Some members don't share their refusals with this one. 'mainstay doctor' asks them all.";
+    let partial = (is_partial && !rows.is_empty()).then(|| partial.to_owned());
+    Ok(json!({
+        "rows": rows[..rows.len().min(ROWS_MAX)],
+        "advice": Vec::from_iter(problem.into_iter().chain(partial)),
+    }))
+}
+
+/// The limits at which this member has refused writes, as a report for another member's console.
+pub(crate) fn report(member: &dyn Member) -> Value {
+    let report = member.shared().limits_report();
+    json!(Vec::from_iter(
+        report.rows.iter().filter(|row| row.refusals > 0).take(ROWS_MAX)
+    ))
+}

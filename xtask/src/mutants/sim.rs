@@ -33,6 +33,18 @@ pub const MUTANTS: &[Mutant] = &[
         "!self.no_sync",
     ),
     mutant(
+        "limits: a write keeps its room",
+        "crates/core/limits/src/ledger.rs",
+        "in_flight.keys.fetch_sub(size.keys, Ordering::SeqCst);",
+        "",
+    ),
+    mutant(
+        "limits: overlook the writes of other members",
+        "crates/core/limits/src/ledger.rs",
+        "used + (view.added - then) + in_flight",
+        "used + (then - then) + in_flight",
+    ),
+    mutant(
         "replace an etcd leader early",
         "crates/core/member/src/raft_stage.rs",
         "if self.mainstay_term == Some(self.raft.term()) {",
@@ -260,7 +272,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "write queue: a cancelled write keeps its part of the window",
         "crates/core/member/src/frontend/write_queue.rs",
-        "self.abandoned.insert(id, (admission.cost, now));",
+        "self.abandoned.insert(id, (admission.cost, now, charge));",
         "",
     ),
     mutant(

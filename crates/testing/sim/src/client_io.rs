@@ -122,9 +122,9 @@ impl Simulation {
 
     /// Records a refused write, so that we can later check that it was never applied. Writes from the run's final,
     /// fault-free phase are skipped, because that phase retries with the same values.
-    fn record_refused(&mut self, op: &Op) {
+    fn record_refused(&mut self, op: &Op, counter: Counter) {
         if let Some(put) = op.first_put().filter(|_| !self.settling) {
-            self.trace.count(Counter::WritesRefused);
+            self.trace.count(counter);
             self.refused_writes.push((put.key.clone(), put.value.clone()));
         }
     }
@@ -239,12 +239,15 @@ impl Simulation {
             has_begun: false,
         };
         let outcome = running.call(front, &pending, context, local);
+        if outcome != Outcome::Pending {
+            running.callers[front].remove(&token);
+        }
+        if let Err(violation) = self.check_limit(node_index, &pending, &outcome) {
+            self.fail(format!("m{node_index} {violation}"));
+        }
         match outcome {
             Outcome::Pending => self.clients[client].pending = Some(pending),
-            Outcome::Done(result) => {
-                running.callers[front].remove(&token);
-                self.handle_response(client, pending, result);
-            }
+            Outcome::Done(result) => self.handle_response(client, pending, result),
         }
         self.process_output(node_index);
         true
@@ -329,7 +332,10 @@ impl Simulation {
                         self.check_refusal(&pending, &status);
                     }
                     false if status == api::error::REQUEST_TOO_MANY_REQUESTS => {
-                        self.record_refused(&pending.op)
+                        self.record_refused(&pending.op, Counter::WritesRefused)
+                    }
+                    false if crate::prefix_limits::is_refusal(&status) => {
+                        self.record_refused(&pending.op, Counter::WritesOverLimit)
                     }
                     false => self.record_unknown(pending.clone()),
                 }

@@ -94,6 +94,8 @@ goals {
     RangesStreamed => "ranges streamed",
     HistoriesLinearizable => "key histories that are linearizable",
     BitflipsFound => "flipped bits in values found by hash checks",
+    WritesOverLimit => "writes refused because of a limit",
+    EmergencyCompactions => "compactions that kept a nearly full store writable",
     NospaceRaised => "NOSPACE alarms raised",
     NospaceDisarmed => "NOSPACE alarms disarmed",
     StartsRefusedForDamage => "members that refused to start from a damaged disk",

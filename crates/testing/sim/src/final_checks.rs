@@ -54,7 +54,9 @@ impl Simulation {
             self.check_histories();
         }
         if self.violation.is_none()
-            && let Err(violation) = self.check_write_queues()
+            && let Err(violation) = self
+                .check_write_queues()
+                .and_then(|()| self.check_limits_released())
         {
             self.fail(violation);
         }

@@ -65,6 +65,7 @@ mod node;
 mod old_data_file;
 mod overload;
 mod plan;
+mod prefix_limits;
 mod raft_checker;
 mod range_checker;
 mod replicas;

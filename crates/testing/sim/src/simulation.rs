@@ -321,6 +321,10 @@ impl Simulation {
             .map(|name| StreamClient::new(name, &plan))
             .collect();
         let mut crash_points = set_up(&mut nodes, &mut rng);
+        let compacts_when_full = plan.rng("compaction when full").u8(..4) > 0;
+        for node in &mut nodes {
+            node.config.auto_compaction_when_full = compacts_when_full;
+        }
         crash_points.in_wal_write &= !faults.has_slow_member;
         crash_points.after_vote &= !faults.has_slow_member;
         let job_delays = JobDelays::draw(&mut rng);
@@ -585,6 +589,7 @@ impl Simulation {
                         front.set_watch_bytes_max(bytes);
                     }
                 }
+                crate::prefix_limits::set_up(&running, &self.plan, node_index);
                 if !crate::corruption_scenario::may_run(self, node_index) {
                     return;
                 }
@@ -716,6 +721,8 @@ impl Simulation {
             .map(|counters| counters.read_indexes_slow.get())
             .sum();
         self.trace.count_many(Counter::ReadIndexRetries, slow);
+        let compactions = running.member.shared.counters.emergency_compactions.get();
+        self.trace.count_many(Counter::EmergencyCompactions, compactions);
         self.trace
             .count_many(Counter::CatchUpReads, running.catch_up_reads);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use conformance::journal::Database;
@@ -117,6 +117,7 @@ impl Drop for Process {
 
 pub(crate) struct ApiServer {
     process: Process,
+    dir: PathBuf,
     pub(crate) port: u16,
 }
 
@@ -155,6 +156,7 @@ impl ApiServer {
         ]);
         let mut api = ApiServer {
             process: Process::start(&mut command, &dir.join(format!("apiserver-{port}.log"))),
+            dir: dir.to_owned(),
             port,
         };
         eventually("the API server is ready", || {
@@ -254,7 +256,13 @@ impl ApiServer {
     }
 
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Value {
-        let response = self.curl(&["--request", method, "--json", &body.to_string()], path);
+        // A large object doesn't fit on the command line.
+        let file = self.dir.join(format!("body-{:?}", std::thread::current().id()));
+        fs::write(&file, body.to_string()).expect("a file");
+        let response = self.curl(
+            &["--request", method, "--json", &format!("@{}", file.display())],
+            path,
+        );
         serde_json::from_slice(&response).unwrap_or_default()
     }
 

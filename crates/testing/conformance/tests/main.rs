@@ -25,6 +25,7 @@ mod doctor;
 mod doctor_commands;
 mod emulation;
 mod first_minutes;
+mod full_store;
 mod grpc_proxy;
 mod h2spec;
 mod joining;

@@ -120,6 +120,11 @@ settings:
   # Keep one hour of history. Without compaction, every update takes up space forever.
   auto-compaction-retention: 1h
 
+# Limits on the size of key prefixes, where * stands for each tenant. With "warn: true", a limit only reports. Adding the
+# first limit or removing the last one restarts the members, and other changes reach them within about a minute.
+#   - {prefix: /tenants/*/, bytes: 100MiB, keys: 10000}
+limits: []
+
 # Stop the members but keep their pods, so that you can run "mainstay recover" on their volumes.
 maintenance: false
 

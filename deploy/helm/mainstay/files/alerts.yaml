@@ -222,6 +222,33 @@ groups:
             --quota-backend-bytes. Members that run etcd must also be defragmented.
           runbook_url: docs/runbooks/full-database.md
 
+      - alert: EtcdResourceFillsDatabase
+        expr: mainstay_quota_reserve_refusing{job=~".*(etcd|mainstay).*"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Member {{ $labels.instance }} is refusing new {{ $labels.resource }}, because they are filling the database.
+          description: Stop whatever creates these objects, and delete those that you do not need.
+          runbook_url: docs/runbooks/full-database.md
+
+      - alert: EtcdHistoryCutShort
+        expr: increase(mainstay_emergency_compactions_total{job=~".*(etcd|mainstay).*"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} is discarding recent history to keep the database writable.
+          description: Watchers that fall behind have to start over. "mainstay top" shows who writes the most.
+          runbook_url: docs/runbooks/full-database.md
+
+      - alert: EtcdLimitReached
+        expr: >
+          mainstay_limit_hit{job=~".*(etcd|mainstay).*", mode="enforce"} == 1
+          or mainstay_limit_used_ratio{job=~".*(etcd|mainstay).*", mode="enforce"} > 0.9
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The limit on {{ $labels.limit }} is reached or nearly reached on {{ $labels.instance }}.
+          description: To see who is being refused, run "mainstay top limits".
+          runbook_url: docs/guides/configuration.md#limits-for-prefixes-and-tenants
+
       - alert: EtcdDefragmentationUseful
         expr: >
           etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|mainstay).*"}

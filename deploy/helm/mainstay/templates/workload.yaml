@@ -101,6 +101,9 @@ spec:
             {{- else }}
             - {name: ETCD_AUTO_CLUSTER_FILE, value: /etc/mainstay/members/members}
             {{- end }}
+            {{- if .Values.limits }}
+            - {name: ETCD_LIMITS_FILE, value: /etc/mainstay/limits/limits}
+            {{- end }}
             - {name: ETCD_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
             - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
             {{- if .Values.auth.enabled }}
@@ -216,6 +219,9 @@ spec:
             {{- else }}
             - {name: members, mountPath: /etc/mainstay/members, readOnly: true}
             {{- end }}
+            {{- if .Values.limits }}
+            - {name: limits, mountPath: /etc/mainstay/limits, readOnly: true}
+            {{- end }}
             - {name: namespace, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
             {{- range $volume, $secret := $secrets }}
             {{- if $secret }}
@@ -240,6 +246,11 @@ spec:
         - name: members
           configMap:
             name: {{ $name }}-members
+        {{- end }}
+        {{- if .Values.limits }}
+        - name: limits
+          configMap:
+            name: {{ $name }}-limits
         {{- end }}
         # The members get no API token, but "mainstay doctor" needs the namespace for the commands that it suggests.
         - name: namespace

@@ -21,10 +21,10 @@ pub const MUTANTS: &[Mutant] = &[
         "if true {",
     ),
     mutant(
-        "self-repair: rebuild from a WAL that lacks its beginning",
-        "crates/ops/recovery/src/repair.rs",
-        "self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))",
-        "Ok(true)",
+        "self-repair: leave the replay unsynced",
+        "crates/ops/recovery/src/replay.rs",
+        "    replayer.finish().map_err(Error::Replay)?;",
+        "",
     ),
     mutant(
         "self-repair: mark records as synced too early",

@@ -149,7 +149,7 @@ impl Machine {
         }
         let reply = (!is_replay && waits(id)).then(|| Reply {
             id,
-            result: match refused {
+            result: match refused.clone() {
                 Some(status) => Err(status),
                 None => Ok(self.header(entry.term).members_response(&self.shared.membership)),
             },
@@ -158,6 +158,7 @@ impl Machine {
         Ok(Applied {
             reply,
             effects,
+            refused,
             ..Applied::default()
         })
     }

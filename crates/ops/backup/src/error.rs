@@ -40,6 +40,9 @@ pub enum Error {
     /// The member did not deliver a valid snapshot.
     #[error("cannot copy the data of the member: {0}")]
     Source(String),
+    /// The member's WAL can't be read.
+    #[error("cannot copy the data of the member: {0}")]
+    Wal(wal::Error),
     /// None of the given private keys can decrypt the backup. Contains the public keys listed in the manifest.
     #[error("the backup is encrypted; give --backup-key-file a file with the private key of {}", .0.join(" or "))]
     NoKey(Vec<String>),
@@ -118,7 +121,11 @@ impl Error {
             Error::Target { .. } => "target",
             Error::Damaged { .. } => "read-back",
             Error::WorkDir { .. } | Error::Store(_) => "work-dir",
-            Error::Source(_) | Error::Fork { .. } | Error::Replay(_) | Error::Unreachable(_) => "data",
+            Error::Source(_)
+            | Error::Wal(_)
+            | Error::Fork { .. }
+            | Error::Replay(_)
+            | Error::Unreachable(_) => "data",
             Error::Settings(_) | Error::NoKey(_) => "settings",
         }
     }

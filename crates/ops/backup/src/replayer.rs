@@ -1,12 +1,11 @@
 //! Applies Raft entries to an offline data file, using the same state machine as a running member. A replay has no
 //! clock, so a lease only expires when the replay reaches the entry that revoked it in the cluster.
 
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
-use disk::RealDisk;
+use disk::{Disk, Open, RealDisk};
 use mvcc::{CompactionNext, EventBatch, Store, schema};
 use serde::{Deserialize, Serialize};
 use state_machine::{Committed, Machine};
@@ -40,22 +39,40 @@ impl Default for Rules {
     }
 }
 
+/// The first entry of each kind that a replay has refused, although the cluster may once have accepted it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Refusals {
+    /// For lack of a permission. etcd's checks have become stricter over time.
+    pub denied: Option<LogIndex>,
+    /// Because of [`Rules::learners_max`].
+    pub learner: Option<LogIndex>,
+}
+
 /// Applies further raft entries to an existing data file. It keeps the whole key index in memory, but only a bounded
 /// number of pages and uncommitted changes. After an error or a crash, the file must be discarded.
 pub struct Replayer {
     machine: Machine,
-    file: File,
+    file: Arc<dyn disk::File>,
+    refusals: Refusals,
 }
 
 impl Replayer {
     /// Opens an existing data file, which is then changed in place.
     pub fn open(data_file: &Path, rules: Rules) -> Result<Replayer, Error> {
-        let file = File::open(data_file).map_err(Error::work_dir(data_file))?;
+        std::fs::metadata(data_file).map_err(Error::work_dir(data_file))?;
+        Replayer::open_on(&RealDisk::shared(), data_file, rules)
+    }
+
+    /// Like [`Replayer::open`], but on any file system. A missing file is created as an empty store.
+    pub fn open_on(disk: &Arc<dyn Disk>, data_file: &Path, rules: Rules) -> Result<Replayer, Error> {
         let options = bbolt::Options {
             sync: false,
             ..Default::default()
         };
-        let db = bbolt::Db::open(&RealDisk::shared(), data_file, options).map_err(mvcc::Error::Backend)?;
+        let db = bbolt::Db::open(disk, data_file, options).map_err(mvcc::Error::Backend)?;
+        let file = disk
+            .open(data_file, Open::Write)
+            .map_err(Error::work_dir(data_file))?;
         let options = state_machine::Options {
             // The choice of etcd release line doesn't matter here. Wherever the lines apply entries differently, the
             // cluster version stored in the data decides.
@@ -71,7 +88,11 @@ impl Replayer {
             seed: None,
         };
         let machine = Machine::restore(Store::open(db, Default::default())?.0, options)?;
-        Ok(Replayer { machine, file })
+        Ok(Replayer {
+            machine,
+            file: file.into(),
+            refusals: Refusals::default(),
+        })
     }
 
     /// Applies the entries that the file does not have yet. Each call starts a thread, so pass many entries at once.
@@ -130,11 +151,22 @@ impl Replayer {
                 EntryKind::ConfChangeV2 => state_machine::EntryKind::ConfChangeV2,
             },
         };
-        self.machine.apply(&committed, |_| false)?;
+        let first = match self.machine.apply(&committed, |_| false)?.refused {
+            Some(status) if status == api::error::PERMISSION_DENIED => &mut self.refusals.denied,
+            Some(status) if status == api::error::TOO_MANY_LEARNERS => &mut self.refusals.learner,
+            _ => return Ok(()),
+        };
+        first.get_or_insert(entry.index);
         Ok(())
     }
 
-    pub(crate) fn set_rules(&mut self, rules: Rules) {
+    /// The refusals since the previous call.
+    pub fn take_refusals(&mut self) -> Refusals {
+        std::mem::take(&mut self.refusals)
+    }
+
+    /// Changes the rules for the following entries.
+    pub fn set_rules(&mut self, rules: Rules) {
         let options = self.machine.options_mut();
         options.min_ttl = rules.min_ttl;
         options.checkpoint_persist = rules.checkpoint_persist;
@@ -142,7 +174,7 @@ impl Replayer {
     }
 
     /// The index and the term of the last applied entry, and the revision.
-    pub(crate) fn position(&mut self) -> (LogIndex, Term, Revision) {
+    pub fn position(&mut self) -> (LogIndex, Term, Revision) {
         let store = self.machine.store();
         (store.consistent().0, store.consistent().1, store.revision())
     }

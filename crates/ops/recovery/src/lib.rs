@@ -35,6 +35,7 @@ mod recover;
 mod refusal;
 mod remains;
 pub mod repair;
+mod replay;
 pub mod restore;
 pub mod snapshot;
 pub mod state_file;

@@ -1,8 +1,8 @@
 //! Replaces a damaged data file with an older state. The member's WAL must be intact, and must hold every entry that
 //! follows that state.
 //!
-//! The member applies the missing entries itself when it starts, as it does after any crash. It keeps its identity, its
-//! vote and every entry that it has acknowledged, so this is safe whatever state the rest of the cluster is in.
+//! The member keeps its identity, its vote and every entry that it has acknowledged, so this is safe whatever state the
+//! rest of the cluster is in.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -131,12 +131,12 @@ impl Directories {
         db.check().is_empty().then_some(end)
     }
 
-    /// Sets the data file aside, with this reason and time. If `base` is given, that file then
+    /// Sets the data file aside, with this reason and time. The file `base` then
     /// becomes the data file. Returns the new path of the old file, or `None` if there was none. If this is
     /// interrupted, the data file is simply missing, and the rebuild can be repeated.
     pub fn replace_data_file(
         &self,
-        base: Option<&Path>,
+        base: &Path,
         reason: aside::Reason,
         unix_ms: u64,
     ) -> Result<Option<PathBuf>, Error> {
@@ -149,7 +149,7 @@ impl Directories {
                     .map_err(Error::at(&old.path))?,
             );
         }
-        base.map_or(Ok(()), |base| self.rename(base, &file))?;
+        self.rename(base, &file)?;
         Ok(kept)
     }
 }

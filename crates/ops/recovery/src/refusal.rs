@@ -100,6 +100,8 @@ pub enum Refusal {
     InvalidCopy,
     #[error("this member has the alarm CORRUPT")]
     Corrupt,
+    #[error("this member was outvoted, because most voters had other keys")]
+    Outvoted,
     #[error("this member and the backup have different histories, with revisions {staged} and {highest}")]
     DifferentHistories { staged: Revision, highest: Revision },
     #[error("a file claims the revision {0}, which no cluster can reach")]

@@ -3,7 +3,7 @@
 //! The member keeps its WAL, and with it its ID, its vote and every entry that it has acknowledged. All it needs is a
 //! good copy of any state that this WAL continues, or else of a later state, which it treats like a snapshot from the
 //! leader. A copy from somebody else only counts if a *witness*, an entry that both sides have committed, proves that it
-//! has our history. The damaged file is set aside.
+//! has our history. An older copy must lead to the revision that the damaged file has. That file is then set aside.
 //!
 //! [`Repair`] has no sockets and no clock. The server and the simulator supply the other members and the backups as
 //! [`Sources`]. docs/decisions/damage.md explains the design.
@@ -26,6 +26,7 @@ use crate::error::Error;
 use crate::exchange::Directories;
 use crate::local::{self, OTHER_HISTORY};
 use crate::members::{Members, label};
+use crate::replay::{self, Expected, Log};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// How many empty entries, which prove nothing, we skip in search of a witness. Each election adds one.
@@ -46,6 +47,7 @@ impl From<Error> for Obstacle {
     fn from(error: Error) -> Obstacle {
         match &error {
             Error::Wal(wal) if wal.is_damage() => Obstacle::Lasting(format!("the WAL is damaged too: {wal}")),
+            Error::Replay(backup::Error::Replay(_)) => Obstacle::Lasting(error.to_string()),
             _ => Obstacle::Passing(error.to_string()),
         }
     }
@@ -105,20 +107,20 @@ pub struct Repair<'a> {
     committed: (LogIndex, Term),
     /// The last entry in the WAL. An entry may have been committed, and even archived, before the WAL records that.
     last: (LogIndex, Term),
-    /// The last entry in the damaged file, unless that can't be read.
-    applied: Option<LogIndex>,
-    newest_snapshot: SnapshotRecord,
+    expected: Expected,
+    log: Log,
 }
 
 /// Reads the whole data file of a stopped member, and describes its damage. A missing file only counts if a repair has
 /// been interrupted, since a volume that isn't mounted would look the same.
 pub fn find_damage(dirs: &Directories) -> Option<String> {
     match local::open(dirs, &dirs.data_file()) {
-        Ok(Some(db)) => db
-            .check()
-            .first()
-            .and(db.damage())
-            .map(|damage| damage.to_string()),
+        Ok(Some(db)) if db.check().is_empty() => {
+            let (index, _) = schema::consistent_index(&db.snapshot()).ok()?;
+            (index < Log::read(dirs).ok()?.snapshot.index)
+                .then(|| format!("the data file has lost the entries after {index}"))
+        }
+        Ok(Some(db)) => db.damage().map(|damage| damage.to_string()),
         Ok(None) if dirs.exists(&dirs.data_file()).ok()? => Some("the data file is empty".to_owned()),
         Ok(None) => (dirs.received_base().ok()?).map(|_| "the data file is missing".to_owned()),
         Err(Error::Pages(error)) if error.is_damage() => Some(error.to_string()),
@@ -132,6 +134,17 @@ pub fn recent_repairs(dirs: &Directories, unix_ms: u64) -> Result<usize, Error> 
     let copies = aside::list(&dirs.disk, &dirs.data, dirs.wal.as_deref()).map_err(Error::at(&dirs.data))?;
     let repairs = copies.iter().filter(|copy| copy.reason == aside::Reason::Repair);
     Ok(repairs.filter(|copy| copy.time.as_ref() >= Some(&since)).count())
+}
+
+/// Refuses a member that has already repaired itself `repairs_max` times in the day before `unix_ms`.
+pub fn check_limit(dirs: &Directories, repairs_max: usize, unix_ms: u64) -> Result<(), Obstacle> {
+    let is_interrupted = !dirs.exists(&dirs.data_file())?;
+    let text = match recent_repairs(dirs, unix_ms)? {
+        _ if repairs_max == 0 => "--auto-repair-limit is 0",
+        repairs if repairs < repairs_max || is_interrupted => return Ok(()),
+        _ => "it has reached --auto-repair-limit within a day, so its disk or its memory is probably failing",
+    };
+    Err(Obstacle::Lasting(text.to_owned()))
 }
 
 /// Whether the cluster keeps its quorum while the member `own` stops for a repair, if `running` are the others that work.
@@ -197,20 +210,11 @@ fn witness(
 }
 
 impl<'a> Repair<'a> {
-    /// Reads the WAL, and what is left of the data file. The member may still be running. It is refused if it has
-    /// already repaired itself `repairs_max` times in the day before `unix_ms`.
+    /// Reads the WAL, and what is left of the data file. The member may still be running. It is refused
+    /// unless it passes [`check_limit`].
     pub fn new(dirs: &'a Directories, repairs_max: usize, unix_ms: u64) -> Result<Repair<'a>, Obstacle> {
         let lasting = |text: &str| Err(Obstacle::Lasting(text.to_owned()));
-        let is_interrupted = !dirs.exists(&dirs.data_file())?;
-        match recent_repairs(dirs, unix_ms)? {
-            _ if repairs_max == 0 => return lasting("--auto-repair-limit is 0"),
-            repairs if repairs >= repairs_max && !is_interrupted => {
-                return lasting(
-                    "it has reached --auto-repair-limit within a day, so its disk or its memory is probably failing",
-                );
-            }
-            _ => {}
-        }
+        check_limit(dirs, repairs_max, unix_ms)?;
         if dirs.exists(&dirs.data.join(OTHER_HISTORY))? {
             return lasting("its history differs from that of the running cluster");
         }
@@ -225,24 +229,11 @@ impl<'a> Repair<'a> {
     }
 
     fn read(dirs: &'a Directories, member_id: MemberId, cluster_id: u64) -> Result<Repair<'a>, Error> {
-        let (disk, wal_dir) = (&*dirs.disk, dirs.wal_dir());
-        let newest_snapshot = wal::valid_snapshot_records(disk, &wal_dir)?
-            .0
-            .pop()
-            .unwrap_or_default();
-        let log = wal::read(disk, &wal_dir, &newest_snapshot)?;
-        let last_up_to = |index: LogIndex| {
-            let entry = log.entries.iter().rfind(|entry| entry.index <= index);
-            entry.map_or((newest_snapshot.index, newest_snapshot.term), |entry| {
-                (entry.index, entry.term)
-            })
-        };
-        let (mut members, mut applied) = (Members::default(), None);
+        let log = Log::read(dirs)?;
+        let (mut members, mut expected) = (Members::default(), Expected::default());
         if let Ok(Some(db)) = local::open(dirs, &dirs.data_file()) {
             drop(members.add_file(&db.snapshot()));
-            applied = schema::consistent_index(&db.snapshot())
-                .ok()
-                .map(|(index, _)| index);
+            expected = Expected::of(&db.snapshot());
         }
         dirs.add_members_in_snapshot_file(&mut members)?;
         dirs.add_members_in_wal(&mut members)?;
@@ -254,28 +245,29 @@ impl<'a> Repair<'a> {
             member_id,
             cluster_id,
             others,
-            committed: last_up_to(log.hard_state.commit),
-            last: last_up_to(LogIndex(u64::MAX)),
-            applied,
-            newest_snapshot,
+            committed: log.last_up_to(log.commit),
+            last: log.last_up_to(LogIndex(u64::MAX)),
+            expected,
+            log,
         })
     }
 
-    /// Asks every other member, and checks that one of them, the WAL or the backups could replace the data file. Changes
-    /// nothing. A running member must not stop without this, because it may not be able to start again.
-    pub fn check_source(&self, sources: &mut dyn Sources) -> Result<(), Obstacle> {
+    /// Asks every other member, and checks that one of them, the WAL or the backups could replace the data file `rows`,
+    /// which must be no newer than this value. Changes nothing. A running member must not stop without this, because it
+    /// may not be able to start again.
+    pub fn check_source(mut self, sources: &mut dyn Sources, rows: &bbolt::Snapshot) -> Result<(), Obstacle> {
+        self.expected = Expected::of(rows);
         let answers = Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)));
-        if answers.iter().any(Result::is_ok) || self.wal_has_everything()? {
+        if answers.iter().any(Result::is_ok) {
             return Ok(());
         }
-        // Only a trial proves that backups can be restored.
-        let tried = self.restore(sources).and_then(|copy| {
-            let end = self.dirs.end_if_intact(&copy);
-            drop(self.dirs.disk.remove_file(&copy));
-            end.ok_or_else(|| Obstacle::Lasting("they are damaged too".to_owned()))
+        // Only a trial proves that the WAL or the backups give the right result.
+        let tried = self.replay_everything().or_else(|wal| {
+            let members = answers.into_iter().filter_map(Result::err);
+            (self.restore(sources))
+                .map_err(|backups| no_source([wal].into_iter().chain(members).chain([backups])))
         });
-        let obstacles = answers.into_iter().filter_map(Result::err);
-        (tried.map(drop)).map_err(|obstacle| no_source(obstacles.chain([obstacle.of("backups")]).collect()))
+        tried.map(|copy| drop(self.dirs.disk.remove_file(&copy)))
     }
 
     /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
@@ -288,60 +280,87 @@ impl<'a> Repair<'a> {
                 Tail::Torn(_)
             ))
         };
-        if self.applied.is_none() && self.dirs.exists(&self.dirs.data_file())? && is_torn()? {
+        let applied = self.expected.applied;
+        if applied.is_none() && self.dirs.exists(&self.dirs.data_file())? && is_torn()? {
             return Err(Obstacle::Lasting(
                 "the WAL breaks off too, and may have lost writes".to_owned(),
             ));
         }
-        if let Some(lost) = self.dirs.hidden_entries(self.applied.unwrap_or_default())? {
+        if let Some(lost) = self.dirs.hidden_entries(applied.unwrap_or_default())? {
             let text = format!(
                 "the WAL is damaged too: it breaks off before entry {}",
                 lost.start()
             );
             return Err(Obstacle::Lasting(text));
         }
-        let (source, base) = self.find_base(sources)?;
+        let (source, copy) = self.find_base(sources)?;
+        // Under this name, a start after a crash finds the copy, and knows that the data file is missing on purpose.
+        let base = snapfile::db_path(&disk::parent(&copy), self.end_of(&copy)?.0);
+        if base != copy {
+            self.dirs.rename(&copy, &base)?;
+        }
         let kept = self
             .dirs
-            .replace_data_file(base.as_deref(), aside::Reason::Repair, unix_ms)?;
+            .replace_data_file(&base, aside::Reason::Repair, unix_ms)?;
         Ok(Repaired { source, kept })
     }
 
-    fn wal_has_everything(&self) -> Result<bool, Error> {
-        self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))
-    }
-
-    fn find_base(&self, sources: &mut dyn Sources) -> Result<(String, Option<PathBuf>), Obstacle> {
-        if self.wal_has_everything()? {
-            return Ok(("its own WAL".to_owned(), None));
+    fn find_base(&self, sources: &mut dyn Sources) -> Result<(String, PathBuf), Obstacle> {
+        let mut obstacles = match self.replay_everything() {
+            Ok(path) => return Ok(("its own WAL".to_owned(), path)),
+            Err(obstacle) => vec![obstacle],
+        };
+        // A replay changes the file, so we leave an older one to `recover`.
+        if let Some(path) = self.dirs.received_base()?
+            && Some(self.end_of(&path)?.0) >= self.expected.applied
+        {
+            return Ok((path.display().to_string(), path));
         }
-        if let Some(path) = self.dirs.received_base()? {
-            return Ok((path.display().to_string(), Some(path)));
-        }
-        let mut obstacles = Vec::new();
         for member in &self.others {
             let name = label(member);
             let fetched = self.ask(member, sources).and_then(|()| {
-                let copy = sources.fetch(member).and_then(|copy| self.adopt(&copy, true));
-                copy.map_err(|obstacle| obstacle.of(&name))
+                let copy = sources.fetch(member).and_then(|copy| self.adopt(&copy));
+                // Its next copy will be newer.
+                copy.map_err(|obstacle| Obstacle::Passing(format!("{name}: {obstacle}")))
             });
             match fetched {
-                Ok(path) => return Ok((format!("the member {name}"), Some(path))),
+                Ok(path) => return Ok((format!("the member {name}"), path)),
                 Err(obstacle) => obstacles.push(obstacle),
             }
         }
-        match self.restore(sources).and_then(|copy| self.adopt(&copy, false)) {
-            Ok(path) => return Ok(("the backups".to_owned(), Some(path))),
-            Err(obstacle) => obstacles.push(obstacle.of("backups")),
+        let restored = self.restore(sources).map(|path| ("the backups".to_owned(), path));
+        restored.map_err(|obstacle| no_source(obstacles.into_iter().chain([obstacle])))
+    }
+
+    /// Builds a data file from nothing but the WAL.
+    fn replay_everything(&self) -> Result<PathBuf, Obstacle> {
+        if !self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))? {
+            let text = "its WAL doesn't reach back to the start of the cluster";
+            return Err(Obstacle::Lasting(text.to_owned()));
         }
-        Err(no_source(obstacles))
+        let path = self.scratch();
+        let replayed = self.catch_up(&path, LogIndex::ZERO);
+        replayed.map(|()| path).map_err(|obstacle| obstacle.of("its WAL"))
+    }
+
+    /// The path for a file that we build. A start removes it, should we crash.
+    fn scratch(&self) -> PathBuf {
+        let path = self.dirs.data_file().with_extension("tmp.replay");
+        drop(self.dirs.disk.remove_file(&path));
+        path
+    }
+
+    fn end_of(&self, copy: &Path) -> Result<(LogIndex, Term), Error> {
+        let end = local::open(self.dirs, copy)?.map(|db| schema::consistent_index(&db.snapshot()));
+        Ok(end.transpose()?.unwrap_or_default())
     }
 
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        sources.restore(&|witness| match self.confirm(witness) {
+        let copy = sources.restore(&|witness| match self.confirm(witness) {
             Err(Obstacle::Passing(_)) => Err(Obstacle::Lasting("the WAL doesn't continue them".to_owned())),
             confirmed => confirmed,
-        })
+        });
+        (copy.and_then(|copy| self.prepare(&copy, false))).map_err(|obstacle| obstacle.of("backups"))
     }
 
     fn ask(&self, member: &Member, sources: &mut dyn Sources) -> Result<(), Obstacle> {
@@ -365,7 +384,7 @@ impl<'a> Repair<'a> {
 
     /// A member that has just caught up by a snapshot has no entry to compare. As raft does, we then go by the term.
     fn has_only_snapshot_with(&self, theirs: Witness) -> Result<bool, Error> {
-        let (snapshot, (commit, _)) = (&self.newest_snapshot, self.committed);
+        let (snapshot, (commit, _)) = (&self.log.snapshot, self.committed);
         let fits = theirs
             .term
             .is_some_and(|term| match theirs.index.cmp(&snapshot.index) {
@@ -376,34 +395,44 @@ impl<'a> Repair<'a> {
         Ok(fits && witness(&self.dirs.disk, &self.dirs.wal_dir(), self.committed, commit)?.is_none())
     }
 
-    /// Verifies a copy, and makes it a received snapshot that the WAL continues. Returns its new path.
-    fn adopt(&self, copy: &Path, is_from_member: bool) -> Result<PathBuf, Obstacle> {
-        let adopted = self.try_to_adopt(copy, is_from_member);
-        adopted.inspect_err(|_| drop(self.dirs.disk.remove_file(copy)))
+    /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is removed.
+    fn prepare(&self, copy: &Path, needs_checksums: bool) -> Result<PathBuf, Obstacle> {
+        let is_protected =
+            local::open(self.dirs, copy).is_ok_and(|db| db.is_some_and(|db| db.snapshot().is_protected()));
+        let Some((end, _)) = (self.dirs.end_if_intact(copy)).filter(|_| is_protected || !needs_checksums)
+        else {
+            drop(self.dirs.disk.remove_file(copy));
+            return Err(Obstacle::Lasting("the copy is damaged too".to_owned()));
+        };
+        self.catch_up(copy, end).map(|()| copy.to_owned())
     }
 
-    fn try_to_adopt(&self, copy: &Path, is_from_member: bool) -> Result<PathBuf, Obstacle> {
-        let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
-        let is_protected = local::open(self.dirs, copy)?.is_some_and(|db| db.snapshot().is_protected());
-        // A backup has a checksum of its own.
-        let Some(end) = self
-            .dirs
-            .end_if_intact(copy)
-            .filter(|_| is_protected || !is_from_member)
-        else {
-            return passing("its copy has arrived damaged");
+    fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
+        let obstacle = match replay::catch_up(self.dirs, &self.log, &self.expected, copy, end) {
+            Ok(None) => return Ok(()),
+            Ok(Some(index)) => Obstacle::Lasting(format!("nothing shows whether entry {index} was refused")),
+            Err(error) => error.into(),
         };
-        let path = snapfile::db_path(&disk::parent(copy), end.0);
-        if self.dirs.wal_continues(end)? {
-            self.dirs.rename(copy, &path)?;
-        } else if is_from_member && end.0 > self.committed.0 {
-            let opened = Wal::open(&self.dirs.disk, &self.dirs.wal_dir(), &self.newest_snapshot);
+        drop(self.dirs.disk.remove_file(copy));
+        Err(obstacle)
+    }
+
+    /// Makes a member's copy one that the WAL continues, and returns its new path.
+    fn adopt(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
+        let adopt = || {
+            let copy = self.prepare(copy, true)?;
+            let end = self.end_of(&copy)?;
+            if self.dirs.wal_continues(end)? {
+                return Ok(copy);
+            } else if end.0 <= self.committed.0 {
+                return Err(Obstacle::Passing("our WAL doesn't continue its copy".to_owned()));
+            }
+            let opened = Wal::open(&self.dirs.disk, &self.dirs.wal_dir(), &self.log.snapshot);
             let (wal, recovered) = opened.map_err(Error::from)?;
-            receive(self.dirs, copy, wal, recovered.hard_state)?;
-        } else {
-            return passing("its copy is older than our WAL");
-        }
-        Ok(path)
+            receive(self.dirs, &copy, wal, recovered.hard_state)?;
+            Ok(snapfile::db_path(&disk::parent(&copy), end.0))
+        };
+        adopt().inspect_err(|_| drop(self.dirs.disk.remove_file(copy)))
     }
 }
 
@@ -464,9 +493,9 @@ impl Obstacle {
 }
 
 /// It is worth waiting as long as any source may still come round.
-fn no_source(obstacles: Vec<Obstacle>) -> Obstacle {
-    let mut text = "its WAL doesn't reach back to the start of the cluster".to_owned();
-    text.extend(obstacles.iter().map(|obstacle| format!("; {obstacle}")));
+fn no_source(obstacles: impl Iterator<Item = Obstacle>) -> Obstacle {
+    let obstacles = Vec::from_iter(obstacles);
+    let text = Vec::from_iter(obstacles.iter().map(Obstacle::to_string)).join("; ");
     match obstacles
         .iter()
         .any(|obstacle| matches!(obstacle, Obstacle::Passing(_)))

@@ -46,9 +46,9 @@ impl Worker<'_> {
                 let entries = self
                     .wal
                     .read(index, (mark.index, mark.term))
-                    .map_err(unreadable)?;
+                    .map_err(Error::Wal)?;
                 let entry = entries.and_then(|mut entries| entries.next()).transpose();
-                entry.map(Outcome::Entry).map_err(unreadable)
+                entry.map(Outcome::Entry).map_err(Error::Wal)
             }
             Action::ListBackups => self.archive.catalog().map(Outcome::Catalog),
             Action::Upload {
@@ -92,7 +92,7 @@ impl Worker<'_> {
         let mut entries = None;
         if let Some(last) = header.marks.last() {
             let read = self.wal.read(header.from.index + 1, (last.index, last.term));
-            entries = read.map_err(unreadable)?;
+            entries = read.map_err(Error::Wal)?;
             if entries.is_none() {
                 return Ok(Outcome::EntriesMissing);
             }
@@ -161,8 +161,4 @@ impl Worker<'_> {
         }
         Ok(Outcome::Pruned(deleted))
     }
-}
-
-fn unreadable(error: wal::Error) -> Error {
-    Error::Source(error.to_string())
 }

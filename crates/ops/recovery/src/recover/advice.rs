@@ -196,8 +196,8 @@ impl Recovery<'_> {
                     Err(_) => "the member can go on as it is".to_owned(),
                 }
             ),
-            Refusal::Corrupt => format!(
-                "the alarm names the minority, which is not always wrong. If you have checked that this member has the right \
+            Refusal::Corrupt | Refusal::Outvoted => format!(
+                "the minority is not always wrong. If you have checked that this member has the right \
                  data, add --snapshot={}. Otherwise recover on another member, or from the backup by --at=latest",
                 self.dirs.data_file().display()
             ),
@@ -356,7 +356,15 @@ impl Recovery<'_> {
 
     fn other_sources(&self) -> String {
         let mut text = "recover on another member, or from the backup by --at=latest".to_owned();
-        if self.seen.local.db.is_some() {
+        if self
+            .seen
+            .local
+            .db
+            .as_ref()
+            .is_some_and(|db| db.damage().is_some())
+        {
+            text += ". docs/runbooks/corruption.md has the last resort, under \"The cluster has only one member\"";
+        } else if self.seen.local.db.is_some() {
             text += &format!(
                 ". The last resort is --snapshot={}",
                 self.dirs.data_file().display()

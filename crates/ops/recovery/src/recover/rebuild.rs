@@ -10,6 +10,7 @@ use super::{Recovery, staging};
 use crate::error::Error;
 use crate::local::Files;
 use crate::refusal::Refusal;
+use crate::replay::{self, Expected, Log};
 
 /// A plan to rebuild the data file.
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub struct Rebuild {
     pub(super) base: Base,
 }
 
-/// The starting point for the rebuilt data file, on top of which the member replays its WAL.
+/// The starting point for the rebuilt data file, on top of which we replay the WAL.
 #[derive(Debug)]
 pub(super) enum Base {
     Empty,
@@ -93,7 +94,7 @@ impl Recovery<'_> {
         if plan.lost.is_some() && !self.is_confirmed() {
             return Err(Refusal::LossUnconfirmed.into());
         }
-        self.with_staging(|this| this.install(&plan.base))
+        self.with_staging(|this| this.install(plan))
     }
 
     /// The damaged `.snap` files, if moving them out of the way is the only repair that the member needs.
@@ -135,8 +136,8 @@ impl Recovery<'_> {
         })
     }
 
-    fn install(&mut self, base: &Base) -> Result<Option<PathBuf>, Error> {
-        let staged = self.dirs.staged_snap_dir().join("db");
+    fn install(&mut self, plan: &Rebuild) -> Result<Option<PathBuf>, Error> {
+        let (base, staged) = (&plan.base, self.dirs.staged_snap_dir().join("db"));
         match (base, self.sources.snapshot.take()) {
             (Base::Received(path), _) => self.copy(path, &staged)?,
             (Base::Backup, Some(snapshot)) => {
@@ -145,18 +146,24 @@ impl Recovery<'_> {
             }
             _ => {}
         }
-        let staged = (!matches!(base, Base::Empty)).then_some(staged.as_path());
-        if let Some(path) = staged {
-            if self.dirs.end_if_intact(path).is_none() {
-                return Err(Refusal::InvalidCopy.into());
-            }
-            self.set_owner(path)?;
-            std::fs::File::open(path)
-                .and_then(|file| file.sync_all())
-                .map_err(Error::at(path))?;
+        let (end, _) = match base {
+            Base::Empty => Default::default(),
+            _ => self.dirs.end_if_intact(&staged).ok_or(Refusal::InvalidCopy)?,
+        };
+        // A WAL that has lost its end can't lead to the damaged file's revision, and the operator has accepted that.
+        let rows = self.seen.local.db.as_ref().filter(|_| plan.lost.is_none());
+        let expected = rows.map(|db| Expected::of(&db.snapshot())).unwrap_or_default();
+        if let Some(index) = replay::catch_up(&self.dirs, &Log::read(&self.dirs)?, &expected, &staged, end)? {
+            let text =
+                format!("Entry {index} is refused, although the cluster may have accepted it at the time.");
+            self.show("Note", text);
         }
+        self.set_owner(&staged)?;
+        std::fs::File::open(&staged)
+            .and_then(|file| file.sync_all())
+            .map_err(Error::at(&staged))?;
         self.seen.local.db = None;
         self.dirs
-            .replace_data_file(staged, aside::Reason::Rebuild, staging::unix_ms())
+            .replace_data_file(&staged, aside::Reason::Rebuild, staging::unix_ms())
     }
 }

@@ -97,6 +97,11 @@ impl Recovery<'_> {
         if source == Source::Survivor && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
             return Err(Refusal::Corrupt.into());
         }
+        if let (Source::Survivor, Some(id)) = (source, self.seen.local.member_id)
+            && (self.dirs).exists(&self.dirs.data.join("member").join(wal::outvoted_marker(id)))?
+        {
+            return Err(Refusal::Outvoted.into());
+        }
         let mut peer_urls = self.seen.peer_urls.clone();
         peer_urls.sort();
         let member = state_machine::Member {

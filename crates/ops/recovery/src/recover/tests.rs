@@ -500,6 +500,9 @@ fn every_refusal_has_its_cause_and_its_advice() {
             let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Corrupt.into() };
             put(&open(&rig.data_file()), schema::ALARM, alarm.encode_to_vec(), "");
         }).run();
+        Outvoted, "--snapshot=" => Rig::survivor().with(|rig| {
+            std::fs::write(rig.data_file().with_file_name("../outvoted-1"), "").unwrap();
+        }).run();
         DifferentHistories { .. }, "--at=latest" => Rig::survivor().backup(3, 20).run();
         ImpossibleRevision(_), "'successors'" => Rig::survivor().backup(3, 10).successor(mvcc::REVISION_MAX).run();
         LossUnconfirmed, "" => Rig::member(&[]).rebuild(Base::Empty, Some(LogIndex(4)..=LogIndex(5)));

@@ -98,12 +98,25 @@ impl Folder {
     /// one of the two places.
     pub fn take_data_file(&self, disk: &Arc<dyn Disk>, file: &Path) -> io::Result<PathBuf> {
         let kept = self.path.join("db");
-        if let Err(error) = self.write_record(&**disk, Extent::of_file(disk, file)) {
-            drop(disk.remove_dir_all(&self.path));
-            return Err(error);
-        }
-        disk.rename(file, &kept)?;
+        let fill = || {
+            self.write_record(&**disk, Extent::of_file(disk, file))?;
+            match disk.rename(file, &kept) {
+                // `member` may be a mount point.
+                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                    copy(&**disk, file, &kept).map(|()| true)
+                }
+                renamed => renamed.map(|()| false),
+            }
+        };
+        let is_copied = fill().inspect_err(|_| {
+            if matches!(disk.metadata(file), Ok(Some(_))) {
+                drop(disk.remove_dir_all(&self.path));
+            }
+        })?;
         disk.sync_dir(&self.path)?;
+        if is_copied {
+            disk.remove_file(file)?;
+        }
         disk::sync_parent(&**disk, file)?;
         Ok(kept)
     }
@@ -173,6 +186,17 @@ impl Folder {
         file.write_at(format!("{record:#}\n").as_bytes(), 0)?;
         file.sync_all()?;
         disk.sync_dir(&self.path)
+    }
+}
+
+fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    let (from, to) = (disk.open(from, Open::Read)?, disk.open(to, Open::CreateNew)?);
+    let (mut buffer, mut offset) = (vec![0; 1 << 20], 0);
+    loop {
+        match from.read_at(&mut buffer, offset)? {
+            0 => return to.sync_all(),
+            len => offset += to.write_at(&buffer[..len], offset).map(|()| len as u64)?,
+        }
     }
 }
 

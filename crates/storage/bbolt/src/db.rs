@@ -360,26 +360,33 @@ impl Db {
     ///
     /// # Errors
     /// Returns [`Error::Displaced`] if the file is gone or its content has changed. An I/O error during the check
-    /// proves nothing either way and is ignored.
+    /// proves nothing either way and is ignored. An invalid meta page only counts as [`Db::damage`].
     pub fn check_in_place(&self, path: &Path) -> Result<(), Error> {
         let (file, own) = (&*self.inner.pager.file, lock(&self.inner.current).state.meta);
         let page_bytes = self.inner.pager.page_size as u64;
-        let differs = |at: u64| {
+        // An I/O error counts as finding what we expect.
+        let [first, second] = [0, page_bytes].map(|at| {
             let mut bytes = [0; META_BYTES];
-            let read = file.read_at(&mut bytes, at);
-            read.is_ok_and(|len| {
-                !Meta::decode(&bytes[..len])
-                    .is_ok_and(|found| (found.txid, found.root.id) == (own.txid, own.root.id))
-            })
-        };
+            file.read_at(&mut bytes, at)
+                .map_or(Some(own), |len| Meta::decode(&bytes[..len]).ok())
+        });
+        let is_own = |found: Meta| (found.txid, found.root.id) == (own.txid, own.root.id);
         let how = if matches!(file.is_at(path), Ok(false)) {
             "deleted, moved or replaced"
         } else if file.len().is_ok_and(|len| len < own.high_water * page_bytes) {
             "cut short"
-        } else if differs(0) && differs(page_bytes) {
-            "overwritten"
-        } else {
+        } else if first.is_some_and(is_own) || second.is_some_and(is_own) {
             return Ok(());
+        } else if first
+            .xor(second)
+            .is_some_and(|older| older.txid.checked_add(1) == Some(own.txid))
+        {
+            self.inner
+                .pager
+                .corrupt(first.is_some().into(), "the newer meta page is invalid");
+            return Ok(());
+        } else {
+            "overwritten"
         };
         let file = path.to_path_buf();
         Err(Error::Displaced { file, how })

@@ -188,7 +188,7 @@ impl Config {
 
     /// The file that exists while the member with this ID is outvoted.
     pub(crate) fn outvoted_marker(&self, id: MemberId) -> PathBuf {
-        self.member_dir().join(format!("outvoted-{id:x}"))
+        self.member_dir().join(wal::outvoted_marker(id))
     }
 
     /// `member` in the data directory.

@@ -61,6 +61,8 @@ pub struct StageCounters {
     pub protected_bytes: Counter,
     /// 1 if the last comparison has found a voter with other keys, unless most voters agree with this member.
     pub data_differs: Counter,
+    /// Finished attempts to compare this member's keys with the others.
+    pub comparisons: Counter,
     /// Granted leases.
     pub leases_granted: Counter,
     /// Leases revoked by clients or because they expired.

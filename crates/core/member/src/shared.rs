@@ -122,6 +122,8 @@ pub struct Shared {
     follower_index: AtomicU64,
     fenced: AtomicBool,
     outvoted: AtomicBool,
+    /// Set by whoever has come across damage in the WAL, which makes the WAL stage scrub it.
+    pub wal_is_suspect: AtomicBool,
     ready: AtomicBool,
     readable: AtomicBool,
     serves_before_ready: AtomicBool,
@@ -209,6 +211,7 @@ impl Shared {
             evicted: Vec::new(),
             fenced: AtomicBool::new(false),
             outvoted: AtomicBool::new(false),
+            wal_is_suspect: AtomicBool::new(false),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
             serves_before_ready: AtomicBool::new(false),

@@ -348,6 +348,7 @@ impl ApplyStage {
             ToApply::Durable => self.send_gated_commit(router),
             ToApply::Dropped { id } => self.proposal_done(id, Err(error::TIMEOUT), router),
             ToApply::SnapshotSaved { index, saved } => self.snapshot_saved(index, saved, router),
+            ToApply::Compare => self.self_check.hurry(self.now),
             ToApply::WantSnapshot(index) => self.want_snapshot_at(index, router),
             ToApply::Journal(JournalEvent(event)) => self.take_journal_event(event, router),
             ToApply::Stop => self.stop(),

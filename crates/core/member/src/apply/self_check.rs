@@ -32,6 +32,8 @@ pub(super) struct SelfCheck {
     retry: Duration,
     /// Whether the previous comparison has outvoted us. We wait for a second one before we stop serving.
     is_suspect: bool,
+    /// The voters that weren't connected for the last comparison, unless the members agreed without them.
+    absent: BTreeSet<MemberId>,
 }
 
 enum Step {
@@ -56,6 +58,14 @@ impl SelfCheck {
             step: Step::Idle(after.map(|after| now + after)),
             retry: RETRY_MIN,
             is_suspect: false,
+            absent: BTreeSet::new(),
+        }
+    }
+
+    /// Ends the pause before the next comparison.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        if let Step::Idle(at) = &mut self.step {
+            *at = Some(now);
         }
     }
 
@@ -92,6 +102,20 @@ impl ApplyStage {
         }
     }
 
+    /// Compares again at once if a voter is back that could settle the matter.
+    pub(super) fn note_returned_voters(&mut self) {
+        let check = &mut self.self_check;
+        if check
+            .absent
+            .iter()
+            .any(|id| self.shared.active_since(*id).is_some())
+        {
+            check.absent.clear();
+            check.retry = RETRY_MIN;
+            check.hurry(self.now);
+        }
+    }
+
     /// The members of a journal can't ask each other for a hash.
     fn other_voters(&self) -> BTreeSet<MemberId> {
         let members = self.replica.machine.membership().members.values();
@@ -111,7 +135,11 @@ impl ApplyStage {
         if self.stopping || !matches!(self.self_check.step, Step::Hashing(awaited) if awaited == id) {
             return;
         }
-        let missing = self.other_voters();
+        let voters = self.other_voters();
+        let (missing, absent): (BTreeSet<_>, _) = voters
+            .iter()
+            .partition(|id| self.shared.active_since(**id).is_some());
+        self.self_check.absent = absent;
         let own = match hashed.result {
             Ok(None) => return hash_step(hashed.hash, hashed.comparison, router),
             Ok(Some(own)) if !missing.is_empty() => own,
@@ -128,7 +156,7 @@ impl ApplyStage {
         self.self_check.step = Step::Asking {
             own,
             is_stable: hashed.hash.is_stable(),
-            hashes: missing.iter().map(|id| (*id, None)).collect(),
+            hashes: voters.iter().map(|id| (*id, None)).collect(),
             missing,
             until: self.now + HASH_TIMEOUT,
         };
@@ -186,11 +214,13 @@ impl ApplyStage {
                 .data_differs
                 .set((standing != Standing::Agrees).into());
         }
+        self.shared.counters.comparisons.add(1);
         let check = &mut self.self_check;
         let mut after = Some(check.retry);
         check.retry = RETRY_MAX.min(2 * check.retry);
         if standing == Standing::Agrees {
             check.retry = RETRY_MIN;
+            check.absent.clear();
             after = self
                 .config
                 .first_self_check()

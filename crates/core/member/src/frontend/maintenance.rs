@@ -128,7 +128,8 @@ impl Frontend {
         Ok(Outcome::Pending)
     }
 
-    fn hash_result<T>(&mut self, result: Result<T, mvcc::Error>) -> Result<T, Status> {
+    /// Like `client_result`, for a request that reads the whole file. Damage fails it, but leaves the member running.
+    pub(super) fn scan_result<T>(&mut self, result: Result<T, mvcc::Error>) -> Result<T, Status> {
         match result {
             Err(error) if error.is_damaged_page() => Err(Status::with(
                 api::error::Code::Internal,
@@ -154,7 +155,7 @@ impl Frontend {
         if !self.waiting.contains_key(&id) {
             return;
         }
-        match self.hash_result(result) {
+        match self.scan_result(result) {
             Ok(None) => self.continue_hash_kv(id, hash),
             Ok(Some(found)) => {
                 let response = HashKvResponse {
@@ -220,7 +221,7 @@ impl Frontend {
         if !self.waiting.contains_key(&id) {
             return;
         }
-        match self.hash_result(result) {
+        match self.scan_result(result) {
             Ok(None) => self.continue_hash(id, hash),
             Ok(Some(found)) => {
                 let response = HashResponse {

@@ -744,7 +744,7 @@ impl Frontend {
         reader: Box<SnapshotReader>,
         result: Result<Vec<Bytes>, mvcc::Error>,
     ) {
-        let result = self.client_result(result);
+        let result = self.scan_result(result);
         let Some(Stream {
             kind: Kind::Snapshot(source),
             end,

@@ -214,6 +214,8 @@ pub enum ToApply {
     },
     /// The WAL has a damaged segment, which a snapshot at this index or later would make obsolete.
     WantSnapshot(LogIndex),
+    /// Compare this member's keys with the others now, because another member wants to copy them.
+    Compare,
     /// A follower needs a snapshot instead of entries. The apply stage adds the snapshot's content to this message and
     /// sends it.
     SendSnapshot(Box<raft::Message>),

@@ -271,8 +271,10 @@ fn reason_to_keep(
     position: &Position,
 ) -> Result<Option<Reason>, Error> {
     let file = disk.metadata(path).map_err(|error| Error::io(path, error))?;
-    if file.is_none_or(|file| file.len == 0) || matches!(found, Found::Dispensable) {
+    if file.is_none_or(|file| file.len == 0) {
         return Ok(None);
+    } else if matches!(found, Found::Dispensable) {
+        return Ok(Some(Reason::Repair));
     }
     let own = open_read_only(disk, path).map_err(|error| start_file::open_error(path, error));
     let compared = own.and_then(|own| match own.check().first() {

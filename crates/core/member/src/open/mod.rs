@@ -249,7 +249,7 @@ impl Loaded {
             .metadata(&marker)
             .map_err(|error| Error::io(&marker, error))?
             .is_some();
-        shared.set_outvoted(was_outvoted && config.first_self_check().is_some());
+        shared.set_outvoted(was_outvoted && config.first_data_check().is_some());
         crate::limits_file::load(&**disk, config, &shared)?;
         shared.journal = identity.journal;
         let storage_version = storage_version(&db, config)?;

@@ -4,6 +4,7 @@
 //! This sets no timer, because the stage wakes up every second anyway.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -25,6 +26,8 @@ pub(super) struct Scrubbing {
     /// When the next step is due. `None` while a job is running, or if scrubs are turned off.
     step_at: Option<Instant>,
     step: Step,
+    /// After a repair, no scrub begins before this time, so that a failing disk doesn't fill up with damaged segments.
+    rests_until: Instant,
 }
 
 #[derive(Default)]
@@ -44,6 +47,7 @@ impl WalStage {
                 interval: config.data_check_interval,
                 step_at: Some(Instant::default()),
                 step: Step::Wait(after),
+                rests_until: Instant::default(),
             };
         }
         self
@@ -51,6 +55,11 @@ impl WalStage {
 
     pub(super) fn step_scrubbing(&mut self, now: Instant, router: &dyn Router) {
         let (state, counters) = (&mut self.scrubbing, &self.shared.counters);
+        if let (Step::Begin, Some(at)) = (&state.step, &mut state.step_at)
+            && self.shared.wal_is_suspect.swap(false, Ordering::SeqCst)
+        {
+            *at = state.rests_until;
+        }
         let is_due = state.step_at.is_some_and(|at| at <= now) && self.stopping.is_none();
         let Some(wal) = self.wal.as_mut().filter(|_| is_due) else {
             return;
@@ -66,6 +75,9 @@ impl WalStage {
                     return router.to_apply(ToApply::WantSnapshot(index));
                 }
                 Ok(None) => {
+                    let rest = STEP_PAUSE * 10u32.pow(counters.wal_repairs.get().min(5) as u32);
+                    state.rests_until = now + rest.min(state.interval);
+                    state.step_at = Some(state.rests_until);
                     counters.wal_repairs.add(1);
                     counters.wal_damaged.set(0);
                     let line = LogLine::warn("set the damaged WAL segment aside; check this machine's disk");

@@ -121,8 +121,11 @@ impl<'a> Context<'a> {
         if let Some(refusal) = self.member.shared().withholds_data()
             && self.right != Right::Nothing
         {
-            let text = "This member has not caught up since it started, so it cannot check permissions yet. Use \
-                another member, or run 'mainstay doctor'.";
+            let why = match self.member.shared().is_outvoted() {
+                true => "has other keys than most voters, so it serves no data",
+                false => "has not caught up since it started, so it cannot check permissions yet",
+            };
+            let text = format!("This member {why}. Use another member, or run 'mainstay doctor'.");
             return Err(Error::new(Kind::Unavailable, text).with_detail(refusal.message));
         }
         match self.right {

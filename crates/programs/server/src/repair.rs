@@ -21,7 +21,7 @@ use mutex::lock;
 use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
-use recovery::repair::{Obstacle, Repair, Request, Sources, Witness, can_spare};
+use recovery::repair::{Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit};
 use state_machine::Member;
 use types::{LogIndex, MemberId};
 
@@ -30,7 +30,7 @@ use crate::bootstrap::{self, Gauge, StandIn, StartError, Waiter};
 use crate::clock::unix_ms;
 use crate::driver::Event;
 use crate::front_thread::Common;
-use crate::peer_codec::{REPAIR_PATH, REPAIRING_HEADER};
+use crate::peer_codec::{LAGGING_HEADER, REPAIR_PATH, REPAIRING_HEADER};
 
 /// How long a member may take to read its WAL and answer, or to begin sending its copy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -186,13 +186,15 @@ pub fn wait_for_turn(common: &Arc<Common>, backups: Option<Backups>, events: Sen
             // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
             let is_leaving = &common.driver.is_leaving_for_repair;
             is_leaving.store(true, Ordering::SeqCst);
+            let asked = Instant::now();
             let Err(obstacle) = check_leaving(&common, &mut others, is_stuck) else {
                 return drop(events.send(Event::MayRepair));
             };
             is_leaving.store(false, Ordering::SeqCst);
             let text = "the repair of the data file has to wait";
             reasons.report(text, &obstacle.to_string(), &thread_log);
-            std::thread::sleep(pause(began));
+            // A replay of the WAL can take a while, and must not keep a core busy.
+            std::thread::sleep(pause(began).max(asked.elapsed().min(PAUSE_MAX) * 2));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
@@ -216,7 +218,7 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
         return passing("the disk has no room for a second data file");
     }
     if shared.journal.is_some() {
-        return Ok(());
+        return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
     }
     let is_spared = |answers: &dyn Fn(&MemberId) -> bool| {
         let members = &shared.cluster_info().members;
@@ -225,9 +227,10 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
         is_stuck || can_spare(shared.member_id, members, &running.collect())
     };
     (others.answering, others.one_is_repairing) = (Vec::new(), false);
-    // A trial of the backups is expensive, so we first make sure that it could lead somewhere.
+    // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
     if is_spared(&|_| true) {
-        Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others)?;
+        let rows = common.views.load().db.clone();
+        Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others, &rows)?;
     }
     if others.one_is_repairing {
         passing("another member is being repaired")
@@ -247,6 +250,7 @@ struct Others<'a> {
     ids: (u64, MemberId),
     /// `None` while the member is running, and only asks.
     inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
+    /// The members that have answered, and can store new entries.
     answering: Vec<MemberId>,
     one_is_repairing: bool,
     /// When the running member last downloaded the backups, and what to say until it may do so again.
@@ -285,7 +289,7 @@ impl<'a> Others<'a> {
             response = response.or_else(|_| bootstrap::send(self.dialer, url, call));
         }
         let response = response.map_err(Obstacle::Passing)?;
-        if !self.answering.contains(&member.id) {
+        if !self.answering.contains(&member.id) && response.header(LAGGING_HEADER).is_none() {
             self.answering.push(member.id);
         }
         self.one_is_repairing |= response.header(REPAIRING_HEADER).is_some();

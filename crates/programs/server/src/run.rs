@@ -7,7 +7,7 @@
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
@@ -237,11 +237,19 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
         .is_some_and(|settings| !settings.file.is_empty());
     let stop_timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_ms);
     let (sender, events) = channel();
-    let started = Arc::new(AtomicBool::new(false));
-    if let Err(error) = watch_signals(sender.clone(), started.clone(), log) {
+    let signals = Signals::default();
+    if let Err(error) = watch_signals(sender.clone(), &signals, log) {
         log.fatal("failed to watch for signals").error(error).emit();
         return ExitCode::FAILURE;
     }
+    // A new process wouldn't know of a signal that is still waiting in our queue.
+    let restart = |why, log: &Log| {
+        signals.started.store(false, Ordering::SeqCst);
+        match signals.received.load(Ordering::SeqCst) {
+            0 => auto_cluster::restart(why, log),
+            signal => end_by(signal as i32, log),
+        }
+    };
     if auto_cluster::inherited_damage().is_some() {
         // The operator has asked for one new cluster, which may have grown since. Forcing it again would split it.
         config.force_new_cluster = false;
@@ -250,11 +258,11 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
     let server = match Server::start(config, log.clone(), RealDisk::shared(), sender.clone(), events) {
         Ok(server) => server,
         Err(StartError::Member(member::Error::Removed(_))) if is_listed() || list_may_change => {
-            return auto_cluster::restart(Restart::Removed, log);
+            return restart(Restart::Removed, log);
         }
         Err(StartError::Changed(what)) => {
             log.info("starting again").text("reason", what).emit();
-            return auto_cluster::restart(Restart::Changed, log);
+            return restart(Restart::Changed, log);
         }
         Err(StartError::Descriptors(error)) => {
             log.fatal(&error.to_string())
@@ -299,7 +307,7 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    started.store(true, Ordering::Release);
+    signals.started.store(true, Ordering::SeqCst);
     let (mut is_waiting, mut has_waited) = (true, false);
     let signal = loop {
         let event = match is_waiting {
@@ -351,19 +359,24 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
             }
             Event::Signal(signal) => break signal,
             Event::Fatal(fatal) => {
-                let Some(damage) = server.damage() else {
+                let Some(damage) = server.damage().filter(|_| server.why_no_repair().is_none()) else {
                     return fail(log, &fatal);
                 };
                 log.error("the data file is damaged; stopping to repair it")
                     .text("what", &fatal.what)
                     .error(&damage)
                     .emit();
-                return auto_cluster::restart(Restart::Damaged(damage), log);
+                return restart(Restart::Damaged(damage), log);
             }
-            Event::Damaged if server.damage().is_none() => {}
-            Event::Damaged => {
-                repair::wait_for_turn(&server.common, server.repair_backups.clone(), sender.clone(), log)
-            }
+            Event::Damaged => match server.why_no_repair() {
+                Some(reason) => log
+                    .error("this member can't repair itself")
+                    .text("reason", reason)
+                    .emit(),
+                None => {
+                    repair::wait_for_turn(&server.common, server.repair_backups.clone(), sender.clone(), log)
+                }
+            },
             Event::MayRepair => {
                 // A snapshot from the leader may have replaced the file meanwhile.
                 let Some(damage) = server.damage() else {
@@ -372,9 +385,9 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
                 };
                 log.warn("stopping to repair the data file").emit();
                 drop(server.stop(stop_timeout));
-                return auto_cluster::restart(Restart::Damaged(damage), log);
+                return restart(Restart::Damaged(damage), log);
             }
-            Event::Stopped if is_listed() => return auto_cluster::restart(Restart::Removed, log),
+            Event::Stopped if is_listed() => return restart(Restart::Removed, log),
             Event::Stopped => {
                 log.info("the member has left the cluster; exiting").emit();
                 return ExitCode::SUCCESS;
@@ -403,6 +416,10 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
         return fail(log, &fatal);
     }
     closing("closed etcd server");
+    end_by(signal, log)
+}
+
+fn end_by(signal: i32, log: &Log) -> ExitCode {
     log.flush();
     if std::process::id() == 1 {
         // We normally exit by re-raising the signal. The kernel ignores that for PID 1, for example in a container, so
@@ -422,16 +439,27 @@ fn fail(log: &Log, fatal: &member::Fatal) -> ExitCode {
     ExitCode::FAILURE
 }
 
+#[derive(Default)]
+struct Signals {
+    /// Whether there is a server to shut down gracefully.
+    started: Arc<AtomicBool>,
+    /// The last signal, or 0.
+    received: Arc<AtomicUsize>,
+}
+
 /// Handles SIGTERM and SIGINT. The first signal starts a graceful shutdown, and a second one exits at once. During
 /// startup even the first signal exits at once, because startup can wait indefinitely for a lock or a quorum, and no
 /// write has been acknowledged yet.
-fn watch_signals(events: Sender<Event>, started: Arc<AtomicBool>, log: &Log) -> std::io::Result<()> {
+fn watch_signals(events: Sender<Event>, state: &Signals, log: &Log) -> std::io::Result<()> {
+    for signal in [SIGTERM, SIGINT] {
+        signal_hook::flag::register_usize(signal, state.received.clone(), signal as usize)?;
+    }
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
-    let log = log.clone();
+    let (log, started) = (log.clone(), state.started.clone());
     std::thread::Builder::new().name("signal".into()).spawn(move || {
         let mut first = true;
         for signal in signals.forever() {
-            let has_started = started.load(Ordering::Acquire);
+            let has_started = started.load(Ordering::SeqCst);
             if std::mem::take(&mut first) && has_started {
                 let _ = events.send(Event::Signal(signal));
                 continue;

@@ -167,18 +167,23 @@ impl Server {
         event
     }
 
-    /// The damage in the data file, provided that starting again may lead to a repair. It won't if this process has
-    /// already started again for that, and has replaced nothing.
+    /// The damage in the data file.
     pub fn damage(&self) -> Option<String> {
-        let has_tried = auto_cluster::inherited_damage().is_some() && !self.has_repaired;
-        let damage = self
-            .common
+        self.common
             .views
             .load()
             .db
             .damage()
-            .map(|damage| damage.to_string());
-        damage.filter(|_| !has_tried && self.common.config.auto_repair_limit > 0)
+            .map(|damage| damage.to_string())
+    }
+
+    /// Why starting again wouldn't lead to a repair, if that is already certain.
+    pub fn why_no_repair(&self) -> Option<&'static str> {
+        if self.common.config.auto_repair_limit == 0 {
+            return Some("--auto-repair-limit is 0");
+        }
+        let has_failed = auto_cluster::inherited_damage().is_some() && !self.has_repaired;
+        has_failed.then_some("its last attempt has replaced nothing")
     }
 
     /// Explains what is keeping the member from becoming ready.
@@ -699,10 +704,13 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
 
 /// Opens the member, after replacing its data file if that is damaged. A journal's member does that while it opens.
 fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
-    if !setup.bootstrap.has_peers() || setup.config.force_new_cluster || setup.config.auto_repair_limit == 0 {
-        return open_member(setup);
-    }
     let dirs = auto_cluster::directories(&setup.config, &setup.disk);
+    if !setup.bootstrap.has_peers() || setup.config.force_new_cluster || setup.config.auto_repair_limit == 0 {
+        let repairs = || recent_repairs(&dirs, unix_ms()).unwrap_or(0);
+        let (before, opened) = (repairs(), open_member(setup));
+        setup.has_repaired = repairs() > before;
+        return opened;
+    }
     let damage = match auto_cluster::inherited_damage() {
         Some(damage) => damage,
         None => match open_member(setup) {

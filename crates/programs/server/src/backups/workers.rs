@@ -369,7 +369,11 @@ impl Task {
                     *lock(&self.vitals.copy) = draft.snapshot.reader().and_then(File::try_clone).ok()
                 },
             };
-            let outcome = worker.run(action)?;
+            let outcome = worker.run(action).inspect_err(|error| {
+                if matches!(error, backup::Error::Wal(error) if error.is_damage()) {
+                    (source.shared.wal_is_suspect).store(true, std::sync::atomic::Ordering::SeqCst);
+                }
+            })?;
             if let Outcome::Decisions { standing, .. } = &outcome {
                 common.fencing.update(|fence| {
                     fence.standing.merge(standing);

@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use api::etcdserverpb::AlarmType;
 use rafthttp::{HttpResponse, Responder};
@@ -12,11 +13,24 @@ use recovery::repair::{Obstacle, Request, Witness, offer};
 use types::Term;
 
 use crate::front_thread::Common;
-use crate::peer_codec::REPAIRING_HEADER;
+use crate::peer_codec::{LAGGING_HEADER, REPAIRING_HEADER};
+
+/// How long we keep the other member waiting, in the hope of a better answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a comparison with the other voters shows that we aren't the odd one out.
+const COMPARISON_LASTS: Duration = Duration::from_secs(60);
+
+/// Our latest comparison on behalf of a repair.
+enum Comparison {
+    None,
+    /// It is over once the counter of comparisons has passed this value.
+    Running(u64),
+    Finished(Instant),
+}
 
 /// Responds from a thread of its own, because it has to read the WAL.
 pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
-    static READING: Mutex<()> = Mutex::new(());
+    static TURN: Mutex<Comparison> = Mutex::new(Comparison::None);
     let Ok(request) = serde_json::from_slice::<Request>(body) else {
         return responder.send(HttpResponse::error(400, "the request is invalid"));
     };
@@ -25,14 +39,25 @@ pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     }
     let common = common.clone();
     let run = move || {
-        let answer = match READING.try_lock() {
-            Ok(_turn) => answer(&common, &request),
+        let (shared, until) = (&common.shared, Instant::now() + PATIENCE);
+        let is_lagging = || request.index > Some(shared.durable()) || shared.raft_status.a_disk_is_full();
+        let answer = match TURN.try_lock() {
+            Ok(mut comparison) => {
+                while (!comparison.is_recent(&common) || is_lagging()) && Instant::now() < until {
+                    std::thread::sleep(PATIENCE / 100);
+                }
+                answer(&common, &request, comparison.is_recent(&common))
+            }
             Err(_) => Err(Obstacle::Passing("it is answering another member".to_owned())),
         };
-        responder.send(match answer {
+        let response = match answer {
             Ok(witness) => HttpResponse::error(200, &serde_json::json!(witness).to_string()),
             Err(Obstacle::Passing(text)) => HttpResponse::error(503, &text),
             Err(Obstacle::Lasting(text)) => HttpResponse::error(409, &text),
+        };
+        responder.send(match is_lagging() {
+            true => response.with(LAGGING_HEADER, "1"),
+            false => response,
         });
     };
     // Without a thread, the connection closes, and the member asks again.
@@ -43,7 +68,24 @@ pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     );
 }
 
-fn answer(common: &Common, request: &Request) -> Result<Witness, Obstacle> {
+impl Comparison {
+    /// Whether we have just compared our keys with the others. Starts a comparison otherwise.
+    fn is_recent(&mut self, common: &Common) -> bool {
+        let finished = common.shared.counters.comparisons.get();
+        match *self {
+            Comparison::Finished(at) if at.elapsed() < COMPARISON_LASTS => {}
+            Comparison::Running(before) if finished == before => {}
+            Comparison::Running(_) => *self = Comparison::Finished(Instant::now()),
+            Comparison::None | Comparison::Finished(_) => {
+                *self = Comparison::Running(finished);
+                member::Router::to_apply(&*common.driver, member::ToApply::Compare);
+            }
+        }
+        matches!(self, Comparison::Finished(_))
+    }
+}
+
+fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Witness, Obstacle> {
     let (shared, info, rows) = (
         &common.shared,
         common.shared.cluster_info(),
@@ -71,6 +113,8 @@ fn answer(common: &Common, request: &Request) -> Result<Witness, Obstacle> {
         return passing("its data file has no checksums yet");
     } else if info.members.iter().all(|member| member.id != request.member_id) {
         return passing("it hasn't caught up yet");
+    } else if !is_compared {
+        return passing("it is comparing its keys with the others");
     }
     let Some(index) = request.index else {
         return send_copy(common, request, rows);

@@ -45,11 +45,7 @@ fn no_leader(cluster: &Cluster) -> Finding {
              restarting won't help. If a volume is merely not mounted, mount it.",
             names(lost.iter().copied())
         );
-        return with_recovery(
-            finding.advise(gone),
-            cluster,
-            lost.first().filter(|_| lost.len() == voters).copied(),
-        );
+        return with_recovery(finding.advise(gone), cluster, lost.len() == voters);
     }
     let (stopped, silent): (Vec<&Member>, Vec<&Member>) = absent
         .into_iter()
@@ -90,25 +86,16 @@ fn no_leader(cluster: &Cluster) -> Finding {
         )
 }
 
-/// Says where to recover a cluster that has lost its quorum for good. `blank` is one of the voters if none has any data.
-fn with_recovery(finding: Finding, cluster: &Cluster, blank: Option<&Member>) -> Finding {
-    match blank.zip(most_advanced(cluster, true)) {
-        Some((voter, replica)) => finding
-            .run(
-                format!(
-                    "ETCDCTL_ENDPOINTS={} etcdctl snapshot save replica.db",
-                    url_of(replica)
-                ),
-                format!(
-                    "otherwise, on the machine of {}, because only the replica {} still has the data",
-                    voter.label(),
-                    replica.label()
-                ),
-            )
-            .run(
-                "mainstay recover --snapshot=replica.db --dry-run",
-                format!("also on the machine of {}. {HARMLESS}", voter.label()),
+/// Says where to recover a cluster that has lost its quorum for good.
+fn with_recovery(finding: Finding, cluster: &Cluster, are_voters_blank: bool) -> Finding {
+    match most_advanced(cluster, true).filter(|_| are_voters_blank) {
+        Some(replica) => finding.run(
+            "mainstay recover --dry-run",
+            format!(
+                "otherwise, on the machine of {}, because only this replica still has the data. {HARMLESS}",
+                replica.label()
             ),
+        ),
         None => finding.run(
             "mainstay recover --dry-run",
             format!("otherwise, on the machine of {}. {HARMLESS}", best_voter(cluster)),

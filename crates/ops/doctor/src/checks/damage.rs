@@ -28,8 +28,8 @@ pub(super) const DAMAGED: Check = Check {
 fn damaged(member: &Member) -> Option<Finding> {
     let name = member.label();
     let text = format!(
-        "{name} has a damaged page in its data file. It never serves that page, and will stop to repair itself as soon \
-         as a good copy is available and the cluster can do without it. Until then, it may be unable to compact."
+        "{name} has a damaged page in its data file. It never serves that page, and within --auto-repair-limit it repairs \
+         itself once a good copy is available and the cluster can do without it. Until then, it may be unable to compact."
     );
     let finding = Finding::new(Severity::Error, &member.name, text)
         .causes(Impact::Risk, format!("The data file of {name} is damaged."))

@@ -51,12 +51,13 @@ fn halted(cluster: &Cluster, halt: Option<&JournalHalt>) -> Finding {
     let lost = ", because PostgreSQL has lost writes that it had confirmed, as happens after an asynchronous \
                 failover or a restore";
     let finding = match halt {
-        Some(JournalHalt::Sealed) => finding(", because 'mainstay journal snapshot --seal' has sealed it")
+        Some(JournalHalt::Sealed) => finding(", because 'mainstay journal snapshot --seal' or an unfinished import has sealed it")
             .advise("If the data has moved to another cluster, point the clients there and stop these members.")
             .run(
-                "mainstay journal import --replace FILE",
-                format!("{WITH_SETTINGS}, if you want to use this journal again. FILE is the export"),
-            ),
+                "mainstay journal snapshot sealed.db",
+                format!("{WITH_SETTINGS}, if you want to use this journal again as it is"),
+            )
+            .run("mainstay journal import --replace sealed.db", "afterwards"),
         Some(JournalHalt::LostWrites { name, url }) if !name.is_empty() => rescue(finding(lost), cluster, name, url),
         _ => finding("")
             .advise("Keep the data directories of all members, because they may have the only copy of some writes.")

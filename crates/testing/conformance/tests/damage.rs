@@ -104,6 +104,83 @@ fn a_lone_member_repairs_itself_from_its_wal_but_not_again_and_again() {
     assert_eq!(kept_files(&cluster, 0), 2);
 }
 
+#[test]
+fn a_repair_never_changes_what_the_log_has_led_to() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-replay", 1, false);
+    let add = |cluster: &Cluster, name: &str, port: u16| {
+        let urls = format!("--peer-urls=http://127.0.0.1:{port}");
+        cluster.try_ctl(0, &["member", "add", name, "--learner", &urls], "")
+    };
+    assert!(add(&cluster, "accepted", 1).0);
+    assert!(!add(&cluster, "refused", 2).0);
+    let members = cluster.ctl(0, &["member", "list"]);
+    cluster.stop(0, Stop::Term);
+    damage(&cluster, 0);
+    cluster.spawn(0, &["--max-learners=2"]);
+    assert_serves_the_value(&cluster, 0);
+    assert_eq!(cluster.ctl(0, &["member", "list"]), members);
+
+    // No entry records this jump of the revision.
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(
+        0,
+        &["--force-new-cluster", "--force-new-cluster-bump-amount=1000"],
+    );
+    cluster.put(0, "bumped");
+    cluster.stop(0, Stop::Term);
+    damage(&cluster, 0);
+    cluster.spawn(0, &[]);
+    assert!(!cluster.server(0).wait().success());
+    assert!(cluster.server(0).log().contains("but the damaged file has"));
+    assert_eq!(kept_files(&cluster, 0), 1);
+}
+
+#[test]
+fn a_data_file_that_has_gone_back_in_time_is_repaired() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-stale", 3, true);
+    cluster.wait(2);
+    cluster.stop(2, Stop::Term);
+    let old = fs::read(cluster.members[2].db()).expect("a data file");
+    cluster.spawn(2, &["--snapshot-count=5"]);
+    (0..15).for_each(|n| cluster.put(2, &format!("later{n}")));
+    wait_for_log(&mut cluster, 2, "saved snapshot");
+    cluster.stop(2, Stop::Term);
+    fs::write(cluster.members[2].db(), old).expect("written");
+    cluster.spawn(2, &[]);
+    assert_serves_the_value(&cluster, 2);
+    cluster.agree(&cluster.all());
+}
+
+#[test]
+fn members_that_disagree_are_no_source() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-odd", 3, true);
+    // m1 has another value, with valid checksums.
+    let (data, odd) = (cluster.members[1].data(), cluster.members[1].dir.join("odd"));
+    let [usual, other] =
+        ["snapshot", "other"].map(|name| cluster.members[0].dir.join(name).display().to_string());
+    cluster.ctl_until_success(0, &["put", "next", "odd"]);
+    cluster.ctl(0, &["snapshot", "save", &other]);
+    cluster.restore(&other);
+    conformance::copy(&data, &odd);
+    cluster.restore(&usual);
+    cluster.start_all();
+    cluster.ctl_until_success(0, &["put", "next", "even"]);
+    cluster.ctl(0, &["snapshot", "save", &other]);
+    cluster.restore(&other);
+    fs::remove_dir_all(&data).expect("removed");
+    conformance::copy(&odd, &data);
+    cluster.start_all();
+    cluster.put(2, "before");
+    cluster.stop(2, Stop::Term);
+    damage(&cluster, 2);
+    cluster.spawn(2, &[]);
+    wait_for_log(&mut cluster, 2, "its data is in doubt");
+    assert_eq!(kept_files(&cluster, 2), 0);
+}
+
 /// Restarts a lone member with a backup target, waits for a backup, and writes the key "late". Returns the target's flag.
 fn start_backups(cluster: &mut Cluster, more: &[&str]) -> String {
     let target = cluster.members[0].dir.join("target");
@@ -274,7 +351,10 @@ fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_mem
     wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
     assert!(mainstay(&cluster, 2, "status").contains("The data file of m0 is damaged."));
     wait_for_metric(&cluster, 2, "etcd_server_is_leader 1");
+    let file = cluster.members[0].dir.join("again").display().to_string();
+    assert!(!cluster.try_ctl(0, &["snapshot", "save", &file], "").0);
     cluster.ctl_until_success(2, &["put", "meanwhile", ""]);
+    assert!(!cluster.server(0).log().contains("stopping to repair"));
     cluster.spawn(1, &[]);
     wait_for_log(&mut cluster, 0, "repaired the data file");
     assert_serves_the_value(&cluster, 0);

@@ -1,6 +1,6 @@
 //! Checks of whether the cluster has a leader and all its members, and whether each of them serves its clients.
 
-use super::{Check, names, quoted, url_of};
+use super::{Check, names, quoted};
 use crate::facts::{Cluster, Found, Member, Silence};
 use crate::finding::{Action, Finding, Impact, Severity};
 use crate::host::RosterEntry;

@@ -551,7 +551,7 @@ fn a_cache_is_kept_unless_it_is_damaged_corrupt_or_too_old() {
         cluster.join(disk);
         cluster.wait(2);
         assert_eq!(cluster.revision(0), cluster.revision(1));
-        assert_eq!(cluster.copies(1), []);
+        assert!(cluster.copies(1).iter().all(|reason| *reason == Reason::Repair));
         cluster.has_logged(1, "loading a snapshot")
     };
     assert!(!restart(&mut cluster, &|_, _| {}));

@@ -150,3 +150,47 @@ pub(crate) fn catch_up(
     replayer.finish().map_err(Error::Replay)?;
     Ok(doubtful_request.or(doubtful_member))
 }
+
+#[cfg(test)]
+mod tests {
+    use api::etcdserverpb as pb;
+
+    use super::*;
+
+    #[test]
+    fn a_replay_must_lead_to_the_revision_of_the_damaged_file() {
+        let dirs = Directories {
+            disk: disk::mem::MemDisk::new().shared(),
+            data: "/data".into(),
+            wal: None,
+        };
+        dirs.create(&disk::parent(&dirs.data_file())).unwrap();
+        let put = pb::InternalRaftRequest {
+            id: 1,
+            put: Some(pb::PutRequest {
+                key: "a".into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let entries = [1, 2].map(|index| Entry {
+            index: LogIndex(index),
+            term: Term(2),
+            kind: EntryKind::Normal,
+            data: put.encode_to_vec().into(),
+        });
+        let mut wal = wal::Wal::create(&dirs.disk, &dirs.wal_dir(), &[]).unwrap();
+        wal.append(None, &entries).unwrap();
+        wal.sync().unwrap();
+        for revision in [2, 3, 4] {
+            let expected = Expected {
+                applied: Some(LogIndex(2)),
+                revision: Some(Revision(revision)),
+                accepted: None,
+            };
+            let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join(revision.to_string()));
+            let replayed = catch_up(&dirs, &log, &expected, &path, LogIndex::ZERO);
+            assert_eq!(replayed.is_ok(), revision == 3, "{replayed:?}");
+        }
+    }
+}

@@ -105,7 +105,7 @@ fn a_lone_member_repairs_itself_from_its_wal_but_not_again_and_again() {
 }
 
 #[test]
-fn a_repair_never_changes_what_the_log_has_led_to() {
+fn a_repair_from_the_wal_adds_no_learner_that_was_refused() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-replay", 1, false);
     let add = |cluster: &Cluster, name: &str, port: u16| {
@@ -120,20 +120,6 @@ fn a_repair_never_changes_what_the_log_has_led_to() {
     cluster.spawn(0, &["--max-learners=2"]);
     assert_serves_the_value(&cluster, 0);
     assert_eq!(cluster.ctl(0, &["member", "list"]), members);
-
-    // No entry records this jump of the revision.
-    cluster.stop(0, Stop::Term);
-    cluster.spawn(
-        0,
-        &["--force-new-cluster", "--force-new-cluster-bump-amount=1000"],
-    );
-    cluster.put(0, "bumped");
-    cluster.stop(0, Stop::Term);
-    damage(&cluster, 0);
-    cluster.spawn(0, &[]);
-    assert!(!cluster.server(0).wait().success());
-    assert!(cluster.server(0).log().contains("but the damaged file has"));
-    assert_eq!(kept_files(&cluster, 0), 1);
 }
 
 #[test]
@@ -165,6 +151,7 @@ fn members_that_disagree_are_no_source() {
     cluster.ctl(0, &["snapshot", "save", &other]);
     cluster.restore(&other);
     conformance::copy(&data, &odd);
+    cluster.start_all();
     cluster.restore(&usual);
     cluster.start_all();
     cluster.ctl_until_success(0, &["put", "next", "even"]);

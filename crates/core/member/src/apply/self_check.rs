@@ -88,6 +88,8 @@ impl ApplyStage {
         }
         let (view, voters) = (self.views.load(), self.other_voters());
         if !self.shared.is_ready() {
+            // The quorum that we lack may depend on a member that is waiting for this comparison.
+            self.shared.counters.comparisons.add(1);
             self.self_check.step = Step::Idle(Some(self.now + RETRY_MIN));
         } else if voters.is_empty() {
             self.conclude(Standing::Agrees, router);

@@ -48,8 +48,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "a full disk during a step stops the member",
         "crates/core/member/src/apply/defrag.rs",
-        "Err(error) if error.is_out_of_space() => {\n                let reason",
-        "Err(error) if false => {\n                let reason",
+        "if is_out_of_space || error",
+        "if error",
         "member/tests defrag",
     ),
 ];

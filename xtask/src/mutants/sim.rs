@@ -272,7 +272,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "write queue: a cancelled write keeps its part of the window",
         "crates/core/member/src/frontend/write_queue.rs",
-        "self.abandoned.insert(id, (admission.cost, now, charge));",
+        "self.abandoned.insert(id, (admission.cost, now));",
         "",
     ),
     mutant(

@@ -19,7 +19,7 @@ use crate::rules::{Rule, Rules};
 use crate::write::{Chance, Write, growth, size};
 
 /// A full prefix still accepts updates that add at most this many bytes, because Kubernetes marks an object before it
-/// deletes it. Together they may add a tenth to the prefix, or [`CLEANUP_BYTES_MIN`] if that is more.
+/// deletes it. Those through one member may add a tenth to the prefix, or [`CLEANUP_BYTES_MIN`] if that is more.
 const SMALL_GROWTH_BYTES: u64 = 1 << 10;
 const CLEANUP_BYTES_MIN: u64 = 4 << 10;
 /// Idle accounts are forgotten whenever new ones have taken this much memory, since clients choose the tenants' names.
@@ -49,6 +49,8 @@ pub struct Client<'a> {
     /// Whether the user may write a key. A write that will be denied must neither use up another tenant's limit nor
     /// learn anything about it.
     pub may_write: &'a dyn Fn(&Bytes) -> bool,
+    /// Whether the user may read a range, given as in a range request.
+    pub may_read: &'a dyn Fn(&Bytes, &Bytes) -> bool,
 }
 
 /// The room that an admitted write holds. Drop it once the write is visible in the view, or has failed.
@@ -76,8 +78,8 @@ struct Account {
     in_flight: Arc<InFlight>,
     /// The size of the prefix when we last looked, and [`View::added`] at that time.
     seen: Option<(Size, Size)>,
-    /// The fewest bytes that we have seen in the prefix. A limit may have been set below that.
-    least_bytes: Option<u64>,
+    /// How many bytes small updates may still add. `None` unless the prefix is over its limit.
+    cleanup_bytes: Option<u64>,
     refusals: Refusals,
 }
 
@@ -98,10 +100,26 @@ impl Limits {
         lock(&self.ledger).rules.clone()
     }
 
-    /// Replaces the operator's limits, and forgets the refusals so far.
+    /// Replaces the operator's limits, and forgets what we know about those that have changed.
     pub fn set_rules(&self, rules: Rules) {
         self.change(|ledger| {
-            ledger.accounts = rules.sorted.iter().map(|_| BTreeMap::new()).collect();
+            let id = |rule: &Rule| {
+                (
+                    rule.head.clone(),
+                    rule.tail.clone(),
+                    rule.max.keys,
+                    rule.max.bytes,
+                    rule.only_warns,
+                )
+            };
+            let mut old =
+                BTreeMap::from_iter(ledger.rules.sorted.iter().map(id).zip(ledger.accounts.drain(..)));
+            ledger.accounts = Vec::from_iter(
+                rules
+                    .sorted
+                    .iter()
+                    .map(|rule| old.remove(&id(rule)).unwrap_or_default()),
+            );
             ledger.rules = Arc::new(rules);
         });
     }
@@ -180,7 +198,7 @@ impl Limits {
         if let Some((prefix, refusals)) = ledger.reserved.as_mut().filter(|_| has_reserved) {
             let view = views.peek();
             let possible = chances
-                .insert(write.puts(Some(&view)))
+                .insert(write.puts(Some((&view, client.may_read))))
                 .iter()
                 .filter(|(_, chance)| *chance != Chance::Never);
             if possible
@@ -211,16 +229,19 @@ impl Limits {
             let mut added = group
                 .iter()
                 .fold(Size::default(), |sum, (.., at)| sum + size(puts[*at].0));
-            // Far from the limit, an upper bound will do, and saves us three lookups in the index.
+            // Far from the limit, an upper bound will do, and saves us three lookups in the index. It takes every put for a
+            // new key, so such guesses must remain a small part of the limit.
+            let pending = in_flight + added;
             let bound = account
                 .seen
+                .filter(|_| pending.keys <= rule.max.keys / 64 && pending.bytes <= rule.max.bytes / 64)
                 .map(|(used, then)| used + (view.added - then) + in_flight + added);
             if bound.is_none_or(|bound| {
                 bound.keys > rule.max.keys / 4 * 3 || bound.bytes > rule.max.bytes / 4 * 3
             }) {
                 let (reader, chances) = (
                     view.reader(),
-                    chances.get_or_insert_with(|| write.puts(Some(&view))),
+                    chances.get_or_insert_with(|| write.puts(Some((&view, client.may_read)))),
                 );
                 let growth_of = |wanted: Chance| {
                     let puts = group
@@ -229,16 +250,20 @@ impl Limits {
                         .filter(|(_, chance)| *chance == wanted);
                     puts.fold(Size::default(), |sum, (put, _)| sum + growth(put, &reader))
                 };
-                let (used, likely) = (reader.size(prefix), growth_of(Chance::Likely));
+                let larger = |one: Size, other: Size| Size {
+                    keys: one.keys.max(other.keys),
+                    bytes: one.bytes.max(other.bytes),
+                };
+                let (used, likely) = (
+                    reader.size(prefix),
+                    larger(growth_of(Chance::Likely), growth_of(Chance::Otherwise)),
+                );
                 (account.seen, added) = (Some((used, view.added)), likely + growth_of(Chance::IfRaced));
-                let least_bytes = *account
-                    .least_bytes
-                    .insert(used.bytes.min(account.least_bytes.unwrap_or(u64::MAX)));
                 // A client can win races on purpose, so it gets the benefit of the doubt only until the limit is exceeded.
                 let load = used + in_flight;
                 let is_exceeded = load.keys > rule.max.keys || load.bytes > rule.max.bytes;
                 if let Some(limit) =
-                    exceeded_limit(rule, load, if is_exceeded { added } else { likely }, least_bytes)
+                    account.exceeded_limit(rule, load, if is_exceeded { added } else { likely })
                 {
                     refuse(mode_of(rule), &mut account.refusals);
                     if !rule.only_warns {
@@ -258,10 +283,14 @@ impl Limits {
     pub fn report(&self, view: &View, now: Instant) -> (Vec<Row>, usize) {
         let (rules, mut refused, reserved) = {
             let ledger = lock(&self.ledger);
-            let refused = |accounts: &BTreeMap<Vec<u8>, Account>| {
+            // If a pattern has more tenants than we can look at, we still want those that we know to be in trouble.
+            let refused = |(rule, accounts): (&Rule, &BTreeMap<Vec<u8>, Account>)| {
+                let is_large = |(used, _): (Size, Size)| {
+                    used.keys > rule.max.keys / 2 || used.bytes > rule.max.bytes / 2
+                };
                 let refused = accounts
                     .iter()
-                    .filter(|(_, account)| account.refusals.count > 0)
+                    .filter(|(_, account)| account.refusals.count > 0 || account.seen.is_some_and(is_large))
                     .take(TENANTS_MAX);
                 BTreeMap::from_iter(
                     refused.map(|(prefix, account)| (prefix.clone(), account.refusals.clone())),
@@ -269,7 +298,7 @@ impl Limits {
             };
             (
                 ledger.rules.clone(),
-                Vec::from_iter(ledger.accounts.iter().map(refused)),
+                Vec::from_iter(ledger.rules.sorted.iter().zip(&ledger.accounts).map(refused)),
                 ledger.reserved.clone(),
             )
         };
@@ -287,8 +316,14 @@ impl Limits {
                 ..Row::default()
             }
         };
+        let patterns = rules.sorted.iter().filter(|rule| rule.tail.is_some()).count();
         for (at, rule) in rules.sorted.iter().enumerate() {
-            let mut prefixes = prefixes_of(rule, &reader, &mut measured);
+            let mut prefixes = prefixes_of(
+                rule,
+                &reader,
+                &mut measured,
+                TENANTS_MAX.div_ceil(patterns.max(1)),
+            );
             prefixes.extend(refused[at].keys().cloned());
             prefixes.retain(|prefix| rules.matching(prefix).contains(&(at, &prefix[..])));
             let mut own = Vec::from_iter(
@@ -332,7 +367,9 @@ impl Ledger {
         if self.new_accounts_bytes > ACCOUNTS_BYTES_MAX {
             self.new_accounts_bytes = 0;
             for accounts in &mut self.accounts {
-                accounts.retain(|_, account| Arc::strong_count(&account.in_flight) > 1);
+                accounts.retain(|_, account| {
+                    Arc::strong_count(&account.in_flight) > 1 || account.cleanup_bytes.is_some()
+                });
             }
         }
     }
@@ -347,6 +384,13 @@ impl InFlight {
     }
 }
 
+impl Charge {
+    /// Whether no limit applies to the write.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
 impl Drop for Charge {
     fn drop(&mut self) {
         for (in_flight, size) in &self.0 {
@@ -356,22 +400,36 @@ impl Drop for Charge {
     }
 }
 
-/// Describes the limit that `added` would exceed on top of `load`.
-fn exceeded_limit(rule: &Rule, load: Size, added: Size, least_bytes: u64) -> Option<String> {
-    let mut bytes_max = rule.max.bytes;
-    if added.keys == 0 && added.bytes <= SMALL_GROWTH_BYTES {
-        bytes_max = bytes_max.max(least_bytes);
-        bytes_max = bytes_max.saturating_add(CLEANUP_BYTES_MIN.max(bytes_max / 10));
+impl Account {
+    /// Describes the limit that `added` would exceed on top of `load`, unless the allowance for cleaning up pays for it.
+    fn exceeded_limit(&mut self, rule: &Rule, load: Size, added: Size) -> Option<String> {
+        self.cleanup_bytes.take_if(|_| load.bytes <= rule.max.bytes);
+        if added.keys > 0 && (load + added).keys > rule.max.keys {
+            return Some(format!("{} keys", rule.max.keys));
+        } else if added.bytes == 0 || (load + added).bytes <= rule.max.bytes {
+            return None;
+        }
+        let left = self
+            .cleanup_bytes
+            .unwrap_or(CLEANUP_BYTES_MIN.max(load.bytes / 10));
+        if added.keys > 0 || added.bytes > SMALL_GROWTH_BYTES.min(left) {
+            return Some(human_bytes(rule.max.bytes));
+        }
+        self.cleanup_bytes = Some(left - added.bytes);
+        None
     }
-    if added.keys > 0 && (load + added).keys > rule.max.keys {
-        return Some(format!("{} keys", rule.max.keys));
-    }
-    (added.bytes > 0 && (load + added).bytes > bytes_max).then(|| human_bytes(rule.max.bytes))
 }
 
-/// The prefix of a rule, or those of the tenants that have keys. Counts the lookups in `measured`.
-fn prefixes_of(rule: &Rule, reader: &Reader<'_>, measured: &mut usize) -> BTreeSet<Vec<u8>> {
+/// The prefix of a rule, or those of the tenants that have keys. Counts the lookups in `measured`, and makes at most
+/// `lookups_max`.
+fn prefixes_of(
+    rule: &Rule,
+    reader: &Reader<'_>,
+    measured: &mut usize,
+    lookups_max: usize,
+) -> BTreeSet<Vec<u8>> {
     *measured += 1;
+    let measured_max = *measured + lookups_max;
     let Some(tail) = &rule.tail else {
         return [rule.head.clone()].into();
     };
@@ -380,13 +438,15 @@ fn prefixes_of(rule: &Rule, reader: &Reader<'_>, measured: &mut usize) -> BTreeS
         mvcc::after_prefix(&rule.head).unwrap_or(vec![0]),
     );
     let mut prefixes = BTreeSet::new();
-    while let Some(start) = from.take().filter(|_| *measured < TENANTS_MAX) {
+    while let Some(start) = from.take().filter(|_| *measured < measured_max) {
         *measured += 1;
         reader.visit(&start, &end, reader.revision(), |key, _| {
             from = match key[rule.head.len()..].iter().position(|byte| *byte == b'/') {
                 Some(len) => {
                     let tenant = &key[..rule.head.len() + len];
-                    prefixes.extend((len <= SHOWN_BYTES_MAX).then(|| [tenant, tail].concat()));
+                    // A long name counts several times, which bounds our memory.
+                    *measured += len / SHOWN_BYTES_MAX;
+                    prefixes.insert([tenant, tail].concat());
                     mvcc::after_prefix(&key[..=tenant.len()])
                 }
                 None => Some([key, &[0]].concat()),

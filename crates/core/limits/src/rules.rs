@@ -89,8 +89,8 @@ impl Rules {
         }
     }
 
-    /// The limited prefixes of `key`, each with the position of its rule. If two rules give the same prefix, the one
-    /// with the longer head applies, so that a tenant's own line overrides a pattern.
+    /// The limited prefixes of `key`, each with the position of its rule. A tenant's own line overrides the patterns
+    /// that give the same prefix.
     pub(crate) fn matching<'k>(&self, key: &'k [u8]) -> SmallVec<[(usize, &'k [u8]); 2]> {
         let mut found = SmallVec::<[(usize, &[u8]); 2]>::new();
         let last = self
@@ -99,9 +99,11 @@ impl Rules {
             .checked_sub(1);
         for at in std::iter::successors(last, |at| self.sorted[*at].parent) {
             let prefix = self.sorted[at].prefix_of(key);
-            if let Some(prefix) =
-                prefix.filter(|prefix| found.iter().all(|(_, other)| other.len() != prefix.len()))
-            {
+            if let Some(prefix) = prefix.filter(|prefix| {
+                found
+                    .iter()
+                    .all(|(at, other)| other.len() != prefix.len() || self.sorted[*at].tail.is_some())
+            }) {
                 found.push((at, prefix));
             }
         }
@@ -111,6 +113,9 @@ impl Rules {
 
 impl Rule {
     fn parse(text: &str, line: usize) -> Result<Option<Rule>, &'static str> {
+        if text.trim_end().contains('\r') {
+            return Err("a line must end with a line feed");
+        }
         let mut words = text.split_whitespace().take_while(|word| !word.starts_with('#'));
         let Some(prefix) = words.next() else {
             return Ok(None);

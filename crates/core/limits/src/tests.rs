@@ -36,6 +36,7 @@ impl Member {
             user: &Bytes::from("alice"),
             address: Some([10, 0, 0, 1].into()),
             may_write: &|key| !key.ends_with(b"forbidden"),
+            may_read: &|key, _| key != "secret",
         };
         (self.limits.admit(write, &client, &self.views, Instant::default()))
             .map_err(|status| status.message.to_string())
@@ -121,8 +122,7 @@ fn a_mistake_in_the_file_is_reported_with_its_line() {
 
 #[test]
 fn all_limits_of_a_key_apply_but_a_tenants_own_line_overrides_the_pattern() {
-    let file =
-        "/t/ keys=9\n/t/*/ keys=9\n/t/*/tmp/ keys=9\n/t/b/ keys=9\n/t/b/x keys=9\n/*/b/ keys=9\n/u keys=9";
+    let file = "/t/ keys=9\n/t/*/ keys=9\n/t/*/tmp/ keys=9\n/t/b/ keys=9\n/t/b/x keys=9\n/*/b/ keys=9\n/u keys=9\n/w/*/ keys=9";
     let rules = Rules::parse(file.as_bytes()).unwrap();
     for (key, expected) in [
         ("/s", ""),
@@ -131,6 +131,7 @@ fn all_limits_of_a_key_apply_but_a_tenants_own_line_overrides_the_pattern() {
         ("/t/b/y", "/t/b/=/t/b/ /t/=/t/"),
         ("/t/c/", "/t/*/=/t/c/ /t/=/t/"),
         ("/v/b/1", "/*/b/=/v/b/"),
+        ("/w/b/1", "/w/*/=/w/b/ /*/b/=/w/b/"),
     ] {
         let found = rules.matching(key.as_bytes()).into_iter();
         let found = found.map(|(at, prefix)| format!("{}={}", rules.sorted[at].text, prefix.escape_ascii()));
@@ -196,8 +197,37 @@ fn a_full_prefix_accepts_small_updates_but_not_without_end() {
             (1..100).filter(|n| member.put("/a/1", 100_000 + 500 * n)).count(),
             expected
         );
-        assert!(member.put("/a/1", 50_000));
+        // Neither a change of another line nor many new accounts renew the allowance.
+        member
+            .limits
+            .set_rules(Rules::parse(format!("/a/ bytes={limit}\n/*/t/ keys=0").as_bytes()).unwrap());
+        (0..20).for_each(|n| assert!(!member.put(&format!("/{n}{}/t/", "x".repeat(1 << 20)), 2 << 20)));
+        assert!(!member.put("/a/1", 110_500) && member.put("/a/1", 50_000));
     }
+}
+
+#[test]
+fn a_refusal_reveals_nothing_about_a_key_that_the_client_may_not_read() {
+    let mut member = Member::new("/a/ keys=0");
+    member.apply("secret", 20);
+    let admit = |revision| {
+        member
+            .admit(Write::Txn(&put_if("secret", revision, put("/a/1", 9))))
+            .is_ok()
+    };
+    assert_eq!([admit(2), admit(3)], [false; 2]);
+}
+
+#[test]
+fn rewrites_in_flight_and_alternative_branches_take_no_extra_room() {
+    let mut member = Member::new("/a/ keys=10");
+    (0..9).for_each(|n| assert!(member.put(&format!("/a/{}", n / 2), 20)));
+    let rewrites = Vec::from_iter((0..50).map(|_| member.admit(Write::Put(&put("/a/0", 20)))));
+    assert!(rewrites.iter().all(Result::is_ok));
+    (5..9).for_each(|n| assert!(member.put(&format!("/a/{n}"), 20)));
+    let mut either = put_if("secret", 0, put("/a/x", 20));
+    either.failure = put_if("", 0, put("/a/y", 20)).success;
+    assert!(member.admit(Write::Txn(&either)).is_ok());
 }
 
 #[test]

@@ -3,12 +3,15 @@
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
 use api::etcdserverpb::{PutRequest, TxnRequest};
+use bytes::Bytes;
 use mvcc::{Reader, Size, View, Wait};
 use smallvec::SmallVec;
 use types::Revision;
 
 /// How many bytes of cached values a transaction's comparisons may read before we treat their outcome as unknown.
 const COMPARED_BYTES_MAX: usize = 64 << 10;
+/// The same for the number of keys in a comparison's range.
+const COMPARED_KEYS_MAX: usize = 2000;
 
 /// A request that can add data.
 #[derive(Clone, Copy)]
@@ -19,25 +22,31 @@ pub enum Write<'a> {
     Txn(&'a TxnRequest),
 }
 
+/// Whether the client may read a key or a range.
+pub(crate) type MayRead<'a> = &'a dyn Fn(&Bytes, &Bytes) -> bool;
+
 /// Whether a put will be executed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Chance {
     /// It would be on the current view, or we can't tell.
     Likely,
+    /// We can't tell, but it is in the other branch of the outermost transaction than all likely puts.
+    Otherwise,
     /// Only if another write changes the outcome of a comparison first.
     IfRaced,
     Never,
 }
 
 impl<'a> Write<'a> {
-    /// The puts in all branches. Without a view, which is cheaper, all of them count as likely.
-    pub(crate) fn puts(self, view: Option<&View>) -> SmallVec<[(&'a PutRequest, Chance); 2]> {
+    /// The puts in all branches. Without a view, which is cheaper, we can't tell which would run.
+    pub(crate) fn puts(self, view: Option<(&View, MayRead<'_>)>) -> SmallVec<[(&'a PutRequest, Chance); 2]> {
         let mut puts = SmallVec::new();
         match self {
             Write::Put(put) => puts.push((put, Chance::Likely)),
             Write::Txn(txn) => {
-                let reader = view.map(|view| view.reader().with_file_budget(COMPARED_BYTES_MAX));
-                visit(txn, reader.as_ref(), Chance::Likely, &mut |put, chance| {
+                let reader = view
+                    .map(|(view, may_read)| (view.reader().with_file_budget(COMPARED_BYTES_MAX), may_read));
+                visit(txn, reader.as_ref(), None, &mut |put, chance| {
                     puts.push((put, chance))
                 });
             }
@@ -48,26 +57,39 @@ impl<'a> Write<'a> {
 
 fn visit<'a>(
     txn: &'a TxnRequest,
-    reader: Option<&Reader<'_>>,
-    outer: Chance,
+    source: Option<&(Reader<'_>, MayRead<'_>)>,
+    outer: Option<Chance>,
     found: &mut dyn FnMut(&'a PutRequest, Chance),
 ) {
-    let is_cheap = txn.compare.iter().all(|compare| compare.range_end.is_empty());
-    let holds = (reader.filter(|_| is_cheap))
+    // If a refusal depended on a key that the client may not read, the client could guess its value bit by bit.
+    let reader = source.and_then(|(reader, may_read)| {
+        (txn.compare
+            .iter()
+            .all(|compare| may_read(&compare.key, &compare.range_end)))
+        .then_some(reader)
+    });
+    let is_cheap = |reader: &&Reader<'_>| {
+        let ranges = txn.compare.iter().filter(|compare| !compare.range_end.is_empty());
+        let costs =
+            ranges.map(|compare| reader.visit_cost(&compare.key, &compare.range_end, COMPARED_KEYS_MAX));
+        costs.sum::<usize>() < if outer.is_none() { COMPARED_KEYS_MAX } else { 1 }
+    };
+    let holds = (reader.filter(is_cheap))
         .and_then(|reader| state_machine::read::compare(reader, txn, Wait::Refuse).ok());
     for (ops, is_success) in [(&txn.success, true), (&txn.failure, false)] {
-        let chance = if holds == Some(!is_success) {
-            outer.max(Chance::IfRaced)
-        } else {
-            outer
+        let chance = match (holds, outer) {
+            (Some(holds), _) if holds != is_success => outer.max(Some(Chance::IfRaced)),
+            (None, None) if !is_success => Some(Chance::Otherwise),
+            _ => outer,
         };
+        let chance = chance.unwrap_or(Chance::Likely);
         for op in ops {
             match &op.request {
                 Some(Request::RequestPut(put)) => {
                     let is_void = is_success && reader.is_some_and(|reader| misses_its_key(txn, put, reader));
                     found(put, if is_void { Chance::Never } else { chance });
                 }
-                Some(Request::RequestTxn(nested)) => visit(nested, reader, chance, found),
+                Some(Request::RequestTxn(nested)) => visit(nested, source, Some(chance), found),
                 _ => {}
             }
         }

@@ -109,6 +109,7 @@ impl Simulation {
                 user: &Bytes::new(),
                 address: None,
                 may_write: &|_| true,
+                may_read: &|_, _| true,
             };
             let charges = (0..keys_max).map_while(|_| {
                 shared

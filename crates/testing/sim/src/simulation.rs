@@ -321,9 +321,15 @@ impl Simulation {
             .map(|name| StreamClient::new(name, &plan))
             .collect();
         let mut crash_points = set_up(&mut nodes, &mut rng);
-        let compacts_when_full = plan.rng("compaction when full").u8(..4) > 0;
-        for node in &mut nodes {
-            node.config.auto_compaction_when_full = compacts_when_full;
+        let mut guard_rng = plan.rng("compaction when full");
+        // With so small a quota, the history of a few seconds is enough to fill the store.
+        if let (0, quota) = (guard_rng.u8(..12), guard_rng.i64(40_000..120_000)) {
+            for node in &mut nodes {
+                (
+                    node.config.auto_compaction_when_full,
+                    node.config.quota_backend_bytes,
+                ) = (true, quota);
+            }
         }
         crash_points.in_wal_write &= !faults.has_slow_member;
         crash_points.after_vote &= !faults.has_slow_member;

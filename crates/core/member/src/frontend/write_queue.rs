@@ -49,6 +49,8 @@ const OVERHEAD_BYTES: usize = 1 << 10;
 /// Once a connection's oldest queued write is this old, its new writes are refused. A refusal is better than a timeout,
 /// which leaves the client unsure whether the write was applied.
 const WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long an abandoned write holds its room under the limits if we never hear of it again.
+const CHARGE_MAX: Duration = Duration::from_secs(60);
 
 /// The writes of one front thread that are not proposed yet.
 #[derive(Default)]
@@ -66,7 +68,11 @@ pub(super) struct WriteQueue {
     in_flight_cost: u64,
     /// In-flight writes whose calls have already ended. Maps the request ID to the write's cost, the time its call
     /// ended, and the room that it holds under the limits.
-    abandoned: BTreeMap<u64, (u64, Instant, Charge)>,
+    abandoned: BTreeMap<u64, (u64, Instant)>,
+    /// The room that abandoned writes hold under the limits. They may be committed long before we apply them.
+    charges: BTreeMap<u64, (Instant, Charge)>,
+    /// The highest ID that has had a result.
+    last_finished: u64,
     /// When the queue will count as idle, because no write has left it for [`IDLE_INTERVAL`].
     idle_at: Instant,
     /// See [`WINDOW_COST`].
@@ -174,6 +180,10 @@ impl WriteQueue {
 
     /// Frees a write's part of the window when its result arrives. `admission` is `None` if the call has already ended.
     pub(super) fn finish(&mut self, id: u64, admission: Option<Admission>) {
+        self.last_finished = self.last_finished.max(id);
+        if admission.is_none() {
+            self.charges.remove(&id);
+        }
         let cost = match admission {
             // If the write is still queued, the result must belong to an entry that another process proposed with the
             // same ID. Our write never entered the window, so there is nothing to free.
@@ -198,7 +208,9 @@ impl WriteQueue {
     pub(super) fn abandon(&mut self, id: u64, admission: Admission, charge: Charge, now: Instant) {
         self.forget_lost(now);
         if self.take(admission.connection, admission.sequence, 0).is_none() {
-            self.abandoned.insert(id, (admission.cost, now, charge));
+            self.abandoned.insert(id, (admission.cost, now));
+            self.charges
+                .extend((!charge.is_empty()).then_some((id, (now, charge))));
         }
     }
 
@@ -211,6 +223,18 @@ impl WriteQueue {
     /// Stops counting a write towards the window once [`WAIT_MAX`] has passed since its call ended. A proposal that a
     /// failed leader has dropped never gets a result, and would otherwise occupy the window forever.
     pub(super) fn forget_lost(&mut self, now: Instant) {
+        // Unless a later write has overtaken it, we may merely be lagging.
+        while let Some(first) = self.charges.first_entry()
+            && now
+                >= first.get().0
+                    + if *first.key() < self.last_finished {
+                        WAIT_MAX
+                    } else {
+                        CHARGE_MAX
+                    }
+        {
+            first.remove();
+        }
         while let Some(first) = self.abandoned.first_entry()
             && now >= first.get().1 + WAIT_MAX
         {

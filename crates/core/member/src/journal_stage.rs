@@ -785,7 +785,6 @@ impl JournalStage {
                 router,
             );
         }
-        self.state().set_last_round(request.sent_at, self.last.index);
         for id in request.reads {
             answer_read(&self.shared, id, self.last.index, router);
         }

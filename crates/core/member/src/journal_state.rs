@@ -2,10 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use api::clock::Instant;
 use journal_protocol::{Halt, MemberRow, Position};
 use mutex::lock;
-use types::{LogIndex, MemberId, Revision};
+use types::{MemberId, Revision};
 
 use crate::counters::Counter;
 use crate::hash_comparison::PeerHash;
@@ -14,7 +13,6 @@ use crate::hash_comparison::PeerHash;
 #[derive(Debug, Default)]
 pub struct State {
     status: Mutex<Status>,
-    last_round: Mutex<Option<(Instant, LogIndex)>>,
     /// The counters of the journal stage.
     pub counters: Counters,
 }
@@ -62,15 +60,6 @@ impl State {
     /// A copy of the current status.
     pub fn status(&self) -> Arc<Status> {
         Arc::new(lock(&self.status).clone())
-    }
-
-    /// When the last confirmed round was sent, and an index that covers every write acknowledged before then.
-    pub fn last_round(&self) -> Option<(Instant, LogIndex)> {
-        *lock(&self.last_round)
-    }
-
-    pub(crate) fn set_last_round(&self, sent_at: Instant, index: LogIndex) {
-        *lock(&self.last_round) = Some((sent_at, index));
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut Status)) {

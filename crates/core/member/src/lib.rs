@@ -102,7 +102,7 @@ pub use gocompat::human_bytes;
 pub use hash_comparison::{PeerHash, PeerHashResponse};
 pub use ids::{IdOrigin, IdSource, RequestIds};
 pub use limits_file::LimitsReport;
-pub use measure::{AppliedBatch, AppliedEntry, Author, Cause, Measure, Work};
+pub use measure::{AppliedBatch, AppliedEntry, Measure, Work};
 pub use message::{
     ApplyRequest, CatchUpEntries, CommittedBatch, FromJournal, FrontendEvent, FullDisk, JobDone,
     JournalEvent, JournalTask, LeaderRequest, LeaderResponse, Leadership, LeaseInfo, Origin, RaftRequest,

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use api::error::Status;
-use bytes::Bytes;
 use state_machine::OpKind;
 use types::{LogIndex, Revision};
 
@@ -37,7 +36,11 @@ pub enum Measure<'a> {
     /// An entry was applied now.
     Applied(AppliedEntry<'a>),
     /// A batch of entries was applied now. Its replies have not been sent yet.
-    AppliedBatch(AppliedBatch<'a>),
+    AppliedBatch(AppliedBatch),
+    /// An entry of any kind has changed the state. Entries that a restart merely replays are left out.
+    Changed(state_machine::author::Change<'a>),
+    /// A snapshot has brought the store to this entry and revision.
+    Installed(AppliedBatch),
     /// A compaction has ended.
     Compacted {
         /// The time since it was scheduled, including the pauses between its steps.
@@ -61,39 +64,11 @@ pub enum Measure<'a> {
 
 /// A batch of entries that was just applied.
 #[derive(Debug)]
-pub struct AppliedBatch<'a> {
+pub struct AppliedBatch {
     /// The index of the last entry.
     pub index: LogIndex,
     /// The revision of the store after this batch was applied.
     pub revision: Revision,
-    /// Who created each of the new revisions, in revision order.
-    pub authors: &'a [Author],
-}
-
-/// The author of consecutive revisions.
-#[derive(Debug)]
-pub struct Author {
-    /// The first revision.
-    pub first: Revision,
-    /// The last revision.
-    pub last: Revision,
-    /// The user name, which is empty if authentication is disabled.
-    pub user: Bytes,
-    /// Why the keys have changed.
-    pub cause: Cause,
-}
-
-/// Why keys have changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
-    /// A put, a deletion or a transaction.
-    Request,
-    /// Their lease has expired.
-    LeaseExpired,
-    /// A client has revoked their lease.
-    LeaseRevoked,
-    /// The keys' lease either expired or was revoked, and this member cannot tell which.
-    LeaseEnded,
 }
 
 /// An entry that was just applied.

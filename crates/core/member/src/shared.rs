@@ -122,6 +122,8 @@ pub struct Shared {
     follower_index: AtomicU64,
     fenced: AtomicBool,
     outvoted: AtomicBool,
+    /// The Unix time in milliseconds at which the member's monotonic clock was zero.
+    epoch_ms: AtomicU64,
     /// Set by whoever has come across damage in the WAL, which makes the WAL stage scrub it.
     pub wal_is_suspect: AtomicBool,
     ready: AtomicBool,
@@ -211,6 +213,7 @@ impl Shared {
             evicted: Vec::new(),
             fenced: AtomicBool::new(false),
             outvoted: AtomicBool::new(false),
+            epoch_ms: AtomicU64::new(0),
             wal_is_suspect: AtomicBool::new(false),
             ready: AtomicBool::new(false),
             readable: AtomicBool::new(false),
@@ -404,6 +407,19 @@ impl Shared {
     /// and linearizable reads of keys. Raft carries on, and entries are applied as always.
     pub fn set_fenced(&self, is_fenced: bool) {
         self.fenced.store(is_fenced, Ordering::SeqCst);
+    }
+
+    /// Says what time it is, for the stamps in this member's entries. Call it regularly, in case the clock is set.
+    pub fn set_wall_clock(&self, now: Instant, unix_ms: u64) {
+        let epoch_ms = unix_ms.saturating_sub(now.since_start().as_millis() as u64);
+        // Rounding makes the difference flicker, which would make consecutive stamps run backwards.
+        if self.epoch_ms.load(Ordering::Relaxed).abs_diff(epoch_ms) > 2 {
+            self.epoch_ms.store(epoch_ms, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn unix_ms(&self, now: Instant) -> u64 {
+        self.epoch_ms.load(Ordering::Relaxed) + now.since_start().as_millis() as u64
     }
 
     /// See [`Shared::set_fenced`].

@@ -23,8 +23,6 @@ pub struct Applied {
     pub op: Option<OpKind>,
     /// The error if the request was refused. This is set even when no client is waiting.
     pub refused: Option<Status>,
-    /// The request ID and user name from the entry. The name is empty if authentication is off.
-    pub author: (u64, Bytes),
 }
 
 /// The reply to a request.

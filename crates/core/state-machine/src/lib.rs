@@ -53,6 +53,7 @@
 
 mod alarms;
 mod auth;
+pub mod author;
 mod cluster;
 mod compare;
 mod effect;

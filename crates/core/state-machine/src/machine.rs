@@ -265,7 +265,6 @@ impl Machine {
             effects,
             op: Some(op),
             refused,
-            author: (decoded.id, decoded.caller.user),
         })
     }
 

@@ -18,7 +18,7 @@ pub(crate) const NAME_BYTES_MAX: usize = 64;
 pub struct Client {
     /// The user, or the common name of the certificate. May be empty.
     pub user: String,
-    /// The IP address, or `None` for a Unix socket or a request that another member received.
+    /// The IP address, or `None` for a Unix socket.
     pub address: Option<IpAddr>,
     /// The header `user-agent`. May be empty.
     pub agent: String,
@@ -94,6 +94,11 @@ impl Connection {
 }
 
 impl Sender {
+    /// The client.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     fn new(client: Client, user: &[u8]) -> Rc<Sender> {
         Rc::new(Sender {
             client: Arc::new(client),

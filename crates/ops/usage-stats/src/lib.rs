@@ -1,5 +1,5 @@
 //! Usage statistics for the console and the metrics: space and traffic by key prefix, traffic by client, slow requests,
-//! watchers, and who wrote each revision.
+//! and watchers.
 //!
 //! ```text
 //! front threads ── Recorder ──┐  every second
@@ -15,7 +15,7 @@
 //! The crate reads no clock and starts no thread, and relies on a [`Host`] for both.
 //!
 //! `recorder` counts requests, using `message`, `client` and `prefix` to classify them. `timeline` and `stages` break
-//! down their latency. `windows`, `slow` and `origins` hold the collected results. `space` scans the store in the
+//! down their latency. `windows` and `slow` hold the collected results. `space` scans the store in the
 //! background, and `watchers` lists watchers on demand.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -23,7 +23,6 @@
 mod client;
 mod counts;
 mod message;
-mod origins;
 pub mod prefix;
 mod recorder;
 mod slow;
@@ -46,7 +45,6 @@ use types::Revision;
 pub use client::{Client, Connection, Sender, name};
 pub use counts::Counts;
 pub use message::KeyRange;
-pub use origins::{Check, Origin};
 pub use recorder::{Batch, Call, Path, Recorder};
 pub use slow::SlowRequest;
 pub use space::{Census, Period, RankedKey, Space, Tally};
@@ -80,7 +78,6 @@ pub trait Host: Send + Sync {
 /// To avoid a deadlock, those threads must not call any method except [`Usage::metrics`].
 pub struct Usage {
     host: Box<dyn Host>,
-    timeline: Arc<Timeline>,
     tables: Mutex<Tables>,
     space: Mutex<space::Counter>,
     metrics: Mutex<Arc<Metrics>>,
@@ -91,7 +88,6 @@ struct Tables {
     collected_at: Instant,
     windows: windows::Windows,
     slow: slow::SlowRequests,
-    origins: origins::Origins,
     latency: [Latency; 2],
     slow_requests: u64,
 }
@@ -119,17 +115,16 @@ pub struct Growth {
     /// When the period began, in Unix milliseconds. That is about an hour ago, or when the member started if that is
     /// later.
     pub since: u64,
-    /// The last writer.
-    pub by: Option<Client>,
+    /// The revision of the last write.
+    pub last_revision: Revision,
 }
 
 impl Usage {
     /// Starts collecting statistics.
-    pub fn new(host: Box<dyn Host>, timeline: Arc<Timeline>) -> Usage {
+    pub fn new(host: Box<dyn Host>) -> Usage {
         Usage {
             space: Mutex::new(space::Counter::new(host.view().revision, host.now())),
             host,
-            timeline,
             tables: Mutex::default(),
             metrics: Mutex::default(),
         }
@@ -155,19 +150,16 @@ impl Usage {
         }
     }
 
-    /// Locks the tables, after merging in the latest reports from the front threads and the timeline.
+    /// Locks the tables, after merging in the latest reports from the front threads.
     fn collected(&self) -> MutexGuard<'_, Tables> {
         let mut tables = lock(&self.tables);
         let (before, now) = (tables.collected_at, self.host.now());
-        let authors = self.timeline.take_authors();
-        tables.origins.add_applied(&authors, |at| self.host.unix_ms(at));
         if now < before + COLLECT_PAUSE {
             return tables;
         }
         tables.collected_at = now;
         let batches = self.host.batches();
         tables.windows.add(&batches, before);
-        tables.origins.add_written(&batches);
         for batch in batches {
             stages::add_latencies(&mut tables.latency, &batch.latency);
             tables.slow_requests += batch.slow_requests;
@@ -211,21 +203,6 @@ impl Usage {
         Watchers::merge(self.host.watchers(key))
     }
 
-    /// The time, author and cause of a revision, as far as this member remembers them.
-    pub fn origin(&self, revision: Revision) -> Origin {
-        self.collected().origins.get(revision)
-    }
-
-    /// Records that this member was up to date, without which [`Usage::revision_at`] has no answer for that time.
-    pub fn checked(&self, check: Check) {
-        lock(&self.tables).origins.add_check(check);
-    }
-
-    /// The cluster's revision at the beginning of the Unix second `time`, or `None` if this member can't tell.
-    pub fn revision_at(&self, time: u64) -> Option<Revision> {
-        self.collected().origins.last_before(time)
-    }
-
     /// Returns the space used by each prefix, refreshing it first if the CPU budget allows. A long scan continues in
     /// the background.
     pub fn space(&self) -> Space {
@@ -248,7 +225,7 @@ impl Usage {
                 .ok()
                 .filter(|bytes| *bytes > 0)?,
             since: self.unix_ms(census.since(Period::Hour)),
-            by: self.origin(tally.last_revision).by,
+            last_revision: tally.last_revision,
         })
     }
 }

@@ -2,8 +2,8 @@
 
 use api::keys::prefix_end;
 use api::method::Method;
-use prost::encoding::decode_varint;
 use serde::{Deserialize, Serialize};
+use state_machine::author::fields;
 use types::Revision;
 
 use crate::client::cut;
@@ -40,22 +40,6 @@ impl KeyRange {
             end => KeyRange::Between(key, cut(end, KEY_BYTES_MAX).to_vec()),
         }
     }
-}
-
-/// Iterates over a protobuf message's fields as (field number, varint value or length, bytes). Stops at the first field
-/// that is neither a varint nor length-delimited.
-fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
-    std::iter::from_fn(move || {
-        // Check for the end of the message ourselves, because `decode_varint` would allocate an error there.
-        rest.first()?;
-        let (tag, number) = (decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?);
-        let bytes = match tag & 7 {
-            0 => &[],
-            2 => rest.split_off(..usize::try_from(number).ok()?)?,
-            _ => return None,
-        };
-        Some((tag >> 3, number, bytes))
-    })
 }
 
 fn bytes(message: &[u8], field: u64) -> &[u8] {

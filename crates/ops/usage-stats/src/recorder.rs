@@ -2,14 +2,12 @@
 //! allocates for the first request per client and prefix in each batch, and only slow or sampled writes take a lock.
 
 use std::collections::HashMap;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{Code, Status};
 use api::method::Method;
-use types::Revision;
 
 use crate::client::{Client, Sender, name};
 use crate::counts::Counts;
@@ -22,8 +20,6 @@ use crate::timeline::Timeline;
 /// The limit on (client, prefix) rows in the current batches of all front threads together. The limit on clients is
 /// half of this.
 const ROWS_MAX: usize = 2048;
-/// The maximum number of revision ranges in `Batch::written`, summed over the current batches of all front threads.
-const WRITTEN_MAX: usize = 8192;
 /// The maximum number of groups of slow requests in the current batches of all front threads together.
 const SLOW_MAX: usize = 128;
 /// A call whose request and response together reach this size is listed with the slow requests.
@@ -80,8 +76,6 @@ pub struct Batch {
     /// The clients seen in this batch. Element 0 is a catch-all for clients beyond the limit.
     pub(crate) clients: Vec<ClientRows>,
     pub(crate) rows: Vec<Row>,
-    /// Ranges of revisions, each with the position in `clients` of the client that wrote them.
-    pub(crate) written: Vec<(RangeInclusive<Revision>, usize)>,
     pub(crate) slow: Vec<(SlowGroup, SlowRequest)>,
     pub(crate) slow_requests: u64,
     pub(crate) latency: [Latency; 2],
@@ -151,10 +145,7 @@ impl Recorder {
             errors: u64::from(call.result.is_err()),
         });
         match (call.path, call.result) {
-            (Path::Applied, Ok(response)) if operation.is_write() => {
-                self.note_revision(client, call.method, response);
-                self.sample(0, call);
-            }
+            (Path::Applied, Ok(_)) if operation.is_write() => self.sample(0, call),
             (Path::Read(_), Ok(_)) => self.sample(1, call),
             _ => {}
         }
@@ -219,20 +210,6 @@ impl Recorder {
             });
         }
         known.last_row
-    }
-
-    fn note_revision(&mut self, client: usize, method: Method, response: &[u8]) {
-        let written = &mut self.batch.written;
-        if written.len() * self.fronts >= WRITTEN_MAX || !message::has_written(method, response, 0) {
-            return;
-        }
-        let revision = message::revision(response);
-        match written.last_mut() {
-            Some((revisions, last)) if *last == client && *revisions.end() + 1 == revision => {
-                *revisions = *revisions.start()..=revision;
-            }
-            _ => written.push((revision..=revision, client)),
-        }
     }
 
     fn sample(&mut self, kind: usize, call: &Call<'_>) {

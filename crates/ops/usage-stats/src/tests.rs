@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::etcdserverpb as pb;
 use api::method::Method;
-use member::{AppliedBatch, Author, Cause};
+use member::AppliedBatch;
 use mvcc::{CompactionNext, Store, StoreOptions, ViewSource};
 use prost::Message;
 use types::{LeaseId, LogIndex, Revision};
@@ -43,6 +43,7 @@ struct Rig {
     store: Store,
     host: Arc<TestHost>,
     usage: Usage,
+    timeline: Arc<Timeline>,
 }
 
 impl Rig {
@@ -56,8 +57,13 @@ impl Rig {
             views,
             recorder: Recorder::new(timeline.clone(), 1, Duration::from_millis(100)).into(),
         });
-        let usage = Usage::new(Box::new(host.clone()), timeline);
-        Rig { store, host, usage }
+        let usage = Usage::new(Box::new(host.clone()));
+        Rig {
+            store,
+            host,
+            usage,
+            timeline,
+        }
     }
 
     fn wait(&self, seconds: u64) {
@@ -101,23 +107,9 @@ impl Rig {
         lock(&self.host.recorder).call(&from.sender(b"alice"), &call);
     }
 
-    fn applied(&self, revision: i64, user: &str, now: Instant) {
+    fn applied(&self, revision: i64, now: Instant) {
         let (index, revision) = (LogIndex(revision as u64), Revision(revision));
-        let authors = &[Author {
-            first: revision,
-            last: revision,
-            user: user.to_owned().into(),
-            cause: Cause::Request,
-        }];
-        self.usage.timeline.applied(
-            &AppliedBatch {
-                index,
-                revision,
-                authors,
-            },
-            true,
-            now,
-        );
+        self.timeline.applied(&AppliedBatch { index, revision }, now);
     }
 }
 
@@ -163,7 +155,7 @@ fn hostile_clients_cannot_exceed_the_memory_budget_or_hide_a_busy_client() {
             for n in 0..4200 {
                 revision += 2;
                 let name = format!("{revision:<200}");
-                rig.applied(revision, if n % 100 == 0 { &name } else { "" }, rig.host.now());
+                rig.applied(revision, rig.host.now());
                 if n % 2 == 0 {
                     rig.call(
                         &busy,
@@ -243,16 +235,16 @@ fn a_slow_write_names_the_stage_that_delayed_it() {
     ] {
         let (rig, [before, synced, committed, applied]) = (Rig::new(), times.map(at));
         for (index, start, end) in [(6, at(0), before), (7, before, synced)] {
-            rig.usage.timeline.sync_begins(LogIndex(index), start);
-            rig.usage.timeline.sync_ends(end);
+            rig.timeline.sync_begins(LogIndex(index), start);
+            rig.timeline.sync_ends(end);
         }
         for (revision, committed, applied) in [
             (6, before, before),
             (7, committed, applied),
             (8, at(999), at(999)),
         ] {
-            rig.usage.timeline.committed(LogIndex(revision as u64), committed);
-            rig.applied(revision, "", applied);
+            rig.timeline.committed(LogIndex(revision as u64), committed);
+            rig.applied(revision, applied);
         }
         rig.call(
             &connection(""),
@@ -271,33 +263,6 @@ fn a_slow_write_names_the_stage_that_delayed_it() {
             "{times:?}"
         );
     }
-}
-
-#[test]
-fn a_failed_transaction_is_not_the_author_of_the_revision_in_its_response() {
-    let rig = Rig::new();
-    let request = Some(pb::request_op::Request::RequestPut(put("/a/b")));
-    let txn = pb::TxnRequest {
-        success: vec![pb::RequestOp { request }],
-        ..Default::default()
-    }
-    .encode_to_vec();
-    rig.applied(5, "bob", at(0));
-    rig.applied(6, "alice", at(1000));
-    rig.call(&connection(""), Method::Txn, &txn, &response(5), 1);
-    let with_put = [response(6), vec![0x1a, 2, 0x12, 0]].concat();
-    rig.call(&connection(""), Method::Txn, &txn, &with_put, 1);
-    rig.wait(1);
-    let by = |revision| {
-        rig.usage
-            .origin(Revision(revision))
-            .by
-            .map(|by| by.to_string())
-            .unwrap_or_default()
-    };
-    assert_eq!([4, 5, 6, 7].map(by), ["", "bob", "alice (10.0.0.1)", ""]);
-    assert_eq!(rig.usage.origin(Revision(6)).time, Some(1000));
-    assert_eq!(rig.usage.traffic(Window::Day).prefixes[0].0, b"/a/");
 }
 
 #[test]
@@ -425,7 +390,7 @@ fn a_reader_cannot_exceed_the_budget() {
 fn growth_leaves_out_the_keys_from_before_the_start_and_before_the_period() {
     let mut rig = Rig::new();
     rig.fill(["/old/key".to_owned()], 100_000);
-    rig.usage = Usage::new(Box::new(rig.host.clone()), Arc::default());
+    rig.usage = Usage::new(Box::new(rig.host.clone()));
     rig.fill(["/new/key".to_owned()], 1000);
     for minutes in 0..80 {
         let growth = rig
@@ -440,68 +405,4 @@ fn growth_leaves_out_the_keys_from_before_the_start_and_before_the_period() {
         rig.wait(60);
     }
     assert_eq!(rig.census(0).total().growth(Period::Day) / 100, 10);
-}
-
-#[test]
-fn a_member_only_tells_the_revision_for_times_at_which_it_was_up_to_date() {
-    // Each word is a second, in which the member passes its `c`heck, or does so `a`lone, applies a `w`rite, or receives
-    // a write in a `s`napshot. The answers are for the beginnings of those seconds.
-    for (story, expected) in [
-        ("c cw cww c -", "1124?"),
-        ("- s c cw c", "??223"),
-        ("c - - cw c", "11112"),
-        ("cw c - - wwc c", "12???4"),
-        ("cw c - s cw c", "12??34"),
-        ("c s cw c", "1?23"),
-        ("c cs cw c", "???3"),
-        ("wa w - a", "1233"),
-    ] {
-        let (rig, mut revision) = (Rig::new(), Revision(1));
-        for (events, second) in story.split(' ').zip(0..) {
-            for event in events.chars() {
-                revision.0 += i64::from("ws".contains(event));
-                match event {
-                    'w' => rig.applied(revision.0, "", at(second * 1000)),
-                    'c' | 'a' => rig.usage.checked(Check {
-                        start_ms: second * 1000,
-                        end_ms: second * 1000,
-                        revision,
-                        is_alone: event == 'a',
-                    }),
-                    _ => {}
-                }
-            }
-        }
-        let answer = |second| {
-            rig.usage
-                .revision_at(second)
-                .map_or("?".to_owned(), |found| found.to_string())
-        };
-        let answers: String = (0..expected.len() as u64).map(answer).collect();
-        assert_eq!(answers, expected, "{story}");
-    }
-}
-
-#[test]
-fn checks_may_be_slow_and_need_not_follow_the_clock() {
-    // A write precedes each check. The question is for the beginning of second 10.
-    for (name, interval, took, expected) in [
-        ("a distant follower", 1000, 650, Some(11)),
-        ("a journal's rounds", 1150, 200, Some(10)),
-        ("a follower that lags", 2000, 1500, None),
-    ] {
-        let rig = Rig::new();
-        for round in 0..12 {
-            let (start_ms, revision) = (round * interval, Revision(round as i64 + 2));
-            let end_ms = start_ms + took;
-            rig.applied(revision.0, "", at(end_ms));
-            rig.usage.checked(Check {
-                start_ms,
-                end_ms,
-                revision,
-                is_alone: false,
-            });
-        }
-        assert_eq!(rig.usage.revision_at(10), expected.map(Revision), "{name}");
-    }
 }

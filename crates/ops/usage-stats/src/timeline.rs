@@ -5,25 +5,18 @@
 //! batch.
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use api::clock::Instant;
-use member::{AppliedBatch, Cause};
+use member::AppliedBatch;
 use mutex::lock;
 use types::{LogIndex, Revision};
 
-use crate::client::{NAME_BYTES_MAX, cut};
 use crate::stages::{Stage, Stages};
 
 /// This many batches of each stage are remembered.
 const BATCHES_MAX: usize = 512;
-/// The maximum number of author records that may wait to be collected. Beyond it, revisions are recorded with a time
-/// but no author.
-const AUTHORS_MAX: usize = 4096;
-/// Revisions that are applied within this span share one author record, and so one time.
-const MERGE_SPAN: Duration = Duration::from_millis(10);
 
 /// The recent reports from the WAL, commit and apply stages.
 #[derive(Default)]
@@ -37,9 +30,6 @@ struct Reports {
     /// The last index of each committed batch, and the time of the commit.
     commits: VecDeque<(LogIndex, Instant)>,
     applied: VecDeque<Applied>,
-    authors: Vec<Authored>,
-    /// The ID of the read index request that we wait for, and its answer.
-    read: (u64, Option<LogIndex>),
 }
 
 struct Sync {
@@ -52,21 +42,6 @@ struct Applied {
     index: LogIndex,
     revision: Revision,
     at: Instant,
-}
-
-/// A range of consecutive revisions that the same user wrote.
-pub(crate) struct Authored {
-    pub revisions: RangeInclusive<Revision>,
-    pub at: Option<Instant>,
-    pub cause: Cause,
-    user: [u8; NAME_BYTES_MAX],
-    user_len: usize,
-}
-
-impl Authored {
-    pub(crate) fn user(&self) -> &[u8] {
-        &self.user[..self.user_len]
-    }
 }
 
 impl Timeline {
@@ -92,59 +67,10 @@ impl Timeline {
         push(&mut lock(&self.0).commits, (index, now));
     }
 
-    /// Records that a batch of entries was applied. If the member isn't ready yet, it may be replaying old entries, so
-    /// we don't record a time for their revisions.
-    pub fn applied(&self, batch: &AppliedBatch<'_>, is_ready: bool, at: Instant) {
-        let reports = &mut *lock(&self.0);
+    /// Records that a batch of entries was applied.
+    pub fn applied(&self, batch: &AppliedBatch, at: Instant) {
         let (index, revision) = (batch.index, batch.revision);
-        push(&mut reports.applied, Applied { index, revision, at });
-        for author in batch.authors {
-            let is_full = reports.authors.len() + 1 >= AUTHORS_MAX;
-            let (user, cause) = match is_full {
-                false => (cut(&author.user, NAME_BYTES_MAX), author.cause),
-                true => (&[][..], Cause::Request),
-            };
-            if let Some(last) = reports.authors.last_mut()
-                && *last.revisions.end() + 1 == author.first
-                && (last.user(), last.cause, last.at.is_some()) == (user, cause, is_ready)
-                && (is_full || last.at.is_none_or(|first| at < first + MERGE_SPAN))
-            {
-                last.revisions = *last.revisions.start()..=author.last;
-            } else if reports.authors.len() < AUTHORS_MAX {
-                let mut padded = [0; NAME_BYTES_MAX];
-                padded[..user.len()].copy_from_slice(user);
-                reports.authors.push(Authored {
-                    revisions: author.first..=author.last,
-                    at: is_ready.then_some(at),
-                    cause,
-                    user: padded,
-                    user_len: user.len(),
-                });
-            }
-        }
-    }
-
-    /// Begins to wait for the answer to the read index request `id`, in place of any earlier one.
-    pub fn expect_read(&self, id: u64) {
-        lock(&self.0).read = (id, None);
-    }
-
-    /// Records the answer to a read index request, and returns whether it was the expected one.
-    pub fn read_confirmed(&self, id: u64, index: LogIndex) -> bool {
-        let (expected, answer) = &mut lock(&self.0).read;
-        if *expected == id {
-            *answer = Some(index);
-        }
-        *expected == id
-    }
-
-    /// The answer to the expected read index request, once it has arrived.
-    pub fn read_index(&self) -> Option<LogIndex> {
-        lock(&self.0).read.1
-    }
-
-    pub(crate) fn take_authors(&self) -> Vec<Authored> {
-        std::mem::take(&mut lock(&self.0).authors)
+        push(&mut lock(&self.0).applied, Applied { index, revision, at });
     }
 
     /// Breaks down the latency of a write whose response has `revision`. Returns `None` if its batch is no longer

@@ -102,6 +102,13 @@ impl Reader<'_> {
         self.index.visit(KeyRange::new(key, range_end), at, found);
     }
 
+    /// Calls `found` with each put and deletion in the range that is newer than revision `after`, in no particular order.
+    /// While a compaction is running, that can include changes whose rows are already gone. Needs no file access.
+    pub fn visit_changes(&self, key: &[u8], range_end: &[u8], after: Revision, found: impl FnMut(RevKey)) {
+        self.index
+            .visit_changes(KeyRange::new(key, range_end), after, found);
+    }
+
     /// The number of keys of the range that exist at revision `at`, which must not be compacted. Needs no file
     /// access.
     pub fn count(&self, key: &[u8], range_end: &[u8], at: Revision) -> i64 {
@@ -140,6 +147,19 @@ impl Reader<'_> {
         let row = rev.to_bytes();
         let record = self.db.get(KEY.as_bytes(), &row, wait)?;
         self.charge(record.ok_or_else(|| missing(rev))?)
+    }
+
+    /// Like [`Reader::record`], but also for a deletion, whose pair only has the key.
+    pub fn change(&self, change: RevKey, wait: Wait) -> Result<Bytes, Error> {
+        if !change.tombstone || self.recent.get(change.rev).is_some() {
+            return self.record(change.rev, wait);
+        }
+        let row = [&change.rev.to_bytes()[..], b"t"].concat();
+        self.charge(
+            self.db
+                .get(KEY.as_bytes(), &row, wait)?
+                .ok_or_else(|| missing(change.rev))?,
+        )
     }
 
     /// Reads the encoded key-value pair of each revision in `revs`, in that order. No page of the data file is read

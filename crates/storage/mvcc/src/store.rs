@@ -299,6 +299,11 @@ impl Store {
         self.extra = extra;
     }
 
+    /// The events that the next call of [`Store::publish`] will return.
+    pub fn unpublished_events(&self) -> &[Event] {
+        &self.events
+    }
+
     /// Makes all changes visible to readers, in one atomic step.
     pub fn publish(&mut self) -> Published {
         let view = Arc::new(View {

@@ -10,6 +10,7 @@ use api::version::Version;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::OpKind;
+use state_machine::author::Stamp;
 use types::{LeaseId, MemberId, Revision, Term};
 
 use super::leader_requests::PendingRequest;
@@ -139,13 +140,28 @@ impl InternalProposals {
         proposal: InternalProposal,
         mut request: InternalRaftRequest,
         term: Term,
-        now: Instant,
+        (now, unix_ms): (Instant, u64),
     ) -> RaftRequest {
         let needs_leadership = proposal.needs_leadership();
         let id = self.ids.next_id();
         request.header.get_or_insert_default().id = id;
+        let is_stamped = matches!(
+            proposal.op(),
+            OpKind::LeaseRevoke | OpKind::Compaction | OpKind::Alarm
+        );
         self.pending.insert(id, (proposal, now + self.timeout));
-        let data = Bytes::from(request.encode_to_vec());
+        let header = request.header.take_if(|_| is_stamped);
+        let mut data = request.encode_to_vec();
+        if let Some(mut header) = header.map(|header| header.encode_to_vec()) {
+            let stamp = Stamp {
+                unix_ms,
+                is_internal: true,
+                ..Stamp::default()
+            };
+            stamp.put(&mut header);
+            state_machine::wire::put_message(&mut data, 100, &header);
+        }
+        let data = Bytes::from(data);
         match needs_leadership {
             true => RaftRequest::ProposeAsLeader { id, term, data },
             false => RaftRequest::Propose { id, data },

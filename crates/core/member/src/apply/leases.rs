@@ -134,7 +134,9 @@ impl ApplyStage {
                 ..InternalRaftRequest::default()
             };
             let (proposal, term) = (InternalProposal::RevokeLease(lease), self.leadership.term);
-            let request = self.proposals.propose(proposal, request, term, self.now);
+            let request =
+                self.proposals
+                    .propose(proposal, request, term, (self.now, self.shared.unix_ms(self.now)));
             self.send_expiry(request, lease, router);
         }
         for leases in proposals.checkpoints {

@@ -9,7 +9,6 @@
 //! and slow work such as scans and hashing runs in background jobs.
 
 mod alarms;
-mod authors;
 mod checkpoints;
 mod commit_schedule;
 mod compaction;
@@ -51,7 +50,7 @@ use crate::compactor::Compactor;
 use crate::config::{AutoCompaction, Config};
 use crate::convert::committed;
 use crate::error::{ApplyError, Fatal, invariant};
-use crate::measure::{AppliedEntry, Author, Measure, Work};
+use crate::measure::{AppliedBatch, AppliedEntry, Measure, Work};
 use crate::message::{
     ApplyRequest, Comparison, FrontendEvent, JobDone, JobResult, JournalEvent, Leadership, ToApply, ToFront,
     ToRaft,
@@ -107,8 +106,6 @@ pub struct ApplyStage {
     next_index: LogIndex,
     leadership: Leadership,
     replies: Replies,
-    /// The authors of the revisions that were created after we last reported authors.
-    authors: Vec<Author>,
     proposals: InternalProposals,
     commits: CommitSchedule,
     versions: VersionMonitor,
@@ -174,7 +171,6 @@ impl ApplyStage {
             views: parts.views,
             leadership: Leadership::default(),
             replies: Replies::new(shared.clone()),
-            authors: Vec::new(),
             proposals: InternalProposals::new(shared.ids(shared.fronts), config.request_timeout()),
             commits: CommitSchedule::new(&config, parts.snapshot_index, parts.applied_bytes),
             versions,
@@ -307,12 +303,12 @@ impl ApplyStage {
                     self.commits.entry_applied(entry.data.len());
                     self.apply_entry(entry, batch.is_foreign, router)?;
                     if self.replica.unpublished >= PUBLISH_EVERY {
-                        self.report_batch(router);
+                        router.measure(Measure::AppliedBatch(self.position()));
                         self.publish(router);
                         router.measure(Measure::Begins(Work::Applying));
                     }
                 }
-                self.report_batch(router);
+                router.measure(Measure::AppliedBatch(self.position()));
             }
             ToApply::Leadership(leadership) => self.set_leadership(leadership, router),
             ToApply::Requests(requests) => {
@@ -379,7 +375,11 @@ impl ApplyStage {
             .window
             .observe(committed.index, committed.kind, &committed.data);
         let shared = &self.shared;
-        let before = replica.machine.store().revision();
+        let store = replica.machine.store();
+        let (is_new, known_events) = (
+            store.consistent().0 < committed.index,
+            store.unpublished_events().len(),
+        );
         let applied = replica
             .machine
             .apply(&committed, |id| !is_foreign && shared.is_local(id))?;
@@ -396,11 +396,17 @@ impl ApplyStage {
                 refused: applied.refused.as_ref(),
             }));
         }
-        let revision = replica.machine.store().revision();
-        if revision > before {
-            let (id, user) = applied.author;
-            self.note_author(revision, applied.op, id, user);
-        } else if VoidEntries::is_void(&applied) {
+        let events = &replica.machine.store().unpublished_events()[known_events..];
+        let is_void = events.is_empty() && VoidEntries::is_void(&applied);
+        if is_new {
+            let is_change = committed.kind != state_machine::EntryKind::Normal;
+            router.measure(Measure::Changed(state_machine::author::Change {
+                entry: &committed,
+                events,
+                is_refused: applied.refused.is_some() && (is_void || is_change),
+            }));
+        }
+        if is_void {
             self.shared.note_void_entry(committed.index);
         }
         for effect in applied.effects {
@@ -410,6 +416,14 @@ impl ApplyStage {
             self.take_reply(reply, router);
         }
         Ok(())
+    }
+
+    fn position(&mut self) -> AppliedBatch {
+        let store = self.replica.machine.store();
+        AppliedBatch {
+            index: store.consistent().0,
+            revision: store.revision(),
+        }
     }
 
     fn take_reply(&mut self, reply: state_machine::Reply, router: &dyn Router) {

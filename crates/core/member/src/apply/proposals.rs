@@ -24,9 +24,12 @@ impl ApplyStage {
         request: InternalRaftRequest,
         router: &dyn Router,
     ) {
-        let request = self
-            .proposals
-            .propose(proposal, request, self.leadership.term, self.now);
+        let request = self.proposals.propose(
+            proposal,
+            request,
+            self.leadership.term,
+            (self.now, self.shared.unix_ms(self.now)),
+        );
         router.to_raft(ToRaft::Requests(vec![request]));
     }
 

@@ -196,6 +196,7 @@ impl ApplyStage {
             &self.shared,
             self.now,
         );
+        router.measure(crate::Measure::Installed(self.position()));
         self.checkpoints.replaced();
         self.retention.store_replaced();
         self.scrubbing = Scrubbing::new(&self.config, self.now);

@@ -3,6 +3,8 @@
 //! Each call is checked in the same order as in etcd, so that a request with several faults gets the same error. It
 //! then becomes a read, a raft proposal, or a request to the raft or apply stage.
 
+use std::net::IpAddr;
+
 use api::authpb::permission::Type;
 use api::clock::Instant;
 use api::error::{self, Code, Status, undecodable};
@@ -19,6 +21,7 @@ use budget::Purpose;
 use bytes::Bytes;
 use prost::Message;
 use state_machine::Caller;
+use state_machine::author::Stamp;
 use types::{LeaseId, MemberId, Revision};
 
 use super::identity::{Identity, Waited, auth_of};
@@ -89,6 +92,12 @@ impl Frontend {
         mut context: Context,
         waited: Waited,
     ) -> Outcome {
+        // These requests are only proposed once their password has been hashed.
+        let has_password = matches!(
+            method,
+            Method::Authenticate | Method::UserAdd | Method::UserChangePassword
+        );
+        let source = has_password.then(|| Box::new((context.client, context.source().1.map(Into::into))));
         if method == Method::Authenticate {
             // Ignore the credentials, because clients keep sending their old token while they ask for a new one.
             context.credentials = None;
@@ -123,7 +132,7 @@ impl Frontend {
                     && let Some(waiting) = self.waiting.get_mut(&self.last_wait)
                     && waiting.caller == token
                 {
-                    waiting.memory = context.memory;
+                    (waiting.memory, waiting.source) = (context.memory, source);
                 }
                 answer
             }
@@ -449,6 +458,7 @@ impl Frontend {
             user: &caller.user,
             address: context.client,
             may_write: &|key| auth.check_write(caller, key).is_ok(),
+            may_read: &|key, end| auth.check_read(caller, key, end).is_ok(),
         };
         let charge = self.shared.limits.admit(write, &client, &self.views, self.now)?;
         let outcome = propose(self)?;
@@ -498,7 +508,7 @@ impl Frontend {
             id,
             connection: context.connection,
             operations,
-            entry: self.proposal(field, request, id, &context.caller)?,
+            entry: self.proposal(field, request, id, &context.caller, context.source())?,
         };
         let admission = self
             .writes
@@ -529,7 +539,7 @@ impl Frontend {
     ) -> Answer {
         let deadline = self.consensus_deadline(context);
         let id = self.ids.next_id();
-        let data = self.proposal(field, request, id, &context.caller)?;
+        let data = self.proposal(field, request, id, &context.caller, context.source())?;
         self.wait_as(id, token, what, deadline);
         self.note_proposed(id);
         self.to_raft.push(RaftRequest::Propose { id, data });
@@ -545,7 +555,12 @@ impl Frontend {
         request: &impl Message,
         caller: &Caller,
     ) -> Result<(), Status> {
-        let data = self.proposal(field, request, id, caller)?;
+        let (address, certificate) = self
+            .waiting
+            .get(&id)
+            .and_then(|it| it.source.as_deref().cloned())
+            .unwrap_or_default();
+        let data = self.proposal(field, request, id, caller, (address, certificate.as_deref()))?;
         let own = self.now + self.config.request_timeout;
         let before = self
             .waiting
@@ -567,6 +582,7 @@ impl Frontend {
         request: &impl Message,
         id: u64,
         caller: &Caller,
+        (address, certificate): (Option<IpAddr>, Option<&str>),
     ) -> Result<Bytes, Status> {
         if self.stopped || self.shared.raft_status.is_stopped() {
             return Err(error::STOPPED);
@@ -578,8 +594,17 @@ impl Frontend {
         if self.shared.raft_status.committed() > self.shared.applied() + APPLY_LAG_MAX {
             return Err(error::REQUEST_TOO_MANY_REQUESTS);
         }
-        let data = encode::internal_request(field, request, id, caller);
-        if data.len() > self.config.request_bytes_max {
+        let stamp = Stamp {
+            unix_ms: self.shared.unix_ms(self.now),
+            address,
+            certificate: certificate
+                .map(str::as_bytes)
+                .filter(|name| *name != caller.user)
+                .unwrap_or_default(),
+            is_internal: false,
+        };
+        let (data, unstamped_len) = encode::internal_request(field, request, id, caller, &stamp);
+        if unstamped_len > self.config.request_bytes_max {
             return Err(error::REQUEST_TOO_LARGE);
         }
         Ok(data)

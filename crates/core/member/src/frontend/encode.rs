@@ -11,6 +11,7 @@ use mvcc::RangeResult;
 use prost::Message;
 use smallvec::SmallVec;
 use state_machine::Caller;
+use state_machine::author::Stamp;
 use state_machine::wire::{message_len, number_len, put_message, put_prefix, put_u64};
 use types::{MemberId, Revision, Term};
 
@@ -70,23 +71,34 @@ impl Header {
 /// differently. For example, if a oneof occurs twice, some libraries merge the values and others keep only the last.
 /// Each member decodes the entry by itself, so such bytes in the raft log could make the members diverge.
 ///
-/// Fields are written in ascending order of their numbers, as Go writes them. The header is field 100.
-pub(super) fn internal_request(field: u32, request: &impl Message, id: u64, caller: &Caller) -> Bytes {
+/// Fields are written in ascending order of their numbers, as Go writes them. The header is field 100. The second
+/// result is the length that the entry would have under etcd, without the stamp.
+pub(super) fn internal_request(
+    field: u32,
+    request: &impl Message,
+    id: u64,
+    caller: &Caller,
+    stamp: &Stamp<'_>,
+) -> (Bytes, usize) {
     const HEADER: u32 = 100;
     let user_len = match caller.user.len() {
         0 => 0,
         len => message_len(2, len),
     };
     let header_len = number_len(1, id) + user_len + number_len(3, caller.revision);
-    let len = message_len(field, request.encoded_len()) + message_len(HEADER, header_len);
-    let mut out = Vec::with_capacity(len);
+    let (request_len, stamped_len) = (
+        message_len(field, request.encoded_len()),
+        header_len + stamp.field_len(),
+    );
+    let mut out = Vec::with_capacity(request_len + message_len(HEADER, stamped_len));
     let put_header = |out: &mut Vec<u8>| {
-        put_prefix(out, HEADER, header_len);
+        put_prefix(out, HEADER, stamped_len);
         put_u64(out, 1, id);
         if !caller.user.is_empty() {
             put_message(out, 2, &caller.user);
         }
         put_u64(out, 3, caller.revision);
+        stamp.put(out);
     };
     let put_request = |out: &mut Vec<u8>| prost::encoding::message::encode(field, request, out);
     if field > HEADER {
@@ -96,7 +108,7 @@ pub(super) fn internal_request(field: u32, request: &impl Message, id: u64, call
         put_request(&mut out);
         put_header(&mut out);
     }
-    out.into()
+    (out.into(), request_len + message_len(HEADER, header_len))
 }
 
 /// The fields of a `RangeResponse` other than its key-value pairs.
@@ -407,11 +419,27 @@ mod tests {
         prost::encoding::message::encode(4, &put, &mut go_order);
         let header = expected.header.clone().unwrap();
         prost::encoding::message::encode(100, &header, &mut go_order);
-        let got = internal_request(4, &put, 1 << 60, &Caller::default());
-        assert_eq!(got, go_order);
+        let stamp = Stamp {
+            unix_ms: 1 << 41,
+            address: Some([10, 0, 0, 7].into()),
+            certificate: b"client",
+            is_internal: false,
+        };
+        let (got, unstamped_len) = internal_request(4, &put, 1 << 60, &Caller::default(), &stamp);
+        assert_eq!(
+            (unstamped_len, got.len()),
+            (go_order.len(), go_order.len() + stamp.field_len())
+        );
+        let entry = state_machine::Committed {
+            index: types::LogIndex(1),
+            term: Term(1),
+            kind: state_machine::EntryKind::Normal,
+            data: got.clone(),
+        };
+        assert_eq!(state_machine::author::Proposal::of(&entry).stamp, Some(stamp));
         assert_eq!(pb::InternalRaftRequest::decode(got).unwrap(), expected);
 
-        let status = internal_request(1013, &pb::AuthStatusRequest {}, 3, &Caller::default());
+        let (status, _) = internal_request(1013, &pb::AuthStatusRequest {}, 3, &Caller::default(), &stamp);
         let decoded = pb::InternalRaftRequest::decode(status.clone()).unwrap();
         assert_eq!(decoded.header.unwrap().id, 3);
         assert!(decoded.auth_status.is_some());

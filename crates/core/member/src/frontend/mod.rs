@@ -111,6 +111,16 @@ pub struct Context {
     pub caller: Caller,
 }
 
+impl Context {
+    /// The client's address, and the name in its certificate.
+    fn source(&self) -> (Option<IpAddr>, Option<&str>) {
+        (
+            self.client,
+            self.credentials.as_ref().and_then(|it| it.common_name.as_deref()),
+        )
+    }
+}
+
 /// The immediate result of a call.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
@@ -279,7 +289,11 @@ struct PendingRequest {
     queued_read: Option<Arc<linearizable::QueuedRead>>,
     /// The budget that is charged for the response.
     memory: Budget,
+    /// [`Context::source`], for a request that is proposed later.
+    source: Option<Box<Source>>,
 }
+
+type Source = (Option<IpAddr>, Option<Arc<str>>);
 
 /// What a pending request is waiting for. Each variant describes the awaited event or result.
 #[derive(Debug)]
@@ -380,6 +394,7 @@ pub struct Frontend {
     /// The ID of the most recently registered pending request.
     last_wait: u64,
     last_user: Bytes,
+    last_watch: Option<Result<(), Status>>,
     hub: watch::Hub,
     outputs: VecDeque<Output>,
     to_raft: Vec<RaftRequest>,
@@ -440,6 +455,7 @@ impl Frontend {
             streams_opened: 0,
             last_wait: 0,
             last_user: Bytes::new(),
+            last_watch: None,
             hub,
             outputs: VecDeque::new(),
             to_raft: Vec::new(),
@@ -502,6 +518,11 @@ impl Frontend {
     /// know its auth token yet.
     pub fn last_user(&self) -> &[u8] {
         &self.last_user
+    }
+
+    /// If the last stream message asked for a new watcher, whether the client was permitted to create it.
+    pub fn last_watch(&self) -> Option<&Result<(), Status>> {
+        self.last_watch.as_ref()
     }
 
     /// Returns the total number of watchers, and details of up to `count_max` of them. If `key` is given, only watchers
@@ -779,6 +800,7 @@ impl Frontend {
             charge: limits::Charge::default(),
             queued_read: None,
             memory: Budget::default(),
+            source: None,
         };
         self.waiting.entry(id).insert_entry(waiting).into_mut()
     }

@@ -275,6 +275,7 @@ impl Frontend {
     pub fn stream_message(&mut self, token: Token, message: Bytes, now: Instant) {
         self.begin(now);
         self.last_user.clear();
+        self.last_watch = None;
         self.take_message(token, message, false);
     }
 
@@ -458,6 +459,7 @@ impl Frontend {
                     auth_of(&view)?.check_read(&caller, &watched_key(&create.key), &create.range_end)?;
                     Ok(caller)
                 });
+                self.last_watch = Some(permitted.as_ref().map(drop).map_err(Status::clone));
                 match permitted {
                     Ok(caller) => {
                         if let Some(stream) = self.streams.get_mut(&token) {

@@ -408,14 +408,14 @@ pub(super) fn key_at(node: &Node, mut offset: u64) -> Option<Vec<u8>> {
     }
 }
 
-/// See [`super::KeyIndex::walk_len`]. Subtracts the number of keys found from the budget `left`, and returns `false`
-/// when the range or the budget ends.
+/// Calls `each` with the positions of the range in each leaf that has a revision above `newer_than`, until it returns
+/// `false`. Returns `false` then, and when the range ends.
 pub(super) fn walk(
     node: &Node,
     totals: Totals,
     range: KeyRange<'_>,
     newer_than: Revision,
-    left: &mut usize,
+    each: &mut impl FnMut(&Leaf, Range<usize>) -> bool,
 ) -> bool {
     if totals.newest <= newer_than {
         return true;
@@ -423,8 +423,7 @@ pub(super) fn walk(
     match node {
         Node::Leaf(leaf) => {
             let (positions, ends) = positions(leaf, range);
-            *left = left.saturating_sub(positions.len());
-            *left > 0 && !ends
+            each(leaf, positions) && !ends
         }
         Node::Branch(branch) => {
             let first = branch.position_of(range.start);
@@ -433,7 +432,7 @@ pub(super) fn walk(
                     return false;
                 }
                 let child = &branch.children[position];
-                if !walk(&child.node, child.totals, range, newer_than, left) {
+                if !walk(&child.node, child.totals, range, newer_than, each) {
                     return false;
                 }
             }

@@ -332,8 +332,38 @@ impl KeyIndex {
             return 1.min(keys_max);
         }
         let mut left = keys_max;
-        branch::walk(&self.root, self.root.totals(), range, newer_than, &mut left);
+        branch::walk(
+            &self.root,
+            self.root.totals(),
+            range,
+            newer_than,
+            &mut |_, positions| {
+                left = left.saturating_sub(positions.len());
+                left > 0
+            },
+        );
         keys_max - left
+    }
+
+    /// See [`crate::Reader::visit_changes`].
+    pub(crate) fn visit_changes(&self, range: KeyRange<'_>, after: Revision, mut found: impl FnMut(RevKey)) {
+        branch::walk(
+            &self.root,
+            self.root.totals(),
+            range,
+            after,
+            &mut |leaf, positions| {
+                for position in positions {
+                    leaf.for_revisions(position, |revision, _| {
+                        let (rev, tombstone) = (revision.rev(), revision.is_tombstone());
+                        if rev.main > after {
+                            found(RevKey { rev, tombstone });
+                        }
+                    });
+                }
+                true
+            },
+        );
     }
 
     /// Calls `kept` for each revision at or below `at` that would survive a compaction at `at`. The second argument of

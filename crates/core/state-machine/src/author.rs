@@ -1,0 +1,256 @@
+//! Who made a change, and when.
+//!
+//! The member that receives a request adds a [`Stamp`] to the entry's `RequestHeader`, in a field that etcd doesn't know
+//! and skips. The state machine skips it too: only observers read it, with the tolerant parser in this module.
+//!
+//! ```text
+//! field 2047 of RequestHeader:
+//!   1  varint  Unix milliseconds
+//!   2  bytes   the client's IP address, 4 or 16 bytes
+//!   3  bytes   the common name in its certificate, unless that is the user
+//!   4  varint  1 if the member has acted on its own behalf
+//! ```
+
+use std::net::IpAddr;
+
+use prost::encoding::decode_varint;
+use serde::{Deserialize, Serialize};
+use types::{LogIndex, Revision};
+
+use crate::entry::{Committed, EntryKind};
+use crate::wire::{message_len, number_len, put_message, put_prefix, put_u64};
+
+/// The highest field number with a tag of two bytes. etcd has only used 1 to 3.
+const STAMP: u32 = 2047;
+const HEADER: u64 = 100;
+const LEASE_REVOKE: u64 = 9;
+/// X.509 allows no longer common name (RFC 5280, ub-common-name).
+const CERTIFICATE_BYTES_MAX: usize = 64;
+
+/// What the member that proposes an entry knows about its origin.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stamp<'a> {
+    /// When the member proposed the entry, by its own clock.
+    pub unix_ms: u64,
+    /// `None` on a Unix socket.
+    pub address: Option<IpAddr>,
+    /// The common name in the client's certificate. May be empty.
+    pub certificate: &'a [u8],
+    /// Whether no client has asked for this, as when a lease expires.
+    pub is_internal: bool,
+}
+
+impl<'a> Stamp<'a> {
+    /// The number of bytes that [`Stamp::put`] appends, which is 17 for an IPv4 address and at most 98.
+    pub fn field_len(&self) -> usize {
+        message_len(STAMP, self.content_len())
+    }
+
+    /// Appends the stamp to an encoded `RequestHeader`.
+    pub fn put(&self, out: &mut Vec<u8>) {
+        put_prefix(out, STAMP, self.content_len());
+        put_u64(out, 1, self.unix_ms);
+        match self.address.map(|address| address.to_canonical()) {
+            Some(IpAddr::V4(address)) => put_message(out, 2, &address.octets()),
+            Some(IpAddr::V6(address)) => put_message(out, 2, &address.octets()),
+            None => {}
+        }
+        if !self.certificate.is_empty() {
+            put_message(out, 3, self.short_certificate());
+        }
+        put_u64(out, 4, self.is_internal.into());
+    }
+
+    fn content_len(&self) -> usize {
+        let address = (self.address).map(|address| if address.to_canonical().is_ipv4() { 4 } else { 16 });
+        let certificate = Some(self.short_certificate().len()).filter(|len| *len > 0);
+        number_len(1, self.unix_ms)
+            + address.map_or(0, |len| message_len(2, len))
+            + certificate.map_or(0, |len| message_len(3, len))
+            + number_len(4, self.is_internal.into())
+    }
+
+    fn short_certificate(&self) -> &'a [u8] {
+        &self.certificate[..self.certificate.len().min(CERTIFICATE_BYTES_MAX)]
+    }
+
+    /// Reads the content of the stamp's field.
+    fn parse(content: &'a [u8]) -> Stamp<'a> {
+        let mut stamp = Stamp::default();
+        for (field, number, bytes) in fields(content) {
+            match field {
+                1 => stamp.unix_ms = number,
+                2 => stamp.address = address_of(bytes),
+                3 => stamp.certificate = bytes,
+                4 => stamp.is_internal = number == 1,
+                _ => {}
+            }
+        }
+        stamp.certificate = stamp.short_certificate();
+        stamp
+    }
+}
+
+/// The IP address with these 4 or 16 bytes.
+pub fn address_of(bytes: &[u8]) -> Option<IpAddr> {
+    let short = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    short
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
+}
+
+/// Iterates over a message's fields as (field number, varint value or length, bytes), without allocating. Stops at the
+/// first field that is neither a varint nor length-delimited.
+pub fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
+    std::iter::from_fn(move || {
+        // Check for the end of the message ourselves, because `decode_varint` would allocate an error there.
+        rest.first()?;
+        let (tag, number) = (decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?);
+        let bytes = match tag & 7 {
+            0 => &[],
+            2 => rest.split_off(..usize::try_from(number).ok()?)?,
+            _ => return None,
+        };
+        Some((tag >> 3, number, bytes))
+    })
+}
+
+/// The outline of a normal entry.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Proposal<'a> {
+    /// The field of `InternalRaftRequest` that holds the request, or 0.
+    pub field: u64,
+    /// The encoded request.
+    pub request: &'a [u8],
+    /// The authenticated user. May be empty.
+    pub user: &'a [u8],
+    /// `None` if etcd or Mainstay 1.1 has proposed the entry.
+    pub stamp: Option<Stamp<'a>>,
+}
+
+impl<'a> Proposal<'a> {
+    /// Reads as much of an entry as makes sense. Membership changes have no outline.
+    pub fn of(entry: &'a Committed) -> Proposal<'a> {
+        let mut proposal = Proposal::default();
+        for (field, _, bytes) in fields(&entry.data).take_while(|_| entry.kind == EntryKind::Normal) {
+            match field {
+                1 => {}
+                HEADER => fields(bytes).for_each(|(field, _, bytes)| match field {
+                    2 => proposal.user = bytes,
+                    _ if field == u64::from(STAMP) => proposal.stamp = Some(Stamp::parse(bytes)),
+                    _ => {}
+                }),
+                _ => (proposal.field, proposal.request) = (field, bytes),
+            }
+        }
+        // The leader revokes an expired lease as root, so that name would be misleading.
+        if matches!(proposal.cause(), Cause::LeaseExpired | Cause::LeaseEnded) {
+            proposal.user = &[];
+        }
+        proposal
+    }
+
+    /// Why the entry changes keys, if it does.
+    pub fn cause(&self) -> Cause {
+        match self.stamp {
+            _ if self.field != LEASE_REVOKE => Cause::Request,
+            Some(stamp) if stamp.is_internal => Cause::LeaseExpired,
+            None if matches!(self.user, b"" | b"root") => Cause::LeaseEnded,
+            _ => Cause::LeaseRevoked,
+        }
+    }
+
+    /// The origin of the entry's revision. It has no time unless the entry has a stamp.
+    pub fn origin(&self) -> Origin {
+        let stamp = self.stamp.unwrap_or_default();
+        Origin {
+            unix_ms: self.stamp.map(|stamp| stamp.unix_ms),
+            is_approximate: false,
+            user: String::from_utf8_lossy(self.user).into_owned(),
+            certificate: String::from_utf8_lossy(stamp.certificate).into_owned(),
+            address: stamp.address,
+            cause: self.cause(),
+        }
+    }
+}
+
+/// Why keys have changed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// A put, a deletion or a transaction.
+    #[default]
+    Request,
+    /// Their lease has expired.
+    LeaseExpired,
+    /// A client has revoked their lease.
+    LeaseRevoked,
+    /// Their lease has expired or was revoked, and the entry has no stamp to say which.
+    LeaseEnded,
+}
+
+impl Cause {
+    /// A few words for people, unless this is an ordinary request.
+    pub fn text(self) -> Option<&'static str> {
+        match self {
+            Cause::Request => None,
+            Cause::LeaseExpired => Some("lease expired"),
+            Cause::LeaseRevoked => Some("lease revoked"),
+            Cause::LeaseEnded => Some("lease expired or revoked"),
+        }
+    }
+}
+
+/// What is known about the origin of a revision. Clients choose the names, so escape them before you show them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// When the revision was written.
+    pub unix_ms: Option<u64>,
+    /// Whether the entry has no stamp, so that the time only says when somebody first saw it.
+    pub is_approximate: bool,
+    /// The authenticated user. May be empty.
+    pub user: String,
+    /// See [`Stamp::certificate`].
+    pub certificate: String,
+    /// The client's address.
+    pub address: Option<IpAddr>,
+    /// Why the keys have changed.
+    pub cause: Cause,
+}
+
+impl Origin {
+    /// The author in a few words, such as "alice (10.0.0.7)", if anything is known.
+    pub fn author(&self) -> Option<String> {
+        let name = Some(&self.user)
+            .filter(|user| !user.is_empty())
+            .unwrap_or(&self.certificate);
+        match (name.as_str(), self.address) {
+            ("", address) => address.map(|address| address.to_string()),
+            (name, Some(address)) => Some(format!("{name} ({address})")),
+            (name, None) => Some(name.to_owned()),
+        }
+    }
+}
+
+/// An entry that has just been applied for the first time.
+#[derive(Debug)]
+pub struct Change<'a> {
+    /// The entry.
+    pub entry: &'a Committed,
+    /// The keys that it has changed, all at the same new revision.
+    pub events: &'a [mvcc::Event],
+    /// Whether it was refused, and has changed nothing.
+    pub is_refused: bool,
+}
+
+impl Change<'_> {
+    /// The index of the entry.
+    pub fn index(&self) -> LogIndex {
+        self.entry.index
+    }
+
+    /// The revision that the entry has created.
+    pub fn revision(&self) -> Option<Revision> {
+        self.events.first().map(|event| event.rev.main)
+    }
+}

@@ -262,11 +262,13 @@ tests:
       - {series: 'mainstay_emergency_compactions_total{job="etcd", instance="a"}', values: 0 1x9}
       - {series: 'mainstay_limit_used_ratio{job="etcd", instance="a", mode="enforce"}', values: 0.95x10}
       - {series: 'mainstay_limit_hit{job="etcd", instance="a", mode="warn"}', values: 1x10}
+      - {series: 'mainstay_audit_log_behind{job="etcd", instance="a"}', values: 1x10}
     promql_expr_test:
       - eval_time: 3m
         expr: *firing
         exp_samples:
           - {labels: '{alertname="EtcdResourceFillsDatabase", severity="critical", job="etcd", instance="a"}', value: 1}
+          - {labels: '{alertname="EtcdAuditLogIncomplete", severity="warning", job="etcd", instance="a"}', value: 1}
           - {labels: '{alertname="EtcdHistoryCutShort", severity="warning", job="etcd", instance="a"}', value: 1}
           - {labels: '{alertname="EtcdLimitReached", severity="warning", job="etcd", instance="a", mode="enforce"}', value: 1}
 

@@ -58,10 +58,14 @@ impl RotatedFile {
             self.rotate()?;
         }
         if let Some((file, size)) = &mut self.open {
-            file.write_all(line)?;
+            append_all_or_nothing(file, line)?;
             *size += len;
         }
         Ok(())
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.open.iter().try_for_each(|(file, _)| file.sync_data())
     }
 
     fn open_existing(&mut self, len: u64) -> io::Result<()> {
@@ -78,6 +82,7 @@ impl RotatedFile {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
+        self.sync()?;
         self.open = None;
         self.open_new()?;
         self.tidy();
@@ -95,12 +100,7 @@ impl RotatedFile {
             fs::rename(&self.path, self.backup(SystemTime::now()))?;
         }
         let mut options = OpenOptions::new();
-        let file = options
-            .create(true)
-            .write(true)
-            .truncate(true)
-            .mode(mode)
-            .open(&self.path)?;
+        let file = options.create(true).append(true).mode(mode).open(&self.path)?;
         self.open = Some((file, 0));
         Ok(())
     }
@@ -130,6 +130,15 @@ impl RotatedFile {
             self.tidying.store(false, Ordering::SeqCst);
         }
     }
+}
+
+/// Appends to a file. If the disk fills up halfway, we take the beginning back, so that no torn line remains.
+pub(super) fn append_all_or_nothing(file: &mut File, bytes: &[u8]) -> io::Result<()> {
+    let written = file.write(bytes)?;
+    let before = (written < bytes.len()).then(|| file.metadata()).transpose()?;
+    file.write_all(&bytes[written..]).inspect_err(|_| {
+        drop(before.map(|found| file.set_len(found.len().saturating_sub(written as u64))));
+    })
 }
 
 /// The parts of a rotated file's name before and after the time.

@@ -1,16 +1,18 @@
-//! The outputs of the server log. Write errors are ignored, because there is no place left to report them.
+//! The outputs of the server log and the audit log. The server log ignores write errors, because there is no place left
+//! to report them.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use gocompat::of_system;
 
 use super::Level;
 use super::journal::Journal;
-use super::rotate::RotatedFile;
+use super::rotate::{RotatedFile, append_all_or_nothing};
 use crate::config::Rotation;
 
-enum Output {
+enum Place {
     Stderr,
     Stdout,
     File(File),
@@ -20,9 +22,81 @@ enum Output {
     Memory(std::sync::Arc<std::sync::Mutex<Vec<u8>>>),
 }
 
+/// One output that reports its errors, for lines that must not get lost.
+pub struct Output {
+    /// `None` until a pipe has a reader.
+    place: Option<Place>,
+    name: String,
+}
+
+impl Output {
+    /// Opens an output with one of the names that `--log-outputs` takes. Only the owner can read a new file.
+    ///
+    /// # Errors
+    /// If the output can't be opened. A pipe or a device is only opened by the first write, since that can block.
+    pub fn open_private(name: &str, rotation: Option<Rotation>) -> io::Result<Output> {
+        let name = name.strip_prefix("file://").unwrap_or(name);
+        let is_special = std::fs::metadata(name).is_ok_and(|found| !found.is_file() && !found.is_dir());
+        let place = match name {
+            "default" | "stderr" => Some(Place::Stderr),
+            "stdout" => Some(Place::Stdout),
+            "systemd/journal" => Some(Place::Journal(Journal::open()?)),
+            _ if is_special => None,
+            path => {
+                let mut file = OpenOptions::new()
+                    .create(true)
+                    .read(true)
+                    .append(true)
+                    .mode(0o600)
+                    .open(path)?;
+                // A crash may have cut off the last line. If the disk is full, the first real write will say so.
+                let mut last = [b'\n'];
+                file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
+                drop((last != *b"\n").then(|| file.write_all(b"\n")));
+                Some(rotation.map_or(Place::File(file), |rotation| {
+                    Place::Rotated(RotatedFile::new(path, rotation))
+                }))
+            }
+        };
+        let name = name.to_owned();
+        Ok(Output { place, name })
+    }
+
+    /// Writes whole lines, of at most a mebibyte in all.
+    ///
+    /// # Errors
+    /// After an error, a regular file has none of the lines.
+    pub fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        let place = match &mut self.place {
+            Some(place) => place,
+            none => none.insert(Place::File(OpenOptions::new().append(true).open(&self.name)?)),
+        };
+        match place {
+            Place::File(file) => append_all_or_nothing(file, lines),
+            Place::Rotated(file) => file.write(lines),
+            Place::Journal(journal) => (lines.split_inclusive(|byte| *byte == b'\n'))
+                .try_for_each(|line| journal.write(Level::Info, line)),
+            Place::Stdout => io::stdout().write_all(lines).and_then(|()| io::stdout().flush()),
+            _ => io::stderr().write_all(lines),
+        }
+    }
+
+    /// Makes the lines in a regular file durable.
+    ///
+    /// # Errors
+    /// If that fails.
+    pub fn sync(&mut self) -> io::Result<()> {
+        match &self.place {
+            Some(Place::File(file)) if file.metadata()?.is_file() => file.sync_data(),
+            Some(Place::Rotated(file)) => file.sync(),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// All outputs of the server log.
 pub(super) struct Sink {
-    outputs: Vec<Output>,
+    outputs: Vec<Place>,
 }
 
 impl Sink {
@@ -35,18 +109,18 @@ impl Sink {
         }
         for name in names {
             outputs.push(match name.strip_prefix("file://").unwrap_or(name) {
-                "default" | "stderr" | "" => Output::Stderr,
-                "stdout" => Output::Stdout,
-                "systemd/journal" => Output::Journal(Journal::open().map_err(|error| {
+                "default" | "stderr" | "" => Place::Stderr,
+                "stdout" => Place::Stdout,
+                "systemd/journal" => Place::Journal(Journal::open().map_err(|error| {
                     let socket = "/run/systemd/journal/socket";
                     let words = of_system(&error);
                     format!("can't find journal (dial unixgram {socket}: connect: {words})")
                 })?),
                 path => match rotation {
-                    Some(rotation) => Output::Rotated(RotatedFile::new(path, rotation)),
+                    Some(rotation) => Place::Rotated(RotatedFile::new(path, rotation)),
                     None => {
                         let opened = OpenOptions::new().create(true).append(true).open(path);
-                        Output::File(opened.map_err(|error| {
+                        Place::File(opened.map_err(|error| {
                             format!("open sink {path:?}: open {path}: {}", of_system(&error))
                         })?)
                     }
@@ -59,16 +133,16 @@ impl Sink {
     pub(super) fn write(&mut self, level: Level, line: &[u8]) {
         for output in &mut self.outputs {
             let _ = match output {
-                Output::Stderr => io::stderr().write_all(line),
-                Output::Stdout => io::stdout().write_all(line).and_then(|()| io::stdout().flush()),
-                Output::File(file) => file.write_all(line),
-                Output::Rotated(file) => file.write(line),
+                Place::Stderr => io::stderr().write_all(line),
+                Place::Stdout => io::stdout().write_all(line).and_then(|()| io::stdout().flush()),
+                Place::File(file) => file.write_all(line),
+                Place::Rotated(file) => file.write(line),
                 // Like etcd, write to standard error if the journal rejects a line.
-                Output::Journal(journal) => journal
+                Place::Journal(journal) => journal
                     .write(level, line)
                     .or_else(|_| io::stderr().write_all(line)),
                 #[cfg(test)]
-                Output::Memory(lines) => {
+                Place::Memory(lines) => {
                     lines.lock().unwrap().extend_from_slice(line);
                     Ok(())
                 }
@@ -83,7 +157,7 @@ impl Sink {
         use std::sync::{Arc, Mutex, mpsc};
         let lines = Arc::new(Mutex::new(Vec::new()));
         let sink = Sink {
-            outputs: vec![Output::Memory(lines.clone())],
+            outputs: vec![Place::Memory(lines.clone())],
         };
         // A separate thread holds the lock, because a `MutexGuard` cannot be sent to the thread that releases it.
         let (held, is_held) = mpsc::channel();

@@ -193,6 +193,57 @@ impl<'a> Context<'a> {
         })
     }
 
+    /// Adds a line to the audit log, as if the user had called `method` with `request`.
+    pub fn audit(&self, name: &str, method: Method, request: &impl Message, outcome: audit::Outcome<'_>) {
+        let is_wanted = |log: &&audit::Log| {
+            method == Method::Authenticate
+                || matches!(outcome, audit::Outcome::Refused(_))
+                || log.wants(method)
+        };
+        if let Some(log) = self.member.audit_log().filter(is_wanted) {
+            let certificate = self
+                .connection
+                .common_name
+                .as_deref()
+                .filter(|_| self.caller.user.is_empty());
+            log.call(&audit::Call {
+                name: Some(name),
+                method,
+                request: &request.encode_to_vec(),
+                user: certificate.unwrap_or(&String::from_utf8_lossy(&self.caller.user)),
+                address: self.connection.address,
+                outcome,
+            });
+        }
+    }
+
+    /// Records in the audit log that the user has read keys, or has tried to.
+    pub fn audit_read<T>(&self, name: &str, (key, range_end): (Bytes, Bytes), result: &Result<T, Error>) {
+        let outcome = match result {
+            Ok(_) => audit::Outcome::Done,
+            Err(error) if matches!(error.kind, Kind::Denied | Kind::SignIn) => {
+                audit::Outcome::Refused(&error.message)
+            }
+            Err(_) => return,
+        };
+        let request = api::etcdserverpb::RangeRequest {
+            key,
+            range_end,
+            ..Default::default()
+        };
+        self.audit(name, Method::Range, &request, outcome);
+    }
+
+    /// The same context for another user, who must have `right`.
+    pub fn with_caller(self, caller: Caller, right: Right) -> Result<Context<'a>, Error> {
+        let context = Context {
+            caller,
+            right,
+            ..self
+        };
+        context.check_right().map(|()| context)
+    }
+
     pub fn is_root(&self) -> bool {
         self.auth.check_root(&self.caller).is_ok()
     }

@@ -16,6 +16,7 @@ use crate::series::Period;
 use crate::source::{Connection, Member, PeerState};
 use crate::state::State;
 use crate::status::{self, Observer};
+use crate::wire::Key;
 use crate::{assets, guard};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -24,6 +25,23 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 #[derive(Default)]
 pub struct Console {
     state: State,
+}
+
+/// The keys that a request is about.
+#[derive(serde::Deserialize)]
+struct Subject {
+    key: Option<Key>,
+    prefix: Option<Key>,
+}
+
+impl Subject {
+    fn range(self) -> (Bytes, Bytes) {
+        let end = self.prefix.as_ref().map(|prefix| client::prefix_end(&prefix.0));
+        (
+            self.key.or(self.prefix).unwrap_or_default().0,
+            end.unwrap_or_default().into(),
+        )
+    }
 }
 
 /// Whether a path belongs to the console.
@@ -86,7 +104,14 @@ impl Console {
                     "The member is short of memory for large responses right now. Try again later.",
                 ));
             }
-            let mut response = guard::json((route.run)(&context, body)?);
+            let result = (route.run)(&context, body);
+            if route.lane == Lane::Data && route.right != Right::Editing && member.audit_log().is_some() {
+                let range = serde_json::from_slice(body)
+                    .map(Subject::range)
+                    .unwrap_or_default();
+                context.audit_read(&format!("Console/{}", route.name), range, &result);
+            }
+            let mut response = guard::json(result?);
             if let Some(Ok(cookie)) = context.new_cookie.get().map(HeaderValue::try_from) {
                 response.headers_mut().insert(SET_COOKIE, cookie);
             }
@@ -109,6 +134,30 @@ impl Console {
         let headers = http::HeaderMap::new();
         let context = Context::authorize(&self.state, member, connection, &headers, Right::Nothing)?;
         crate::sign_in::access(&context, authorization)
+    }
+
+    /// Answers `mainstay history`, whose client authenticates as for [`Console::access`].
+    ///
+    /// # Errors
+    /// If the client isn't a user, or the data can't be read. Keys that the user may not read are left out.
+    pub fn history(
+        &self,
+        member: &dyn Member,
+        connection: &Connection,
+        authorization: &str,
+        query: &audit::history::Query,
+    ) -> Result<audit::history::Page, Error> {
+        let headers = http::HeaderMap::new();
+        let context = Context::authorize(&self.state, member, connection, &headers, Right::Nothing)?;
+        let caller = crate::sign_in::caller(&context, authorization)?;
+        let context = context.with_caller(caller, Right::SignedIn)?;
+        let page = crate::keys::log::page(&context, query);
+        context.audit_read(
+            "History",
+            (query.key.clone().into(), query.range_end.clone().into()),
+            &page,
+        );
+        page
     }
 
     /// Records events and time series. Call this periodically, waiting for [`Observer::PAUSE`] between calls.

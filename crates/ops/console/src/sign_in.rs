@@ -69,6 +69,18 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
 /// Determines how much a client of `mainstay doctor` may see. `authorization` is the value of the `Authorization`
 /// header. It holds a user name and password, or a signed token, or is empty.
 pub(crate) fn access(context: &Context<'_>, authorization: &str) -> Result<Access, Error> {
+    let caller = caller(context, authorization)?;
+    Ok(
+        match (context.auth.check_root(&caller), context.auth.check_user(&caller)) {
+            (Ok(()), _) => Access::Root,
+            (_, Ok(())) => Access::User,
+            _ => Access::Anonymous,
+        },
+    )
+}
+
+/// The user behind an `Authorization` header, or else behind the connection's certificate.
+pub(crate) fn caller(context: &Context<'_>, authorization: &str) -> Result<::state_machine::Caller, Error> {
     let mut caller = context.caller.clone();
     if context.auth.is_enabled() {
         if let Some(encoded) = authorization.strip_prefix("Basic ") {
@@ -88,13 +100,7 @@ pub(crate) fn access(context: &Context<'_>, authorization: &str) -> Result<Acces
             caller = context.caller_of(current.as_ref().map(|claims| claims.user.as_str()));
         }
     }
-    Ok(
-        match (context.auth.check_root(&caller), context.auth.check_user(&caller)) {
-            (Ok(()), _) => Access::Root,
-            (_, Ok(())) => Access::User,
-            _ => Access::Anonymous,
-        },
-    )
+    Ok(caller)
 }
 
 /// Checks a password, with a limit on failed attempts, and returns its stored hash.
@@ -119,11 +125,25 @@ fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Erro
             .member
             .log(line.with("user", name).with("remote-addr", context.address()))
     };
+    let audit = |outcome| {
+        let login = api::etcdserverpb::AuthenticateRequest {
+            name: name.to_owned(),
+            ..Default::default()
+        };
+        context.audit(
+            "ConsoleSignIn",
+            api::method::Method::Authenticate,
+            &login,
+            outcome,
+        );
+    };
     let Some(hash) = verify(context, request) else {
         log(LogLine::warn("console sign-in failed"));
+        audit(audit::Outcome::Refused("incorrect user name or password"));
         return Err(Error::new(Kind::SignIn, "Incorrect user name or password."));
     };
     log(LogLine::info("console sign-in"));
+    audit(audit::Outcome::Done);
     lock(sessions).attempts.succeeded(address, name);
     Ok(hash)
 }

@@ -27,6 +27,12 @@ pub trait Member: Sync {
     /// The usage statistics by key prefix and by client.
     fn usage(&self) -> &usage_stats::Usage;
 
+    /// The time and author of each revision.
+    fn authors(&self) -> &audit::Authors;
+
+    /// `None` without `--audit-log`.
+    fn audit_log(&self) -> Option<&audit::Log>;
+
     /// Milliseconds since 1970.
     fn now_ms(&self) -> u64;
 

@@ -23,7 +23,8 @@ pub const NEW_BACKUP: &str = "new-backup";
 ///
 /// `at` is a time in Unix seconds, and `revisions` lists up to 16 revisions, separated by commas. The response is a JSON
 /// object in which `revision` is the store's revision at that time, and `times` has the Unix second of each listed
-/// revision. Whatever the member doesn't remember is null.
+/// revision. Whatever the member doesn't know is null. `is_approximate` is set if `revision` rests on writes without a
+/// stamp. The member doesn't check that it is up to date, so make a linearizable read first.
 pub const TIMES_METHOD: &str = "/mainstay.Doctor/Times";
 
 /// The gRPC method behind `mainstay recover --keep`. It authenticates like [`EXAMINE_METHOD`], and needs the root role.

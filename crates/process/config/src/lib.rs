@@ -139,6 +139,10 @@ pub struct Config {
     pub auto_compaction_when_full: bool,
     pub quota_reserve: bool,
     pub limits_file: Option<PathBuf>,
+    /// Empty if there is none.
+    pub audit_log: String,
+    pub audit_log_reads: bool,
+    pub audit_log_ignore: Vec<String>,
     pub console: ConsoleSettings,
     pub doctor_ignore: Vec<String>,
     pub bootstrap_defrag_threshold_megabytes: u64,

@@ -285,6 +285,9 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         has_retention: s.0.get("auto-compaction-retention").is_some(),
         auto_compaction_when_full: s.flag("auto-compaction-when-full"),
         quota_reserve: s.flag("quota-reserve"),
+        audit_log: s.text("audit-log"),
+        audit_log_reads: s.flag("audit-log-reads"),
+        audit_log_ignore: s.list("audit-log-ignore"),
         limits_file: Some(s.text("limits-file"))
             .filter(|path| !path.is_empty())
             .map(PathBuf::from),
@@ -531,7 +534,14 @@ fn log_config(s: &Settings<'_>) -> Result<LogConfig, ConfigError> {
         )));
     }
     let rotation = match s.flag("enable-log-rotation") {
-        true => Some(rotation::read(&outputs, &s.text("log-rotation-config-json")).map_err(invalid)?),
+        true => Some(
+            rotation::read(
+                &outputs,
+                !s.text("audit-log").is_empty(),
+                &s.text("log-rotation-config-json"),
+            )
+            .map_err(invalid)?,
+        ),
         false => None,
     };
     let level = s.text("log-level");

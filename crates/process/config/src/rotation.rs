@@ -21,13 +21,13 @@ struct Settings {
     compress: bool,
 }
 
-/// Parses the settings, and checks that the outputs contain a single file.
-pub(super) fn read(outputs: &[String], json: &str) -> Result<Rotation, String> {
+/// Parses the settings, and checks that the outputs contain a single file, unless there is an audit log to rotate.
+pub(super) fn read(outputs: &[String], has_audit_log: bool, json: &str) -> Result<Rotation, String> {
     let files = outputs
         .iter()
         .filter(|output| !matches!(output.as_str(), "default" | "stderr" | "stdout"))
         .count();
-    if files > 1 || (outputs.len() == 1 && files == 0) {
+    if files > 1 || (outputs.len() == 1 && files == 0 && !has_audit_log) {
         return Err(ONE_FILE.to_string());
     }
     // Like in Go, names are case-insensitive.
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn settings_and_defaults_match_lumberjack() {
-        let read = |json| read(&outputs(&["/tmp/x"]), json).unwrap();
+        let read = |json| read(&outputs(&["/tmp/x"]), false, json).unwrap();
         let given = Rotation {
             bytes_max: 1 << 20,
             age_days_max: 2,
@@ -97,8 +97,12 @@ mod tests {
                 "invalid log rotation config: invalid type: string \"a\", expected i64",
             ),
         ] {
-            assert_eq!(read(&outputs(names), json), Err(error.to_string()), "{json}");
+            assert_eq!(
+                read(&outputs(names), false, json),
+                Err(error.to_string()),
+                "{json}"
+            );
         }
-        assert!(read(&outputs(&["stderr", "/a"]), "{}").is_ok());
+        assert!(read(&outputs(&["stderr", "/a"]), false, "{}").is_ok());
     }
 }

@@ -422,7 +422,7 @@ const CONSOLE: [Flag; 8] = section("Console", [
 ]);
 
 #[rustfmt::skip]
-const FEATURES: [Flag; 24] = section("Features", [
+const FEATURES: [Flag; 27] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "How often to check that all members have the same data. 0 turns the check off."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "How often to compare the members' compaction hashes, if the CompactHashCheck feature gate is on."),
     ("compaction-batch-limit", INT, "0", USED, "Maximum number of revisions that a compaction deletes in one batch. 0 means 1000."),
@@ -437,6 +437,9 @@ const FEATURES: [Flag; 24] = section("Features", [
     ("auto-compaction-guard", BOOL, "true", USED, "Compact old revisions when the quota is nearly used up. Outside Kubernetes, this applies only if --auto-compaction-retention isn't set and no client has compacted for an hour."),
     ("auto-compaction-when-full", BOOL, "false", USED, "Discard as much history as it takes to keep a nearly full store writable, whatever the retention. This is always the case in a store that Kubernetes uses."),
     ("quota-reserve", BOOL, "true", USED, "In a store that Kubernetes uses, refuse new objects of a growing resource that holds most of the data once 85% of the quota is needed."),
+    ("audit-log", TEXT, "", USED, "Write a line of JSON for each change, login, refusal and administrative action to this file, or to 'stdout', 'stderr' or 'systemd/journal'. --enable-log-rotation rotates the file."),
+    ("audit-log-reads", BOOL, "false", USED, "Also write reads and new watches to the audit log."),
+    ("audit-log-ignore", Kind::List, "", USED, "Users or certificate names of whom the audit log only records refusals, separated by commas."),
     ("limits-file", TEXT, "", USED, "File with limits on the bytes and keys of prefixes, in lines such as '/tenants/*/ bytes=100MiB keys=10000'. Changes take effect without a restart."),
     ("serve-before-ready", BOOL, "false", USED, "After a restart, serve serializable reads and snapshots even before there is a leader. Access is checked against the stored users and roles, which may be out of date."),
     ("client-memory-limit", TEXT, "", USED, "Total memory for client connections, requests, responses and watchers, such as 512MiB. By default, it is derived from the memory of the cgroup or machine."),

@@ -45,6 +45,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod accept;
+mod auditor;
 mod auto_cluster;
 mod backups;
 mod bootstrap;

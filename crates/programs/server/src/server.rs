@@ -526,6 +526,7 @@ impl Opened {
             metrics: setup.metrics.clone(),
             peer_kinds: self.peer_kinds,
             timeline: (config.console.mode != config::ConsoleMode::Off).then(Arc::default),
+            auditor: crate::auditor::Auditor::start(&config, &self.member, clock, &log)?,
             warning_apply_duration: config.warning_apply_duration,
             events: sender.clone(),
             request_timeout: setup.member.request_timeout(),
@@ -555,16 +556,8 @@ impl Opened {
             auto_cluster: self.auto_cluster.clone(),
             fencing: self.fencing.clone(),
         };
-        let usage = driver.timeline().cloned().map(|timeline| {
-            usage_host::start(
-                &driver,
-                timeline,
-                clock,
-                &views,
-                &mailboxes,
-                config.console.metrics,
-            )
-        });
+        let usage =
+            (driver.timeline()).map(|_| usage_host::start(clock, &views, &mailboxes, config.console.metrics));
         let calls_max = usize::try_from(config.max_concurrent_streams).unwrap_or(usize::MAX);
         let (tracer, traces) = setup.tracing.unzip();
         let common = Arc::new(Common {

@@ -238,6 +238,17 @@ groups:
           description: Watchers that fall behind have to start over. "mainstay top" shows who writes the most.
           runbook_url: docs/runbooks/full-database.md
 
+      - alert: EtcdAuditLogIncomplete
+        expr: >
+          mainstay_audit_log_behind{job=~".*(etcd|mainstay).*"} == 1
+          or increase(mainstay_audit_log_lost_entries_total{job=~".*(etcd|mainstay).*"}[1h]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The audit log of {{ $labels.instance }} is falling behind, or has left out changes.
+          description: Its disk is full, failing or slow. Writes go on, and the other members' logs have the same changes.
+          runbook_url: docs/guides/history.md#gaps
+
       - alert: EtcdLimitReached
         expr: >
           mainstay_limit_hit{job=~".*(etcd|mainstay).*", mode="enforce"} == 1

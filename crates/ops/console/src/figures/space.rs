@@ -228,14 +228,8 @@ fn measure(tally: &Tally, sort: Sort) -> i64 {
 
 fn describe(context: &Context<'_>, row: &Row<'_>) -> Value {
     let tally = &row.tally;
-    let origin = context.member.usage().origin(tally.last_revision);
-    let by = origin.by.map(|by| {
-        if context.is_root() {
-            by.to_string()
-        } else {
-            by.user
-        }
-    });
+    let origin = crate::keys::parts::visible_origin(context, tally.last_revision);
+    let by = origin.author();
     json!({
         "name": row.name,
         "prefix": row.prefix.map(names::key),
@@ -247,7 +241,7 @@ fn describe(context: &Context<'_>, row: &Row<'_>) -> Value {
         "total": tally.total(),
         "growth_hour": tally.growth(Period::Hour),
         "growth_day": tally.growth(Period::Day),
-        "last_write": {"time": origin.time, "by": by.as_deref().or(origin.cause).and_then(names::text)},
+        "last_write": {"time": origin.unix_ms, "by": by.as_deref().or(origin.cause.text()).and_then(names::text)},
     })
 }
 

@@ -50,18 +50,20 @@ pub(super) fn value_of(store: &Store<'_>, change: &Change) -> Option<Json> {
         .then(|| value(&store.value(change), change.bytes(), false))
 }
 
-/// The time, the author and the cause of a revision. Only the root user is shown the author's IP address.
+/// The origin of a revision. Only the root user is shown the author's address and certificate.
+pub(crate) fn visible_origin(context: &Context<'_>, revision: Revision) -> audit::Origin {
+    let mut origin = context.member.authors().origin(revision);
+    if !context.is_root() {
+        (origin.address, origin.certificate) = (None, String::new());
+    }
+    origin
+}
+
+/// The JSON form of [`visible_origin`].
 pub(super) fn origin(context: &Context<'_>, revision: Revision) -> Json {
-    let origin = context.member.usage().origin(revision);
-    let by = origin.by.map(|client| {
-        if context.is_root() {
-            client.to_string()
-        } else {
-            client.user
-        }
-    });
-    let by = by.filter(|by| !by.is_empty()).map(|by| escape(by.as_bytes()));
-    json!({"time": origin.time, "by": by, "cause": origin.cause})
+    let origin = visible_origin(context, revision);
+    let by = origin.author().map(|by| escape(by.as_bytes()));
+    json!({"time": origin.unix_ms, "approximate": origin.is_approximate, "by": by, "cause": origin.cause.text()})
 }
 
 /// Returns the offset in `key` just past the first separator in `key[from..]`. Returns `None` if there is no separator

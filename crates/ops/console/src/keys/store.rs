@@ -5,12 +5,15 @@
 //! file unmasked, except through [`Store::reveal`].
 
 use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::Range;
 
 use api::etcdserverpb::{self as pb, compare, request_op, response_op};
 use api::method::Method;
 use bytes::Bytes;
 use console_values::{Mask, SECRET_NAME_PREFIXES, Value};
-use mvcc::{HistoryLimits, KeyInfo, Record, Rev, Wait};
+use mvcc::{HistoryLimits, KeyInfo, Record, Rev, RevKey, Wait};
 use types::{LeaseId, Revision};
 
 use crate::context::Context;
@@ -246,6 +249,58 @@ impl<'a> Store<'a> {
         Change::decode(&record)
     }
 
+    /// The last `limit` changes of the readable keys in a span among `revs`, newest first.
+    pub fn newest_changes(
+        &self,
+        span: &Span,
+        revs: Range<Rev>,
+        only_deletions: bool,
+        limit: usize,
+    ) -> Vec<RevKey> {
+        let mut newest = BinaryHeap::new();
+        let mut add = |change: RevKey| {
+            let is_newer =
+                newest.len() < limit || newest.peek().is_some_and(|Reverse((rev, _))| *rev < change.rev);
+            if is_newer && revs.contains(&change.rev) && (change.tombstone || !only_deletions) {
+                newest.push(Reverse((change.rev, change.tombstone)));
+                if newest.len() > limit {
+                    newest.pop();
+                }
+            }
+        };
+        let compacted = self.compact_revision();
+        for part in self.readable_parts(span) {
+            let (key, end) = (&part.start, part.range_end());
+            self.reader
+                .visit_changes(key, end, compacted.max(revs.start.main - 1), &mut add);
+            // A compaction keeps the last put of each key.
+            if revs.start.main <= compacted && !only_deletions {
+                self.reader.visit(key, end, compacted, |_, info| {
+                    add(RevKey {
+                        rev: info.modified,
+                        tombstone: false,
+                    });
+                    true
+                });
+            }
+        }
+        let sorted = newest.into_sorted_vec().into_iter();
+        sorted
+            .map(|Reverse((rev, tombstone))| RevKey { rev, tombstone })
+            .collect()
+    }
+
+    /// Reads one of [`Store::newest_changes`].
+    pub fn read_change(&self, change: RevKey) -> Result<Change, Error> {
+        let record = self.reader.change(change, Wait::Block)?;
+        self.spend(64 + record.len() / 32);
+        let revision = change.rev.main;
+        Ok(Change {
+            revision,
+            ..Change::decode(&record)?
+        })
+    }
+
     /// The revision of the key's previous change, if it is still stored.
     pub fn older(&self, change: &Change) -> Option<Revision> {
         let before = Some(change.revision - 1).filter(|before| *before >= self.compact_revision())?;
@@ -300,9 +355,9 @@ impl<'a> Store<'a> {
         value
     }
 
-    /// When this member applied a change, in Unix milliseconds, if it remembers that.
+    /// When a change was made, in Unix milliseconds, if this member knows that.
     pub fn time_of(&self, change: &Change) -> Option<u64> {
-        self.context.member.usage().origin(change.revision).time
+        self.context.member.authors().origin(change.revision).unix_ms
     }
 
     /// Turns the text from the editor into the value to store. `base` is the put that the user has edited, whose

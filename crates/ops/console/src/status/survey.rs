@@ -414,12 +414,11 @@ fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
         .usage()
         .grew_most()
         .filter(|growth| !growth.prefix.is_empty())?;
-    let writer = growth.by.map(|client| {
-        format!(
-            " The last write came from {}.",
-            escape(client.to_string().as_bytes())
-        )
-    });
+    let writer = member
+        .authors()
+        .origin(growth.last_revision)
+        .author()
+        .map(|client| format!(" The last write came from {}.", escape(client.as_bytes())));
     // Deleting Kubernetes objects behind the API server's back would skip their finalizers.
     let tool = if usage_stats::prefix::kubernetes(&growth.prefix).is_some() {
         " with kubectl"

@@ -95,7 +95,8 @@ export const CHANGES = { create: "Created", update: "Updated", delete: "Deleted"
 export const Change = ({ kind }) => html`<span class="badge ${kind}">${CHANGES[kind]}</span>`;
 
 /** The writer or the cause of a revision, as far as the member knows it. */
-export const author = (origin) => [origin?.cause, origin?.by].filter(Boolean).join(", ");
+export const author = (origin) =>
+  [origin?.cause, origin?.by, origin?.approximate && "approximate time"].filter(Boolean).join(", ");
 
 /** Breadcrumbs for the folders above a key. Escape opens the folder at index `up`, which counts from the end. */
 export function Path({ path, params, up }) {

@@ -37,7 +37,18 @@ fn damaged(member: &Member) -> Option<Finding> {
             Action::Status,
             "on its machine. Its log says what the repair is waiting for",
         )
-        .advise("Don't restart it, because it may not start again. See docs/runbooks/corruption.md.");
+        .advise(
+            match member
+                .metrics
+                .as_ref()
+                .is_some_and(|metrics| metrics.after.has_journal())
+            {
+                true => {
+                    "A restart makes it load a new copy from the journal. See docs/runbooks/corruption.md."
+                }
+                false => "Don't restart it, because it may not start again. See docs/runbooks/corruption.md.",
+            },
+        );
     member.has_gauge("mainstay_data_file_damaged").then_some(finding)
 }
 

@@ -7,6 +7,7 @@
 //! Start the text of a finding with the member's name where that reads well, so that equal findings about several
 //! members can be merged. If the finding means that the cluster isn't healthy, say so with `Finding::causes`.
 
+mod audit;
 mod availability;
 mod backup;
 mod certificates;
@@ -102,6 +103,7 @@ pub const CHECKS: &[Check] = &[
     space::QUOTA,
     space::FORECAST,
     limits::LIMITS,
+    audit::LOG,
     machine::FREE,
     machine::MEMORY,
     settings::FORCE_NEW,

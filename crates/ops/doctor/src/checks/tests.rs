@@ -834,6 +834,9 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         "New reports.x.io are being refused",
         |c| c.members[1].metrics = window("mainstay_quota_reserve_refusing{resource=\"reports.x.io\"} 1"),
     ),
+    ("audit-log", Severity::Warning, "m2 is falling behind", |c| {
+        c.members[1].metrics = window("mainstay_audit_log_behind 1")
+    }),
     ("limits", Severity::Warning, "keeps its previous limits", |c| {
         c.members[1].host.as_mut().unwrap().limits_problem = Some("/limits: line 2".into())
     }),

@@ -56,6 +56,14 @@ impl Member for Local {
         self.common.views.load()
     }
 
+    fn authors(&self) -> &audit::Authors {
+        &self.common.driver.auditor().authors
+    }
+
+    fn audit_log(&self) -> Option<&audit::Log> {
+        self.common.driver.auditor().audit_log.as_deref()
+    }
+
     fn usage(&self) -> &usage_stats::Usage {
         let usage = self.common.usage.as_ref();
         usage.expect("a member with a console counts its usage")

@@ -51,6 +51,7 @@ pub use pool::{LazyPool, Pool};
 use stage::Stage;
 use worker_parker::WorkerParker;
 
+use crate::auditor::Auditor;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
 
@@ -133,6 +134,7 @@ pub struct DriverOptions {
     pub peer_kinds: crate::peer_kinds::PeerKinds,
     /// `None` with `--console=off`.
     pub timeline: Option<Arc<usage_stats::Timeline>>,
+    pub auditor: Arc<Auditor>,
     /// `--warning-apply-duration`.
     pub warning_apply_duration: Duration,
     /// How long a request may wait for a quorum, or for another member.
@@ -297,6 +299,11 @@ impl Driver {
         self.wal.remove();
         self.apply.remove();
         self.backend.remove();
+        self.options.auditor.audit_log.iter().for_each(|log| log.close());
+    }
+
+    pub fn auditor(&self) -> &Auditor {
+        &self.options.auditor
     }
 
     /// Queues the requests of a front thread and runs the stages.
@@ -380,6 +387,12 @@ impl Driver {
 
     fn run_backend(&self) -> bool {
         self.backend.run_ready(|backend, batch| {
+            if batch
+                .iter()
+                .any(|message| matches!(message, ToBackend::Commit(_)))
+            {
+                self.options.auditor.before_commit();
+            }
             backend.handle(batch, self);
             self.follow_up(|| self.backend.has_more());
         })

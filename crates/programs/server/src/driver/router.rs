@@ -43,11 +43,6 @@ impl Router for Driver {
         {
             timeline.committed(last.index, self.options.clock.now());
         }
-        if let (ToApply::ReadConfirmed { id, index }, Some(timeline)) = (&message, self.timeline())
-            && timeline.read_confirmed(*id, *index)
-        {
-            return;
-        }
         self.apply.push(message, true);
     }
 
@@ -145,10 +140,15 @@ impl Router for Driver {
     }
 
     fn measure(&self, measure: Measure<'_>) {
+        match &measure {
+            Measure::Changed(change) => return self.options.auditor.applied(change),
+            Measure::Installed(at) => return self.options.auditor.installed(at.index, at.revision),
+            _ => {}
+        }
         let metrics = &self.options.metrics;
         let now = self.options.clock.now();
         if let (Measure::AppliedBatch(batch), Some(timeline)) = (&measure, self.timeline()) {
-            timeline.applied(batch, self.shared.is_ready(), now);
+            timeline.applied(batch, now);
         }
         metrics.stages.measure(
             measure,

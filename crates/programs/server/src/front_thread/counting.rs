@@ -1,5 +1,5 @@
-//! Records calls and streams in the front thread's usage statistics, which the console shows. Does nothing with
-//! `--console=off`.
+//! Records calls and streams in the front thread's usage statistics, which the console shows, and in the audit log. Does
+//! nothing if both are off.
 
 use std::rc::Rc;
 
@@ -31,11 +31,18 @@ pub fn connection(context: &Context, agent: &str) -> Connection {
 }
 
 impl Front {
+    /// Whether anybody wants to know who makes the calls.
+    pub fn is_observed(&self) -> bool {
+        self.recorder.is_some() || self.common.driver.auditor().audit_log.is_some()
+    }
+
     /// Builds the connection details for the usage statistics from `context`, for calls whose [`Owner`] doesn't supply
     /// them. Returns `None` for the member's internal calls, which aren't counted.
     pub(super) fn connection_of(&self, context: &Context) -> Option<Connection> {
-        self.recorder.as_ref()?;
-        Some(connection(context, context.agent.as_ref()?))
+        Some(connection(
+            context,
+            context.agent.as_ref().filter(|_| self.is_observed())?,
+        ))
     }
 
     /// Identifies the client and user behind the request that the frontend handled last.
@@ -53,6 +60,16 @@ impl Front {
         end: Instant,
         streamed_bytes: usize,
     ) {
+        if let Some(sender) = sender {
+            let (result, is_entry) = (result.as_ref().map(drop), path == Path::Applied);
+            (self.common.driver.auditor()).called(
+                sender.client(),
+                call.method,
+                &call.message,
+                result,
+                is_entry,
+            );
+        }
         if let (Some(recorder), Some(sender)) = (&self.recorder, sender) {
             let call = usage_stats::Call {
                 method: call.method,
@@ -83,7 +100,7 @@ impl Front {
     }
 
     pub(super) fn count_stream(&self, token: Token, method: Method, context: &Context, at: Instant) {
-        if let (Some(_), Some(waiting)) = (&self.recorder, self.waiting.borrow_mut().get_mut(token)) {
+        if let (true, Some(waiting)) = (self.is_observed(), self.waiting.borrow_mut().get_mut(token)) {
             let message = Bytes::new();
             waiting.stream = Some(Box::new(CountedStream {
                 connection: self.connection_of(context),
@@ -107,6 +124,16 @@ impl Front {
         // If the auth token has expired, keep attributing the stream to its previous user.
         if sender.is_none() || !self.frontend.borrow().last_user().is_empty() {
             *sender = self.sender(&**owner, stream.connection.as_ref());
+        }
+        if let (Some(sender), Some(result)) = (&sender, self.frontend.borrow().last_watch()) {
+            let auditor = self.common.driver.auditor();
+            auditor.called(
+                sender.client(),
+                Method::Watch,
+                &message,
+                result.as_ref().copied(),
+                false,
+            );
         }
         match &mut stream.call {
             Some(call) => call.message = message,

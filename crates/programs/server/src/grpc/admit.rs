@@ -38,7 +38,13 @@ impl ConnectionPolicy {
     /// the paths of known HTTP endpoints.
     pub(super) fn http_routes(&self, target: &str, content_type: &str) -> Option<HttpRoutes> {
         if self.grpc
-            && [doctor::EXAMINE_METHOD, doctor::TIMES_METHOD, doctor::KEEP_METHOD].contains(&target)
+            && [
+                doctor::EXAMINE_METHOD,
+                doctor::TIMES_METHOD,
+                doctor::KEEP_METHOD,
+                audit::history::METHOD,
+            ]
+            .contains(&target)
             && is_grpc(content_type)
         {
             let credentials = self.bearer.credentials(None, None);

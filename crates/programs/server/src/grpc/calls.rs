@@ -281,7 +281,7 @@ impl Calls {
     /// Records the client's user agent for the usage statistics. Lock and election calls also need it in their context,
     /// because their internal requests don't go through this connection.
     fn note_agent(&self, head: &Head, route: Route, context: &mut frontend::Context) {
-        if self.front.common.usage.is_none() {
+        if !self.front.is_observed() {
             return;
         }
         let agent = || head.get("user-agent").unwrap_or_default();

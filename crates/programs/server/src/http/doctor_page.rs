@@ -122,7 +122,7 @@ pub async fn times(
     headers: &HeaderMap,
     connection: console::Connection,
 ) -> Response<Body> {
-    let (authorization, lane) = authorization(headers);
+    let (authorization, lane) = reader_authorization(headers);
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let at: Option<u64> = text("at").and_then(|at| at.parse().ok());
     let listed = text("revisions").unwrap_or_default().split(',').take(TIMES_MAX);
@@ -133,18 +133,48 @@ pub async fn times(
             .console
             .access(local, &connection, &authorization)
             .ok()?;
-        let usage = local
-            .common
-            .usage
-            .as_ref()
-            .filter(|_| access > Access::Anonymous)?;
-        let time = |revision: &Revision| usage.origin(*revision).time.map(|ms| ms / 1000);
+        let authors = Some(&local.common.driver.auditor().authors).filter(|_| access > Access::Anonymous)?;
+        let time = |revision: &Revision| authors.origin(*revision).unix_ms.map(|ms| ms / 1000);
+        let cut = at.and_then(|at| authors.cut(at.saturating_mul(1000), local.common.views.load().revision));
         Some(json!({
-            "revision": at.and_then(|at| usage.revision_at(at)),
+            "revision": cut.map(|cut| cut.revision),
+            "is_approximate": cut.is_some_and(|cut| cut.is_approximate),
             "times": revisions.iter().map(time).collect::<Vec<_>>(),
         }))
     });
     grpc_response(&page.await.flatten().unwrap_or_else(|| json!({})))
+}
+
+/// Responds to [`audit::history::METHOD`].
+pub async fn history(
+    front: &Rc<Front>,
+    headers: &HeaderMap,
+    connection: console::Connection,
+) -> Response<Body> {
+    use base64::Engine;
+    let (authorization, lane) = reader_authorization(headers);
+    let query = (headers.get("query")).and_then(|query| base64::prelude::BASE64_STANDARD.decode(query).ok());
+    let query = query.and_then(|query| prost::Message::decode(&query[..]).ok());
+    let page = crate::console::run(front, lane, None, move |local| {
+        let query = query.ok_or("the query is malformed")?;
+        let page = (local.common.console).history(local, &connection, &authorization, &query);
+        page.map_err(|error| error.message)
+    });
+    grpc_response(&match page
+        .await
+        .unwrap_or(Err("the member has too many requests; try again".into()))
+    {
+        Ok(page) => json!(page),
+        Err(error) => json!({"error": error}),
+    })
+}
+
+/// Like [`authorization`], for a call that reads files, and so must not hold up the quick ones.
+fn reader_authorization(headers: &HeaderMap) -> (String, console::Lane) {
+    match authorization(headers) {
+        (text, console::Lane::Quick) => (text, console::Lane::Data),
+        other => other,
+    }
 }
 
 /// Responds to [`doctor::KEEP_METHOD`].

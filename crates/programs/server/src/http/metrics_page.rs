@@ -32,6 +32,23 @@ pub fn page(common: &Common) -> String {
     write_leases(&mut text, common);
     write_memory(&mut text, &common.shared.memory);
     write_limits(&mut text, &common.shared, common.config.console.metrics);
+    if let Some(status) = common.driver.auditor().audit_log.as_ref().map(|log| log.status()) {
+        text.gauge(
+            "mainstay_audit_log_behind",
+            "Whether the audit log's output is failing or too slow.",
+            u8::from(status.is_behind),
+        );
+        text.counter(
+            "mainstay_audit_log_lost_entries_total",
+            "Log entries that the audit log had no room for.",
+            status.lost_entries,
+        );
+        text.counter(
+            "mainstay_audit_log_lost_calls_total",
+            "Reads and refusals that the audit log has only counted.",
+            status.lost_calls,
+        );
+    }
     write_calls(&mut text, metrics);
     write_requests(&mut text, metrics);
     write_stages(&mut text, metrics);

@@ -115,7 +115,7 @@ impl StageMetrics {
                 let took = self.begin(Work::Applying, now);
                 self.applied(&entry, took, log, apply_max);
             }
-            Measure::AppliedBatch(_) => {}
+            Measure::AppliedBatch(_) | Measure::Changed(_) | Measure::Installed(_) => {}
             Measure::Compacted { took } => {
                 self.compaction.observe(took);
                 let seconds = unix_ms() / 1000;

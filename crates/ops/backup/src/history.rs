@@ -2,17 +2,29 @@
 //! keys without a trace, so a key also counts as deleted if it is in one snapshot but not in the next.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use mvcc::Record;
+use state_machine::author::Origin;
 use types::{LeaseId, Revision};
 
 use crate::snapshot::{KeyRange, Snapshot};
+
+const VALUE_BYTES_MAX: usize = 512 << 20;
 
 /// The state of a search: the last revision seen, and the keys that existed at that revision with their leases.
 #[derive(Default)]
 pub struct History {
     revision: Revision,
     keys: BTreeMap<Vec<u8>, LeaseId>,
+    values: Option<Values>,
+}
+
+/// The last known pair of each key, as far as they fit into [`VALUE_BYTES_MAX`].
+#[derive(Default)]
+struct Values {
+    pairs: BTreeMap<Vec<u8>, Arc<[u8]>>,
+    bytes: usize,
 }
 
 /// One change of a key.
@@ -29,6 +41,12 @@ pub struct Change {
     pub readable_at: Option<Revision>,
     /// The lease that the key had at `readable_at`, or 0.
     pub lease: LeaseId,
+    /// Who made the change, if the log archive has its entry.
+    pub origin: Origin,
+    /// The encoded pair that a put has stored, if values were asked for.
+    pub pair: Option<Arc<[u8]>>,
+    /// The same for the last put of the key that we have seen before.
+    pub previous: Option<Arc<[u8]>>,
 }
 
 /// The kind of a change.
@@ -41,6 +59,13 @@ pub enum ChangeKind {
 }
 
 impl History {
+    pub(crate) fn with_values() -> History {
+        History {
+            values: Some(Values::default()),
+            ..History::default()
+        }
+    }
+
     /// Records the next event of a replay, and returns it as a change if its key is in the range.
     pub(crate) fn record(&mut self, event: &mvcc::Event, range: KeyRange<'_>) -> Option<Change> {
         self.revision = event.rev.main;
@@ -52,20 +77,16 @@ impl History {
             mvcc::EventKind::Delete => (ChangeKind::Delete, self.revision - 1),
         };
         let lease = track(&mut self.keys, &key, kind, event.kv()).unwrap_or_default();
-        Some(Change {
-            key,
-            revision: Some(self.revision),
-            kind,
-            readable_at: Some(readable_at),
-            lease,
-        })
+        let change = Change::new(key, Some(self.revision), kind, Some(readable_at), lease);
+        Some(change.with_values(&mut self.values, event.kv()))
     }
 
     /// Moves on to the next snapshot, and returns the changes since the previous one.
     pub fn advance(&mut self, snapshot: &Snapshot, range: KeyRange<'_>) -> Result<Vec<Change>, mvcc::Error> {
         if snapshot.content.revision < self.revision {
             // The cluster was restored under the same ID and is reusing revision numbers, so start over.
-            *self = History::default();
+            (self.revision, self.keys) = Default::default();
+            self.values = self.values.take().map(|_| Values::default());
         }
         let oldest = snapshot.content.compact_revision;
         let (mut keys, mut changes) = (BTreeMap::new(), Vec::new());
@@ -83,25 +104,55 @@ impl History {
             };
             let lease = track(&mut keys, key, kind, pair).or(self.keys.get(key).copied());
             if revision > self.revision {
-                changes.push(Change {
-                    key: key.to_vec(),
-                    revision: Some(revision),
+                let change = Change::new(
+                    key.to_vec(),
+                    Some(revision),
                     kind,
                     readable_at,
-                    lease: lease.unwrap_or_default(),
-                });
+                    lease.unwrap_or_default(),
+                );
+                changes.push(change.with_values(&mut self.values, pair));
             }
         })?;
         let readable_at = Some(self.revision);
-        let vanished = vanished.into_iter().map(|(key, lease)| Change {
+        let vanished = Vec::from_iter(vanished.into_iter().map(|(key, lease)| {
+            Change::new(key, None, ChangeKind::Delete, readable_at, lease).with_values(&mut self.values, &[])
+        }));
+        (self.revision, self.keys) = (snapshot.content.revision, keys);
+        Ok(vanished.into_iter().chain(changes).collect())
+    }
+}
+
+impl Change {
+    fn new(
+        key: Vec<u8>,
+        revision: Option<Revision>,
+        kind: ChangeKind,
+        readable_at: Option<Revision>,
+        lease: LeaseId,
+    ) -> Change {
+        Change {
             key,
-            revision: None,
-            kind: ChangeKind::Delete,
+            revision,
+            kind,
             readable_at,
             lease,
-        });
-        (self.revision, self.keys) = (snapshot.content.revision, keys);
-        Ok(vanished.chain(changes).collect())
+            origin: Origin::default(),
+            pair: None,
+            previous: None,
+        }
+    }
+
+    fn with_values(mut self, values: &mut Option<Values>, pair: &[u8]) -> Change {
+        let Some(values) = values else { return self };
+        self.previous = values.pairs.remove(&self.key);
+        values.bytes -= self.previous.as_ref().map_or(0, |previous| previous.len());
+        self.pair = (self.kind == ChangeKind::Put).then(|| pair.into());
+        if let Some(pair) = self.pair.clone().filter(|_| values.bytes < VALUE_BYTES_MAX) {
+            values.bytes += pair.len();
+            values.pairs.insert(self.key.clone(), pair);
+        }
+        self
     }
 }
 

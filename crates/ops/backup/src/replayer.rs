@@ -1,6 +1,7 @@
 //! Applies Raft entries to an offline data file, using the same state machine as a running member. A replay has no
 //! clock, so a lease only expires when the replay reaches the entry that revoked it in the cluster.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,6 +9,7 @@ use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
 use disk::{Disk, Open, RealDisk};
 use mvcc::{CompactionNext, EventBatch, Store, schema};
 use serde::{Deserialize, Serialize};
+use state_machine::author::{Origin, Proposal};
 use state_machine::{Committed, Machine};
 use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind};
@@ -54,6 +56,8 @@ pub struct Replayer {
     machine: Machine,
     file: Arc<dyn disk::File>,
     refusals: Refusals,
+    /// The origin of each new revision, once somebody has asked for that.
+    pub(crate) origins: Option<BTreeMap<Revision, Origin>>,
 }
 
 impl Replayer {
@@ -90,8 +94,9 @@ impl Replayer {
         let machine = Machine::restore(Store::open(db, Default::default())?.0, options)?;
         Ok(Replayer {
             machine,
-            file: file.into(),
+            file,
             refusals: Refusals::default(),
+            origins: None,
         })
     }
 
@@ -151,7 +156,16 @@ impl Replayer {
                 EntryKind::ConfChangeV2 => state_machine::EntryKind::ConfChangeV2,
             },
         };
-        let first = match self.machine.apply(&committed, |_| false)?.refused {
+        let before = self.machine.store().revision();
+        let refused = self.machine.apply(&committed, |_| false)?.refused;
+        if let Some(origins) = self
+            .origins
+            .as_mut()
+            .filter(|_| self.machine.store().revision() > before)
+        {
+            origins.insert(before + 1, Proposal::of(&committed).origin());
+        }
+        let first = match refused {
             Some(status) if status == api::error::PERMISSION_DENIED => &mut self.refusals.denied,
             Some(status) if status == api::error::TOO_MANY_LEARNERS => &mut self.refusals.learner,
             _ => return Ok(()),

@@ -130,7 +130,7 @@ impl Error {
             Error::OtherHistory(id) => format!(
                 "to use them anyway, add --cluster-id={id:016x}, and check the values in the preview"
             ),
-            Error::Damaged(_) => "give --at or --revision. 'mainstay backup find --help' shows how to list the deletions \
+            Error::Damaged(_) => "give --at or --revision. 'mainstay history --help' shows how to list the deletions \
                 that are readable".into(),
             Error::NoDeletionUnder { searched: Searched::SinceCompaction { .. }, .. } => "if you have a backup from before \
                 the deletion, give its location with --backup-target. To undo an overwrite, add --before-change=KEY".into(),

@@ -45,6 +45,8 @@ pub(crate) struct Deletion {
     pub(crate) written: i64,
     /// When the keys were gone, in Unix seconds, according to the backups.
     time: Option<i64>,
+    /// Who deleted them, according to the backups.
+    author: Option<String>,
 }
 
 pub(crate) struct History<'a> {
@@ -216,14 +218,18 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    /// The revision at a time. A Mainstay member knows it if it was running and up to date. Version 1.1.0 also answers
-    /// for a time at which it lagged, so the highest answer counts.
+    /// The revision at a time, according to the times in the log. Only a member of version 1.1.0 can give a lower answer
+    /// than the others, so the highest counts.
     pub(crate) fn revision_at(&mut self, moment: &Moment) -> Result<i64, Error> {
+        let answer = |response: &serde_json::Value| {
+            Some((response["revision"].as_i64()?, response["is_approximate"] == true))
+        };
         if let (Moment::Time(time), false) = (moment, self.options.is_foreign)
-            && let Some(revision) = self
-                .times("at", *time, |response| response["revision"].as_i64())
-                .max()
+            && let Some((revision, is_approximate)) = self.times("at", *time, answer).max()
         {
+            if is_approximate {
+                self.host.note("The writes around that time went through etcd or an older Mainstay, so their times are approximate.");
+            }
             return Ok(revision);
         }
         let restored = self.backups().and_then(|backups| backups.state_at(moment));
@@ -253,18 +259,25 @@ impl<'a> History<'a> {
         Deleted {
             keys: deletion.keys.len(),
             time,
+            author: deletion.author.clone(),
         }
     }
 
     /// Calls [`Host::ask_times`] for each endpoint in our member's cluster, and yields what `pick` finds in the
     /// responses.
-    fn times(
+    fn times<T>(
         &self,
         name: &str,
         number: i64,
-        pick: fn(&serde_json::Value) -> Option<i64>,
-    ) -> impl Iterator<Item = i64> {
+        pick: fn(&serde_json::Value) -> Option<T>,
+    ) -> impl Iterator<Item = T> {
         self.options.endpoints.iter().filter_map(move |endpoint| {
+            // This read makes the member catch up.
+            newest_revision(
+                &self.host.connect(endpoint).ok()?,
+                &keys::under(self.options.prefix.as_bytes(), 0),
+            )
+            .ok()?;
             pick(&self.host.ask_times(endpoint, name, number)?).filter(|_| self.shares_history(endpoint))
         })
     }
@@ -446,6 +459,7 @@ impl<'a> History<'a> {
             keys,
             written: 0,
             time: None,
+            author: None,
         }))
     }
 
@@ -460,7 +474,12 @@ impl<'a> History<'a> {
                     lease: change.lease.0,
                     ..Default::default()
                 };
+                let time = change.origin.unix_ms.map_or(time, |ms| (ms / 1000) as i64);
                 record(&mut deletions, before.0, &last, Some(time));
+                deletions
+                    .last_mut()
+                    .into_iter()
+                    .for_each(|it| it.author = change.origin.author());
             }
         });
         match damage.map_err(Error::Backups)? {
@@ -512,6 +531,7 @@ fn record(deletions: &mut Vec<Deletion>, before: i64, last: &KeyValue, time: Opt
             keys: Vec::new(),
             written: 0,
             time,
+            author: None,
         });
     // Copy the key, so that it doesn't keep the response with all its values in memory.
     deletion

@@ -83,7 +83,11 @@ impl Connection<'_> {
         Ok(R::decode(response?)?)
     }
 
-    pub(crate) fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+    /// Sends one range request.
+    ///
+    /// # Errors
+    /// If it fails.
+    pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.call("KV/Range", request)
     }
 

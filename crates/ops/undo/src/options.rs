@@ -47,10 +47,12 @@ pub struct Undo {
 }
 
 /// A deletion that we have found.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Deleted {
     /// How many keys it removed.
     pub keys: usize,
     /// When it happened, in Unix seconds, if that is known.
     pub time: Option<i64>,
+    /// Who made it, if it was found in the backups and they tell.
+    pub author: Option<String>,
 }

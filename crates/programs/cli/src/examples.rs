@@ -10,6 +10,14 @@ pub(crate) const OWN_EXAMPLES: &[(&str, &str)] = &[
 The exit code is 0 if the cluster is healthy, 7 if it is degraded, and 1 if it is unavailable.",
     ),
     (
+        "history",
+        "  etcdctl history app/config                      # who changed or deleted this key?
+  etcdctl history app/ --prefix --deleted --since=2d
+  etcdctl history \"\" --prefix --since=10m -w json
+
+Changes from before the last compaction come from the backups. Secrets are masked, as in the console.",
+    ),
+    (
         "undo",
         "  etcdctl undo app/                  # undoes the last deletion under app/
   etcdctl undo app/ --at=\"10m ago\"   # also puts back overwritten values
@@ -204,8 +212,8 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
     ),
     (
         "backup get",
-        "  etcdctl backup find app/ --prefix --deleted             # shows the value for --rev
-  etcdctl backup get app/ --prefix --rev=41",
+        "  etcdctl history app/ --prefix --deleted --since=1d   # shows the revision of a deletion
+  etcdctl backup get app/ --prefix --before=42",
     ),
     (
         "journal create",

@@ -186,6 +186,8 @@ pub(crate) struct Command {
     pub(crate) flags: &'static [Flag],
     /// The last word of the path in an earlier release. It still works, but we never show it.
     pub(crate) old_name: Option<&'static str>,
+    /// Whether the command is only kept for existing scripts.
+    pub(crate) is_hidden: bool,
 }
 
 /// A command without flags of its own.
@@ -200,6 +202,7 @@ pub(crate) const fn command(
         help,
         flags: &[],
         old_name: None,
+        is_hidden: false,
     }
 }
 
@@ -208,6 +211,13 @@ impl Command {
     pub(crate) const fn formerly(self, word: &'static str) -> Command {
         Command {
             old_name: Some(word),
+            ..self
+        }
+    }
+
+    pub(crate) const fn hidden(self) -> Command {
+        Command {
+            is_hidden: true,
             ..self
         }
     }
@@ -557,6 +567,7 @@ impl Tool {
         };
         clap::Command::new(command.path[command.path.len() - 1])
             .aliases(command.old_name)
+            .hide(command.is_hidden)
             .about(command.help)
             .override_usage(format!("{program} {path} {}", command.usage))
             .args(command.flags.iter().map(|flag| self.arg(flag, is_page)))

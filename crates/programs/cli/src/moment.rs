@@ -48,7 +48,7 @@ pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
         ("before", Ok(revision @ 2..)) => Moment::Before(Revision(revision)),
         _ => {
             return Err(Failure::bad_args(format!(
-                "--{name} needs a revision, as 'mainstay backup find' shows it; --at takes a time"
+                "--{name} needs a revision, as 'mainstay history' shows it; --at takes a time"
             )));
         }
     };

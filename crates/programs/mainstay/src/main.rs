@@ -42,6 +42,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("get", "Read a key or a range of keys"),
             ("put", "Write a key"),
             ("del", "Delete a key or a range of keys"),
+            ("history", "Show who changed or deleted a key, and when"),
             (
                 "undo",
                 "Bring back deleted or overwritten keys or a Kubernetes namespace",

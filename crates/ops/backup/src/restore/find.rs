@@ -20,8 +20,28 @@ impl Restorer<'_> {
         since: i64,
         found: &mut dyn FnMut(i64, Change),
     ) -> Result<Vec<String>, Error> {
+        self.search(History::default(), range, since, found)
+    }
+
+    /// Like [`Restorer::find`], but also fills in the old and new value of each change.
+    pub fn find_with_values(
+        &self,
+        range: KeyRange<'_>,
+        since: i64,
+        found: &mut dyn FnMut(i64, Change),
+    ) -> Result<Vec<String>, Error> {
+        self.search(History::with_values(), range, since, found)
+    }
+
+    fn search(
+        &self,
+        mut history: History,
+        range: KeyRange<'_>,
+        since: i64,
+        found: &mut dyn FnMut(i64, Change),
+    ) -> Result<Vec<String>, Error> {
         let (spans, entries) = (self.inventory.spans(), &self.inventory.catalog.entries);
-        let (mut history, mut notes) = (History::default(), Vec::new());
+        let mut notes = Vec::new();
         let mut report = |time, change| {
             if time >= since {
                 found(time, change);
@@ -56,8 +76,10 @@ impl Restorer<'_> {
             if let Some((span, point)) = base {
                 let goal = Goal::index(span.to.index);
                 let mut replay = self.replay(span, point, snapshot, goal)?;
-                let outcome = replay.run(goal, &mut |time, event| {
-                    if let Some(change) = history.record(event, range) {
+                replay.replayer.origins = Some(Default::default());
+                let outcome = replay.run(goal, &mut |time, event, origin| {
+                    if let Some(mut change) = history.record(event, range) {
+                        change.origin = origin.cloned().unwrap_or_default();
                         report(time, change);
                     }
                 });
@@ -82,7 +104,7 @@ impl Restorer<'_> {
         });
         let refuse = |text: &str| {
             Err(Error::Unreachable(format!(
-                "{text}; 'mainstay backup find KEY --since=7d' shows the known changes"
+                "{text}; 'mainstay history KEY --since=7d' shows the known changes"
             )))
         };
         for since in starts.map(|time| time.saturating_add(1)).chain([i64::MIN]) {

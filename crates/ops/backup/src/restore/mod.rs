@@ -475,7 +475,7 @@ impl Restorer<'_> {
                 return Ok(restored);
             }
             let mut replay = self.replay(span, *point, restored.snapshot, goal)?;
-            match replay.run(goal, &mut |_, _| {}) {
+            match replay.run(goal, &mut |_, _, _| {}) {
                 Ok(()) => {}
                 Err(error @ (Error::Damaged { .. } | Error::Fork { .. })) => {
                     notes.push(format!("The replay has stopped early: {error}."));

@@ -2,6 +2,7 @@
 //! the store's revision must equal the revision that the cluster had, so a replay that diverges is caught early.
 
 use mvcc::Event;
+use state_machine::author::Origin;
 use types::{LogIndex, Revision};
 
 use super::Restorer;
@@ -79,7 +80,11 @@ impl Replay<'_> {
     /// Applies entries until `goal` is reached. Calls `on_event` for each event, passing the timestamp of the time mark
     /// that covers it. After [`Error::Damaged`] or [`Error::Fork`], the replayer still holds a valid earlier state of
     /// the cluster.
-    pub(super) fn run(&mut self, goal: Goal, on_event: &mut dyn FnMut(i64, &Event)) -> Result<(), Error> {
+    pub(super) fn run(
+        &mut self,
+        goal: Goal,
+        on_event: &mut dyn FnMut(i64, &Event, Option<&Origin>),
+    ) -> Result<(), Error> {
         while !goal.is_reached(&self.reached) {
             let (batch, mark) = self.next_batch(goal)?;
             let last_good = self.reached.revision;
@@ -99,7 +104,13 @@ impl Replay<'_> {
                     mark.revision
                 )));
             }
-            events.events.iter().for_each(|event| on_event(mark.time, event));
+            let origins = self
+                .replayer
+                .origins
+                .as_mut()
+                .map(std::mem::take)
+                .unwrap_or_default();
+            (events.events.iter()).for_each(|event| on_event(mark.time, event, origins.get(&event.rev.main)));
             self.reached = Point {
                 index,
                 revision,

@@ -37,7 +37,7 @@ impl Restorer<'_> {
         let ((start, base), end) = (span.bases[skipped], Goal::index(span.to.index));
         let (mut replay, mut compared) = (self.replay(span, start, self.fetch(base)?, end)?, 0);
         for (point, entry) in &span.bases[skipped + 1..] {
-            replay.run(Goal::index(point.index), &mut |_, _| {})?;
+            replay.run(Goal::index(point.index), &mut |_, _, _| {})?;
             let store = replay.replayer.machine().store();
             // Skip the comparison for an empty store, whose hash depends on how far its compaction has progressed.
             let Some(manifest) = entry
@@ -61,6 +61,6 @@ impl Restorer<'_> {
             }
             compared += 1;
         }
-        replay.run(end, &mut |_, _| {}).map(|()| compared)
+        replay.run(end, &mut |_, _, _| {}).map(|()| compared)
     }
 }

@@ -185,7 +185,7 @@ impl Recovery<'_> {
             Refusal::NoBackupOfCluster(_) | Refusal::NoSuchBackup(_) => OTHER_CLUSTER.to_owned(),
             Refusal::NotArchived(end) => format!(
                 "start the members without clients, and wait until 'mainstay backup list' shows their revision. \
-                 Or give --revision={} or an earlier one; 'mainstay backup find KEY' shows the archived changes",
+                 Or give --revision={} or an earlier one; 'mainstay history KEY --since=1d' shows the changes",
                 end.revision
             ),
             Refusal::BackupAhead { flags, .. } => format!(

@@ -7,6 +7,7 @@ pub(crate) mod console;
 pub(crate) mod contexts;
 pub(crate) mod doctor;
 mod document;
+pub(crate) mod history;
 pub(crate) mod journal;
 pub(crate) mod list;
 mod plan;

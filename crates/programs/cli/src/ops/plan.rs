@@ -1,5 +1,7 @@
 //! Shows a [`Plan`], asks whether to go ahead, and reports what has become of it, for `undo` and `import`.
 
+use std::collections::BTreeMap;
+
 use api::mvccpb::KeyValue;
 use client::Client;
 use console_values::{Mask, Value};
@@ -36,6 +38,8 @@ pub(super) struct Proposal {
     pub(super) facts: Map<String, serde_json::Value>,
     /// What the user has to change to repeat the command, as the end of a sentence.
     pub(super) to_repeat: String,
+    /// The changes that the plan undoes, by key.
+    pub(super) last_changes: BTreeMap<Vec<u8>, audit::history::Row>,
 }
 
 /// Fails if the output format or the flags don't suit a command that runs a plan.
@@ -129,6 +133,7 @@ impl Proposal {
             heading,
             facts: Map::new(),
             to_repeat: String::new(),
+            last_changes: BTreeMap::new(),
         }
     }
 
@@ -244,7 +249,13 @@ impl Proposal {
                 rows.push((
                     paint(style, marker),
                     shown(&step.wanted.key),
-                    Box::new(|room| describe(step, room)),
+                    Box::new(|room| {
+                        let change = self.last_changes.get(&step.wanted.key[..]);
+                        let blame = change
+                            .and_then(super::history::blame)
+                            .map_or(String::new(), |it| format!("  [{it}]"));
+                        describe(step, room.saturating_sub(blame.chars().count()).max(30)) + &blame
+                    }),
                 ));
             }
             rows.extend(more(self.total(action, Outcome::Planned)));
@@ -310,6 +321,12 @@ impl Proposal {
             let mut entry = Map::new();
             json::insert_bytes(&mut entry, "key", key);
             entry.insert("action".into(), action.into());
+            if let Some(change) = self.last_changes.get(key) {
+                entry.insert(
+                    "last_change".into(),
+                    super::history::origin_to_json(change).into(),
+                );
+            }
             entry.insert("done".into(), (outcome == Outcome::Done).into());
             if let Outcome::Skipped(reason) = outcome {
                 entry.insert("skipped".into(), reason.to_string().into());

@@ -10,6 +10,9 @@ use crate::flags::{Command, command, switch, text_flag};
 use crate::terminal::{ago, count};
 use crate::{Failure, moment};
 
+/// For how many keys the preview says who has changed them.
+const AUTHORS_MAX: usize = 1000;
+
 pub(crate) const UNDO: Command = command(
     &["undo"],
     "[options] <prefix>\n       mainstay undo [options] --namespace=NAME [etcd-prefix]",
@@ -79,7 +82,11 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     };
     let undo = undo::plan(&Host { context, runtime }, &options)?;
     let (heading, revision) = (heading(&options, &undo), undo.revision);
+    let keys = undo.plan.steps.iter().map(|step| &step.wanted.key);
+    let keys = keys.take(if options.is_foreign { 0 } else { AUTHORS_MAX });
+    let changes = super::history::last_changes(context, runtime, &options.endpoint, keys);
     let mut proposal = Proposal::new(heading, undo.plan);
+    proposal.last_changes = changes;
     // These two flags would mean a later state the next time.
     if let Some(flag) = [moment::AT.name, moment::BEFORE_CHANGE.name]
         .into_iter()
@@ -99,9 +106,16 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
 
 fn heading(options: &Options, undo: &Undo) -> String {
     let (place, revision) = (undo::keys::place(&options.prefix), undo.revision);
-    let time = undo.deleted.and_then(|deleted| deleted.time);
-    let when = time.map_or(String::new(), |time| format!(" {}", ago(time)));
-    let start = match (&options.namespace, undo.deleted) {
+    let time = undo.deleted.as_ref().and_then(|deleted| deleted.time);
+    let author = undo
+        .deleted
+        .as_ref()
+        .and_then(|deleted| deleted.author.as_deref());
+    let when = time.map_or(String::new(), |time| format!(" {}", ago(time)))
+        + &author.map_or(String::new(), |author| {
+            format!(", by {}", crate::screen::one_line(author))
+        });
+    let start = match (&options.namespace, &undo.deleted) {
         (None, None) => format!("Restoring the keys {place} as they were"),
         (None, Some(deleted)) => format!(
             "The last deletion {place} removed {}{when}. Restoring the state before it,",

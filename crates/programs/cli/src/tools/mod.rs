@@ -242,6 +242,7 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
     let done = match context.parsed.command.path {
         ["backup", command] => backup::run(&context, &runtime, command),
         ["journal", command] => journal::run(&context, &runtime, command),
+        ["history"] => crate::ops::history::run(&context, &runtime),
         ["undo"] => undo::run(&context, &runtime),
         ["export"] => transfer::export(&context, &runtime),
         ["import"] => transfer::import(&context, &runtime),

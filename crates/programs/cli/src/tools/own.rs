@@ -9,7 +9,7 @@ use super::ETCDCTL;
 use crate::ctl::own::{DEL_YES, PUT_TTL};
 use crate::ctl::{lock, supervise};
 use crate::flags::{Command, Parsed, Tool, ValueForm, parse_radix};
-use crate::ops::{contexts, doctor, list, transfer, undo};
+use crate::ops::{contexts, doctor, history, list, transfer, undo};
 use crate::{Failure, examples, moment};
 
 pub(crate) static MAINSTAY: LazyLock<Tool> = LazyLock::new(|| {
@@ -28,6 +28,7 @@ pub(crate) static MAINSTAY: LazyLock<Tool> = LazyLock::new(|| {
         doctor::status::STATUS,
         list::LS,
         list::TREE,
+        history::HISTORY,
         undo::UNDO,
         transfer::EXPORT,
         transfer::IMPORT,
@@ -60,6 +61,9 @@ pub const SYNONYMS: &[(&str, &str)] = &[
     ("remove", "del"),
     ("health", "status"),
     ("info", "status"),
+    ("log", "history"),
+    ("blame", "history"),
+    ("audit", "history"),
     ("restore", "undo"),
     ("undelete", "undo"),
     ("revert", "undo"),
@@ -117,7 +121,7 @@ const VALUES: &[ValueForm] = &[
         (!matches!(value.parse(), Ok(1..=i64::MAX))).then(|| "a revision is a number, and --at takes a time".to_owned())
     }),
     checked(&["at"], "TIME", "\"10m ago\"", moment::problem),
-    checked(&["since"], "TIME", "2h", moment::problem),
+    checked(&["since", "until"], "TIME", "2h", moment::problem),
     checked(&["lease"], "ID", "694d8257f92a1c05", |value| {
         parse_radix(value, 16).err().map(|_| "a lease ID is a hexadecimal number, and --ttl takes a lifetime".to_owned())
     }),

@@ -33,6 +33,8 @@ pub(crate) const FIND: Command = command(
     "Searches the backups for changes to keys, and shows when each change happened and which revision to pass \
      to 'backup get'",
 )
+// `history` has taken its place.
+.hidden()
 .flags(&[
     TARGET,
     CLUSTER_ID,
@@ -247,7 +249,7 @@ fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Resul
     match archived == present.kvs {
         true => Ok(()),
         false => Err(failed("the target does not have the last change of the key yet")
-            .with_tip("wait until 'mainstay backup find KEY' shows it, or give --revision")),
+            .with_tip("wait for the next upload of the log archive, or give --revision")),
     }
 }
 
@@ -304,7 +306,7 @@ pub(super) fn with_revision<'a>(backups: &'a Backups<'_>, revision: Revision) ->
 fn put_missing(context: &Context, runtime: &Runtime, kvs: &[KeyValue]) -> Result<(), Failure> {
     if kvs.is_empty() {
         return Err(failed("there was no such key at this revision")
-            .with_tip("'mainstay backup find KEY --deleted' shows the value for --rev"));
+            .with_tip("'mainstay history KEY --deleted' shows the revision for --before"));
     }
     let (member, writes) = (plan::connect(context, runtime)?, context.parsed.is("yes"));
     let (mut plan, mut present) = (Plan::default(), BTreeSet::new());

@@ -100,7 +100,27 @@ pub(crate) struct Backups<'a> {
 }
 
 impl Backups<'_> {
-    fn open(context: &Context) -> Result<Backups<'_>, Failure> {
+    /// Whether the target has nothing from before this time.
+    pub(crate) fn begin_after(&self, time: i64) -> bool {
+        self.inventory
+            .catalog
+            .entries
+            .iter()
+            .all(|entry| entry.id.time >= time)
+    }
+
+    /// Sentences about the periods since a time whose changes the target may lack, up to the revision `compacted`.
+    pub(crate) fn gaps_since(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
+        let is_needed = |point: &backup::Point| compacted.is_none_or(|revision| point.revision.0 < revision);
+        let gaps =
+            (self.inventory.gaps().into_iter()).filter(|gap| gap.to.time >= since && is_needed(&gap.from));
+        let end = self.inventory.newest().filter(is_needed);
+        let gaps = gaps.map(|gap| format!("Changes may be missing {gap}."));
+        gaps.chain(end.map(|end| format!("The backups end at {end}.")))
+            .collect()
+    }
+
+    pub(crate) fn open(context: &Context) -> Result<Backups<'_>, Failure> {
         let (location, own_id) = location(context)?;
         if let Some(id) = own_id.filter(|_| !context.parsed.given(CLUSTER_ID.name)) {
             return Backups::at(context, location, id);

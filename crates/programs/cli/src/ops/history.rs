@@ -1,0 +1,396 @@
+//! The command `history`, which shows who changed keys and when. A member supplies the changes since the last
+//! compaction, and the backups the older ones.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use api::etcdserverpb as pb;
+use audit::Origin;
+use audit::history::{METHOD, Page, Query, Row, difference};
+use backup::{ChangeKind, format_time};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use console_values::{Mask, Value};
+use prost::Message;
+use serde_json::{Map, json};
+use tokio::runtime::Runtime;
+
+use super::backup::{Backups, CLUSTER_ID, KEY_FILE, TARGET, WORK_DIR};
+use crate::context::Context;
+use crate::context::print::Format;
+use crate::flags::{Command, Kind, command, flag, key_range, switch, text_flag};
+use crate::terminal::{BAD, FAINT, GOOD, NAME, WARNING, ago, paint, shown};
+use crate::{EXIT_ERROR, Failure, json};
+
+pub(crate) const HISTORY: Command = command(
+    &["history"],
+    "[options] <key> [range_end]",
+    "Shows who changed or deleted keys, when, and how, newest first",
+)
+.flags(&[
+    switch("prefix", "Select all keys that begin with the given key"),
+    switch("deleted", "List only deletions"),
+    text_flag(
+        "since",
+        "How far back to go: a period such as 2d, or a time such as 2026-12-18T09:30:00Z",
+    ),
+    text_flag(
+        "until",
+        "Leave out the changes after this time, which has the same form",
+    ),
+    flag("limit", Kind::Int, "50", "The most changes to list, or 0 for all"),
+    TARGET,
+    CLUSTER_ID,
+    KEY_FILE,
+    WORK_DIR,
+]);
+
+/// The changes are held in memory, so even `--limit=0` has a limit.
+const ROWS_MAX: usize = 200_000;
+/// Without `--since`, we look this many seconds back in the backups, until we find something.
+const AGES: [i64; 4] = [3600, 2 * 86_400, 14 * 86_400, i64::MAX];
+/// The most bytes of keys in one query, which has to fit into a header.
+const QUERY_BYTES_MAX: usize = 4096;
+
+pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
+    let parsed = &context.parsed;
+    if !matches!(context.printer.format, Format::Simple | Format::Json) {
+        return Err(context
+            .printer
+            .unsupported()
+            .with_tip("use -w json, or leave out -w"));
+    }
+    let ([key] | [key, _]) = context.args() else {
+        return Err(Failure::bad_args("give a key").with_tip(
+            "for example, 'mainstay history app/config', or 'mainstay history app/ --prefix --since=1h'",
+        ));
+    };
+    let (start, end) = key_range(parsed, key)?;
+    let time = |flag| {
+        let time = parsed
+            .given(flag)
+            .then(|| backup::parse_time(parsed.text(flag), backup::now()));
+        time.transpose()
+            .map_err(|error| Failure::bad_args(error.to_string()))
+    };
+    let limit =
+        usize::try_from(parsed.int("limit")).map_err(|_| Failure::bad_args("--limit can't be negative"))?;
+    let limit = if limit == 0 { ROWS_MAX } else { limit.min(ROWS_MAX) };
+    let query = Query {
+        key: start.into(),
+        range_end: end.into(),
+        since: time("since")?,
+        until: time("until")?,
+        only_deletions: parsed.is("deleted"),
+        // One more shows whether the list is complete.
+        limit: limit as u64 + 1,
+        ..Query::default()
+    };
+    let context = &super::doctor::installed::daily_connection(context).0;
+    let (mut rows, mut notes) = find(context, runtime, &query)?;
+    if rows.len() > limit {
+        rows.truncate(limit);
+        notes.push(format!(
+            "These are the last {limit} changes. --limit, --since and --until select others."
+        ));
+    }
+    if context.printer.format == Format::Json {
+        say!(
+            "{}",
+            json!({"changes": Vec::from_iter(rows.iter().map(to_json)), "notes": notes})
+        );
+        return Ok(());
+    }
+    if rows.is_empty() {
+        let what = if query.only_deletions {
+            "deletion"
+        } else {
+            "change"
+        };
+        let tip = if query.range_end.is_empty() {
+            " For the keys that begin like this, add --prefix."
+        } else {
+            ""
+        };
+        notes.insert(0, format!("No {what} was found.{tip}"));
+    }
+    for group in rows.chunk_by(|one, next| (one.revision, &one.origin) == (next.revision, &next.origin)) {
+        print_revision(group);
+    }
+    notes.iter().for_each(|text| note!("{text}"));
+    Ok(())
+}
+
+/// Returns the changes, newest first, and notes about what may be missing.
+fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<(Vec<Row>, Vec<String>), Failure> {
+    let (mut rows, cluster_id, compacted) = match context.parsed.given(CLUSTER_ID.name) {
+        true => (Vec::new(), None, None),
+        false => match from_cluster(context, runtime, query.clone()) {
+            Ok((rows, _, None)) => return Ok((rows, Vec::new())),
+            Ok((rows, cluster_id, compacted)) => (rows, Some(cluster_id), compacted),
+            Err(failure) if super::backup::setting(context, TARGET.name).is_empty() => return Err(failure),
+            Err(failure) => {
+                note!(
+                    "Only the backups are searched, because the cluster didn't answer: {}",
+                    failure.text
+                );
+                (Vec::new(), None, None)
+            }
+        },
+    };
+    let is_recent = |row: &&Row| row.revision > compacted;
+    let recent = rows.iter().filter(is_recent).count();
+    let lost =
+        compacted.map(|revision| format!("The cluster has discarded the changes up to revision {revision}."));
+    // Downloading and replaying backups takes time, so we only do that unasked if we have nothing to show.
+    if recent as u64 >= query.limit {
+        return Ok((rows, Vec::new()));
+    } else if query.since.is_none() && rows.iter().any(|row| row.origin.unix_ms.is_some()) {
+        let note =
+            lost.map(|lost| format!("{lost} To search the backups too, add a period such as --since=7d."));
+        return Ok((rows, Vec::from_iter(note)));
+    }
+    let backups = match cluster_id {
+        Some(id) => Backups::of_cluster(context, id),
+        None => Backups::open(context),
+    };
+    let mut notes = Vec::new();
+    let older = backups.and_then(|backups| {
+        let until = query.until.unwrap_or(backup::now());
+        let starts = query
+            .since
+            .map_or(AGES.map(|age| until.saturating_sub(age)).to_vec(), |since| {
+                vec![since]
+            });
+        let mut found = Vec::new();
+        for since in starts {
+            (found, notes) = from_backups(&backups, query, since, compacted)?;
+            if !found.is_empty() || backups.begin_after(since) {
+                break;
+            }
+        }
+        Ok(found)
+    });
+    match (older, lost) {
+        (Ok(older), _) => {
+            let known = BTreeSet::from_iter(older.iter().map(|row| (row.revision, row.key.clone())));
+            rows.retain(|row| !known.contains(&(row.revision, row.key.clone())));
+            rows.extend(older);
+            rows.sort_by_key(|row| Reverse(row.revision.or(compacted)));
+        }
+        (Err(failure), Some(lost)) if !context.parsed.given(TARGET.name) => {
+            notes = vec![format!(
+                "{lost} Only backups could have them, but {}.",
+                failure.text
+            )];
+        }
+        (Err(failure), _) => return Err(failure),
+    }
+    Ok((rows, notes))
+}
+
+/// Returns the rows, the cluster's ID and [`Page::compacted`].
+fn from_cluster(
+    context: &Context,
+    runtime: &Runtime,
+    mut query: Query,
+) -> Result<(Vec<Row>, u64, Option<i64>), Failure> {
+    let member = super::plan::connect(context, runtime)?;
+    // A linearizable read makes the member catch up, and fails with etcd's usual error if we lack a permission.
+    let mut probe = pb::RangeRequest {
+        key: query.key.clone().into(),
+        range_end: query.range_end.clone().into(),
+        count_only: true,
+        ..Default::default()
+    };
+    let response = member.range(&probe).or_else(|_| {
+        probe.serializable = true;
+        member.range(&probe)
+    })?;
+    let cluster_id = response.header.unwrap_or_default().cluster_id;
+    let (mut rows, limit) = (Vec::new(), query.limit);
+    loop {
+        let page = ask(context, runtime, member.client.endpoint(), &query)?;
+        rows.extend(page.rows);
+        query.limit = limit.saturating_sub(rows.len() as u64);
+        match page.next {
+            Some(next) if query.limit > 0 => query.before = next.into(),
+            _ => return Ok((rows, cluster_id, page.compacted)),
+        }
+    }
+}
+
+fn ask(context: &Context, runtime: &Runtime, endpoint: &str, query: &Query) -> Result<Page, Failure> {
+    let encoded = BASE64.encode(query.encode_to_vec());
+    let response = runtime.block_on(context.call_extension(endpoint, METHOD, &[("query", &encoded)]));
+    match response.and_then(|page| serde_json::from_value(page).ok()) {
+        Some(Page { error: Some(text), .. }) => Err(Failure::new(EXIT_ERROR, text)),
+        Some(page) => Ok(page),
+        None => Err(Failure::new(EXIT_ERROR, format!("{endpoint} doesn't tell its history"))
+            .with_tip("it may run etcd, a proxy, or Mainstay 1.1 or earlier. Choose another member with --endpoints")),
+    }
+}
+
+/// The origin of the last change of each key, as far as the member at `endpoint` knows it.
+pub(super) fn last_changes<'a>(
+    context: &Context,
+    runtime: &Runtime,
+    endpoint: &str,
+    keys: impl Iterator<Item = &'a Bytes>,
+) -> BTreeMap<Vec<u8>, Row> {
+    let (mut keys, mut found) = (
+        keys.filter(|key| key.len() < QUERY_BYTES_MAX).peekable(),
+        BTreeMap::new(),
+    );
+    while keys.peek().is_some() {
+        let (mut query, mut bytes) = (Query::default(), 0);
+        while let Some(key) = keys.next_if(|key| bytes + key.len() < QUERY_BYTES_MAX) {
+            bytes += key.len() + 3;
+            query.last_of.push(key.to_vec());
+        }
+        let Ok(page) = ask(context, runtime, endpoint, &query) else {
+            break;
+        };
+        found.extend(page.rows.into_iter().map(|row| (row.key.clone(), row)));
+    }
+    found
+}
+
+/// The last changes in the backups since a time, up to the revision `compacted`.
+fn from_backups(
+    backups: &Backups<'_>,
+    query: &Query,
+    since: i64,
+    compacted: Option<i64>,
+) -> Result<(Vec<Row>, Vec<String>), Failure> {
+    let mut last = VecDeque::new();
+    let mut notes = backups.with_restorer(|restorer| {
+        restorer.find_with_values((&query.key, &query.range_end), since, &mut |time, mut change| {
+            if change.origin.unix_ms.is_none() {
+                (change.origin.unix_ms, change.origin.is_approximate) = (Some(time as u64 * 1000), true);
+            }
+            let second = change.origin.unix_ms.map_or(time, |ms| (ms / 1000) as i64);
+            let is_wanted = (since..query.until.unwrap_or(i64::MAX)).contains(&second)
+                && (change.kind == ChangeKind::Delete || !query.only_deletions)
+                && change
+                    .revision
+                    .zip(compacted)
+                    .is_none_or(|(revision, compacted)| revision.0 <= compacted)
+                && !console_values::has_secret_name(&change.key);
+            last.extend(is_wanted.then_some(change));
+            if last.len() as u64 > query.limit {
+                last.pop_front();
+            }
+        })
+    })?;
+    notes.extend(backups.gaps_since(since, compacted));
+    let row = |change: backup::Change| {
+        let mask = Mask::default();
+        let value = |pair: &[u8]| match mvcc::Record::decode(pair).filter(|record| record.version > 0) {
+            Some(record) => (record.version, Value::new(&mask, &change.key, record.value)),
+            None => (0, Value::new(&mask, b"", b"")),
+        };
+        let (version, new) = value(change.pair.as_deref().unwrap_or_default());
+        let old = change
+            .previous
+            .as_deref()
+            .or((version == 1).then_some(&[]))
+            .map(|pair| value(pair).1);
+        Row {
+            difference: difference(old.as_ref(), &new),
+            revision: change.revision.map(|revision| revision.0),
+            version,
+            origin: change.origin,
+            key: change.key,
+        }
+    };
+    Ok((last.into_iter().rev().map(row).collect(), notes))
+}
+
+/// The author or the cause of a change, as the end of a sentence such as "deleted by alice".
+fn by(origin: &Origin) -> Option<String> {
+    let author = origin
+        .author()
+        .map(|author| format!("by {}", crate::screen::one_line(&author)));
+    match (origin.cause.text(), author) {
+        (Some(cause), Some(author)) => Some(format!("({cause} {author})")),
+        (cause, author) => author.or(cause.map(|cause| format!("({cause})"))),
+    }
+}
+
+/// Says who made a change, as in "deleted 3 minutes ago by alice".
+pub(super) fn blame(row: &Row) -> Option<String> {
+    let about = if row.origin.is_approximate { "about " } else { "" };
+    let time = row
+        .origin
+        .unix_ms
+        .map(|ms| format!("{about}{}", ago((ms / 1000) as i64)));
+    let facts = Vec::from_iter(time.into_iter().chain(by(&row.origin)));
+    (!facts.is_empty()).then(|| format!("{} {}", verb(row), facts.join(" ")))
+}
+
+fn verb(row: &Row) -> &'static str {
+    match row.version {
+        0 => "deleted",
+        1 => "created",
+        _ => "changed",
+    }
+}
+
+fn print_revision(rows: &[Row]) {
+    let (first, origin) = (&rows[0], &rows[0].origin);
+    let revision = first
+        .revision
+        .map_or("unknown".to_owned(), |revision| revision.to_string());
+    let time = origin.unix_ms.map_or("at an unknown time".to_owned(), |ms| {
+        let (second, about) = (
+            (ms / 1000) as i64,
+            if origin.is_approximate { "about " } else { "" },
+        );
+        format!("{about}{} ({})", format_time(second), ago(second))
+    });
+    let author = by(origin).unwrap_or("no known author".to_owned());
+    say!(
+        "{}  {time}  {}",
+        paint(WARNING, format!("revision {revision}")),
+        paint(NAME, author)
+    );
+    for row in rows.iter().rev() {
+        say!("  {} {}", verb(row), shown(&row.key));
+        for line in &row.difference {
+            let style = match line.chars().next() {
+                Some('+') => GOOD,
+                Some('-') => BAD,
+                _ => FAINT,
+            };
+            say!("    {}", paint(style, line));
+        }
+    }
+    say!("");
+}
+
+fn to_json(row: &Row) -> serde_json::Value {
+    let mut object = Map::new();
+    json::insert_bytes(&mut object, "key", &row.key);
+    object.extend(origin_to_json(row));
+    object.insert("difference".into(), json!(row.difference));
+    object.into()
+}
+
+pub(super) fn origin_to_json(row: &Row) -> Map<String, serde_json::Value> {
+    let origin = &row.origin;
+    let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let time = |ms: u64| format_time((ms / 1000) as i64).replace('Z', &format!(".{:03}Z", ms % 1000));
+    let rest = json!({
+        "revision": row.revision,
+        "change": verb(row),
+        "time": origin.unix_ms.map(time),
+        "time_is_approximate": origin.is_approximate,
+        "user": text(&origin.user),
+        "certificate": text(&origin.certificate),
+        "address": origin.address,
+        "cause": origin.cause,
+    });
+    rest.as_object().cloned().unwrap_or_default()
+}

@@ -13,6 +13,7 @@ const QUICK: &[&str] = &[
     "rolling::clients_do_not_notice_replaced_members_of_3_7",
     "cluster::",
     "joining::mainstay_and_etcd",
+    "history::a_journal",
     "journal::",
     "journal_commands::an_import_fails",
     "journal_commands::mistakes_with_a_database",

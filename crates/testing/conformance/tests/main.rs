@@ -28,6 +28,7 @@ mod first_minutes;
 mod full_store;
 mod grpc_proxy;
 mod h2spec;
+mod history;
 mod joining;
 mod journal;
 mod journal_commands;

@@ -251,7 +251,7 @@ fn backup_get_puts_back_missing_keys_but_no_lock() {
 }
 
 /// Waits for the next second to begin, and returns it as `--at` takes it.
-fn next_second() -> String {
+pub(crate) fn next_second() -> String {
     let now = || {
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -268,7 +268,7 @@ fn next_second() -> String {
 }
 
 #[test]
-fn a_member_knows_the_revision_at_a_time_since_it_started() {
+fn a_member_knows_the_revision_at_a_time_also_after_a_restart() {
     let (shell, server, member) = alone("undo-time", &[]);
     shell.put("app/a=1 app/b=2");
     let time = next_second();
@@ -282,20 +282,13 @@ fn a_member_knows_the_revision_at_a_time_since_it_started() {
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2");
     server.stop(Stop::Term);
     let _server = member.start(&Harness::find(), OURS, &[]);
+    shell.expect(&format!("undo app/ --at={time}"), 0, &["at revision 3"]);
+    std::fs::remove_dir_all(member.data().join("member/authors")).expect("removed");
     shell.expect(
         &format!("undo app/ --at={time}"),
         128,
         &["no member knows the revision at that time"],
     );
-}
-
-/// Waits for a time at which the member knows that the key `k` was as it is now.
-fn known_time(shell: &Shell) -> String {
-    let mut last = next_second();
-    eventually("the member knows a time", || {
-        let time = std::mem::replace(&mut last, next_second());
-        (shell.attempt(&format!("undo k --at={time}")).0 == Some(0)).then_some(time)
-    })
 }
 
 #[test]
@@ -306,34 +299,31 @@ fn a_member_of_a_journal_knows_the_revision_at_a_time() {
     let _server = member.start(&database.harness, OURS, &[]);
     let shell = Shell::new(&database.harness, &member);
     shell.put("k=good");
-    let time = known_time(&shell);
+    let time = next_second();
     shell.put("k=mistake");
     shell.ok(&format!("undo k --yes --at={time}"));
     assert_eq!(shell.pairs("k"), "k=good");
 }
 
 #[test]
-fn a_member_does_not_answer_for_a_time_at_which_it_lagged() {
+fn a_member_that_has_lagged_still_knows_the_revision_at_a_time() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "undo-lag", 3);
     cluster.start_all();
     let (leader, follower) = (cluster.leader(), (cluster.leader() + 1) % 3);
-    let [shell, mut lagging] = [leader, follower].map(|at| Shell::new(&harness, &cluster.members[at]));
+    let [shell, lagging] = [leader, follower].map(|at| Shell::new(&harness, &cluster.members[at]));
     shell.put("k=ancient");
-    known_time(&lagging);
     cluster.server(follower).signal("STOP");
     shell.put("k=good");
-    let line = format!("undo k --yes --at={}", known_time(&shell));
+    let line = format!("undo k --yes --at={}", next_second());
     cluster.server(follower).signal("CONT");
     cluster.ctl_until_success(follower, &["put", "k", "mistake"]);
-    lagging.expect(&line, 128, &["no member knows", "--endpoints"]);
-    lagging.endpoints += &format!(",{}", shell.endpoints);
     lagging.ok(&line);
     assert_eq!(shell.pairs("k"), "k=good");
 }
 
 /// Starts a member with backups, about which the shell knows nothing.
-fn with_backups(name: &str, flag: &str) -> (Shell, Server, Member) {
+pub(crate) fn with_backups(name: &str, flag: &str) -> (Shell, Server, Member) {
     let (harness, member) = (Harness::find(), Member::new(name));
     let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
     let (shell, server) = (

@@ -191,7 +191,8 @@ impl World {
             (story.has("raft"), "--unsafe-no-fsync"),
             (
                 is_ours && story.does("damage", &machine.name),
-                "--data-check-interval=4s",
+                // Each damage in a story stands for another disk on another day.
+                "--data-check-interval=4s --auto-repair-limit=100",
             ),
             (machine.is_forced, "--force-new-cluster"),
             (machine.name == "r1", "--replica"),

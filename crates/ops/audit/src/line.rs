@@ -196,14 +196,14 @@ fn method_of(field: u64) -> Option<Method> {
         1011 => Method::AuthDisable,
         1012 => Method::Authenticate,
         1100 => Method::UserAdd,
-        1102 => Method::UserDelete,
+        1101 => Method::UserDelete,
         1103 => Method::UserChangePassword,
         1104 => Method::UserGrantRole,
         1105 => Method::UserRevokeRole,
         1200 => Method::RoleAdd,
-        1201 => Method::RoleGrantPermission,
-        1203 => Method::RoleRevokePermission,
-        1204 => Method::RoleDelete,
+        1201 => Method::RoleDelete,
+        1203 => Method::RoleGrantPermission,
+        1204 => Method::RoleRevokePermission,
         _ => return None,
     })
 }
@@ -370,6 +370,19 @@ mod tests {
     use api::etcdserverpb as pb;
 
     use super::*;
+
+    #[test]
+    fn each_field_of_an_entry_stands_for_the_right_method() {
+        for (field, method) in (1000..1300).filter_map(|field| Some((field, method_of(field)?))) {
+            let mut entry = Vec::new();
+            state_machine::wire::put_prefix(&mut entry, field as u32, 0);
+            let decoded = format!("{:?}", pb::InternalRaftRequest::decode(&entry[..]).unwrap());
+            assert!(
+                decoded.contains(&format!("{}Request", name_of(method))),
+                "{field}: {decoded}"
+            );
+        }
+    }
 
     #[test]
     fn a_line_is_valid_json_without_values_or_tokens() {

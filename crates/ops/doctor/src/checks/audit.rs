@@ -8,10 +8,7 @@ pub(super) const LOG: Check = Check {
     about: "Reports a warning while a member can't write its audit log fast enough or at all, and until its next start \
             after it has had to leave out changes.",
     run: |cluster| {
-        let audited = cluster
-            .members
-            .iter()
-            .filter(|member| member.metric("mainstay_audit_log_behind").is_some());
+        let audited = cluster.members.iter().filter(|member| member.metrics.is_some());
         each(audited, |member| {
             let problem = match member.has_gauge("mainstay_audit_log_behind") {
                 true => "is falling behind, because its disk is full, failing or slow. Writes go on",

@@ -151,15 +151,20 @@ impl Reader<'_> {
 
     /// Like [`Reader::record`], but also for a deletion, whose pair only has the key.
     pub fn change(&self, change: RevKey, wait: Wait) -> Result<Bytes, Error> {
-        if !change.tombstone || self.recent.get(change.rev).is_some() {
+        if !change.tombstone {
             return self.record(change.rev, wait);
+        } else if let Some(recent) = self
+            .recent
+            .iter_from(change.rev)
+            .next()
+            .filter(|recent| recent.key == change)
+        {
+            return Ok(recent.record.clone());
         }
-        let row = [&change.rev.to_bytes()[..], b"t"].concat();
-        self.charge(
-            self.db
-                .get(KEY.as_bytes(), &row, wait)?
-                .ok_or_else(|| missing(change.rev))?,
-        )
+        let record = self
+            .db
+            .get(KEY.as_bytes(), &change.rev.to_tombstone_bytes(), wait)?;
+        self.charge(record.ok_or_else(|| missing(change.rev))?)
     }
 
     /// Reads the encoded key-value pair of each revision in `revs`, in that order. No page of the data file is read

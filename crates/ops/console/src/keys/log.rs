@@ -1,11 +1,10 @@
 //! Answers `mainstay history`, under the console's rules for permissions and secrets.
 
 use audit::history::{Page, Query, Row, difference};
-use mvcc::Rev;
 use types::Revision;
 
 use super::parts;
-use super::store::{Change, SENT_BYTE_COST, Span, Store};
+use super::store::{Change, Rev, SENT_BYTE_COST, Span, Store};
 use crate::context::Context;
 use crate::error::Error;
 

@@ -13,7 +13,8 @@ use api::etcdserverpb::{self as pb, compare, request_op, response_op};
 use api::method::Method;
 use bytes::Bytes;
 use console_values::{Mask, SECRET_NAME_PREFIXES, Value};
-use mvcc::{HistoryLimits, KeyInfo, Record, Rev, RevKey, Wait};
+pub(super) use mvcc::Rev;
+use mvcc::{HistoryLimits, KeyInfo, Record, RevKey, Wait};
 use types::{LeaseId, Revision};
 
 use crate::context::Context;

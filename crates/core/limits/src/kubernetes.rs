@@ -2,12 +2,22 @@
 
 use std::ops::Range;
 
-/// The API server writes this key before each compaction (k8s.io/apiserver: pkg/storage/etcd3/compact.go), so we take it
-/// as the sign that Kubernetes uses a store.
+/// The API server writes this key before each compaction (k8s.io/apiserver: pkg/storage/etcd3/compact.go).
 pub const COMPACTION_KEY: &[u8] = b"compact_rev_key";
+/// It creates this namespace as soon as it starts, whereas its first compaction takes five minutes, and may be turned off.
+const SYSTEM_NAMESPACES: [&[u8]; 2] = [
+    b"/registry/namespaces/kube-system",
+    b"/kubernetes.io/namespaces/kube-system",
+];
 
 /// The key prefixes under which Kubernetes and OpenShift store their objects.
 const ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
+
+/// Whether Kubernetes uses this store.
+pub fn uses(reader: &mvcc::Reader<'_>) -> bool {
+    let mut signs = [COMPACTION_KEY].into_iter().chain(SYSTEM_NAMESPACES);
+    signs.any(|key| reader.info(key, reader.revision()).is_some())
+}
 
 /// Where the resource is in a key, including its last slash. It is usually one path segment. It has two for custom
 /// resources, which begin with their API group (recognized by its dot), and for services, which are stored under

@@ -15,6 +15,7 @@ use smallvec::SmallVec;
 
 use crate::kubernetes;
 use crate::report::{Mode, Row, merge};
+use crate::reserve::Refusal;
 use crate::rules::{Rule, Rules};
 use crate::write::{Chance, Write, growth, size};
 
@@ -71,6 +72,8 @@ struct Ledger {
     new_accounts_bytes: usize,
     /// The prefix that the reserve has picked.
     reserved: Option<(Vec<u8>, Refusals)>,
+    /// See [`Refusal::is_frozen`].
+    is_frozen: bool,
 }
 
 #[derive(Default)]
@@ -130,8 +133,10 @@ impl Limits {
     }
 
     /// Takes the result of [`crate::Reserve::check`]. Returns whether it differs from the previous one.
-    pub fn set_reserved(&self, prefix: Option<&[u8]>) -> bool {
+    pub fn set_reserved(&self, refusal: Option<Refusal<'_>>) -> bool {
         self.change(|ledger| {
+            let prefix = refusal.map(|refusal| refusal.prefix);
+            ledger.is_frozen = refusal.is_some_and(|refusal| refusal.is_frozen);
             let is_new = ledger.reserved.as_ref().map(|(old, _)| &old[..]) != prefix;
             if is_new {
                 ledger.reserved = prefix.map(|prefix| (prefix.to_vec(), Refusals::default()));
@@ -201,12 +206,11 @@ impl Limits {
                 .insert(write.puts(Some((&view, client.may_read))))
                 .iter()
                 .filter(|(_, chance)| *chance != Chance::Never);
-            if possible
-                .into_iter()
-                .any(|(put, _)| put.key.starts_with(prefix) && growth(put, &view.reader()).keys > 0)
-            {
+            let own = possible.filter(|(put, _)| put.key.starts_with(prefix));
+            let added = own.fold(Size::default(), |sum, (put, _)| sum + growth(put, &view.reader()));
+            if added.keys > 0 || ledger.is_frozen && added.bytes > SMALL_GROWTH_BYTES {
                 refuse(Mode::Reserve, refusals);
-                return Err(reserve_error(prefix));
+                return Err(reserve_error(prefix, added.keys > 0));
             }
         }
         ledger.forget_idle_accounts();
@@ -486,11 +490,12 @@ fn limit_error(prefix: &[u8], limit: &str) -> Status {
     Status::with(Code::ResourceExhausted, text)
 }
 
-fn reserve_error(prefix: &[u8]) -> Status {
+fn reserve_error(prefix: &[u8], is_new: bool) -> Status {
     let text = format!(
-        "mainstay: no more {} can be created, because they take up most of the cluster's store, which is nearly full. \
+        "mainstay: no more {} can be {}, because they take up most of the cluster's store, which is nearly full. \
          Stop whatever creates them, and delete those that you don't need",
-        kubernetes::name(prefix).unwrap_or_default()
+        kubernetes::name(prefix).unwrap_or_default(),
+        if is_new { "created" } else { "enlarged" }
     );
     Status::with(Code::ResourceExhausted, text)
 }

@@ -20,6 +20,6 @@ mod write;
 
 pub use ledger::{Charge, Client, Limits};
 pub use report::{Mode, Row, merge};
-pub use reserve::Reserve;
+pub use reserve::{Refusal, Reserve};
 pub use rules::{Error, Rules};
 pub use write::Write;

@@ -276,12 +276,14 @@ fn the_reserve_only_picks_a_resource_that_is_both_the_largest_and_growing() {
         (true, REPORTS, REPORTS, Some(85)),
         (false, REPORTS, REPORTS, None),
         (true, "/registry/pods/ns/", REPORTS, None),
+        (true, "/registry/secrets/ns/", REPORTS, None),
         (true, "/registry/leases/ns/", "/registry/leases/ns/", None),
         (true, "/app/a/", "/app/a/", None),
     ] {
         let (mut member, mut reserve) = (Member::new(""), Reserve::default());
         member.apply(if is_kubernetes { "compact_rev_key" } else { "other" }, 20);
         let mut step = |member: &mut Member, percent: u64| {
+            member.apply(&format!("/registry/secrets/ns/small{percent}"), 40);
             member
                 .limits
                 .set_reserved(reserve.check(&member.store.reader(), percent * 1000, 100_000));
@@ -307,6 +309,8 @@ fn the_reserve_only_picks_a_resource_that_is_both_the_largest_and_growing() {
             [81, 79]
                 .iter()
                 .for_each(|percent| member.delete(&format!("{REPORTS}{percent}")));
+            assert!(!step(&mut member, 89) && !member.put(&format!("{REPORTS}2"), 5000));
+            assert!(member.put(&format!("{REPORTS}2"), 1500));
             assert!(!step(&mut member, 81) && step(&mut member, 79));
         }
     }

@@ -18,7 +18,7 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// A compaction takes time, so we expect as many more bytes as have been written in this period, but at most this share
 /// of the quota.
 const FORECAST: Duration = Duration::from_secs(10);
-const FORECAST_SHARE_MAX: f64 = 0.25;
+const FORECAST_SHARE_MAX: f64 = 0.15;
 
 /// What the guard may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,8 +64,6 @@ pub(crate) struct CompactionGuard {
     samples: VecDeque<Sample>,
     /// The revision of the last finished compaction, and [`Sample::obsolete`] at that revision.
     compacted: Option<(Revision, i64)>,
-    /// The bytes that we have taken for history at the start, although they may be the unused ends of pages.
-    doubtful: u64,
     /// When we last saw a compaction that this guard did not propose.
     foreign_at: Option<Instant>,
     proposed: Revision,
@@ -110,13 +108,12 @@ impl CompactionGuard {
         // but the current keys for new history, and any compaction for a recent one.
         let (revision, obsolete) = self.compacted.get_or_insert_with(|| {
             let unknown = usage.used.saturating_sub(usage.live);
-            self.doubtful = unknown.min(usage.live);
             (Revision::ZERO, usage.obsolete() - unknown as i64)
         });
         if usage.compact_revision > *revision && !usage.is_compacting {
             *revision = usage.compact_revision;
             if let Some(sample) = self.samples.iter().rfind(|sample| sample.revision <= *revision) {
-                (*obsolete, self.doubtful) = (sample.obsolete, 0);
+                *obsolete = sample.obsolete;
             }
             self.foreign_at = Some(now)
                 .filter(|_| *revision != self.proposed)
@@ -124,10 +121,10 @@ impl CompactionGuard {
         }
     }
 
-    /// How many bytes a compaction of all history would free. It may well free more.
+    /// How many bytes a compaction of all history would free. Until the first compaction after a start, this
+    /// includes the unused ends of pages.
     pub(crate) fn history_bytes(&self, usage: Usage) -> u64 {
         self.freed_at(usage.obsolete(), usage)
-            .saturating_sub(self.doubtful)
     }
 
     fn freed_at(&self, obsolete: i64, usage: Usage) -> u64 {

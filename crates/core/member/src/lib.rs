@@ -101,7 +101,6 @@ pub use error::{Error, Fatal};
 pub use gocompat::human_bytes;
 pub use hash_comparison::{PeerHash, PeerHashResponse};
 pub use ids::{IdOrigin, IdSource, RequestIds};
-pub use limits_file::LimitsReport;
 pub use measure::{AppliedBatch, AppliedEntry, Measure, Work};
 pub use message::{
     ApplyRequest, CatchUpEntries, CommittedBatch, FromJournal, FrontendEvent, FullDisk, JobDone,
@@ -114,6 +113,6 @@ pub use open::{
 pub use raft_stage::RaftStage;
 pub use raft_status::RaftStatus;
 pub use router::{Job, JobKind, Router, ToJournal, Transfer};
-pub use shared::{ClusterInfo, MemberInfo, Shared};
+pub use shared::{ClusterInfo, LimitsReport, MemberInfo, Shared};
 pub use stages::{ConsensusStage, LogStage};
 pub use wal_stage::WalStage;

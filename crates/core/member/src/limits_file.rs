@@ -16,22 +16,13 @@ use mvcc::ViewSource;
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::shared::Shared;
+use crate::shared::{LimitsReport, Shared};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Each report is followed by a pause of this length for every prefix that it has measured.
 const PAUSE_PER_PREFIX: Duration = Duration::from_millis(2);
 /// The least time between two log lines about refused writes.
 const LOG_EVERY: Duration = Duration::from_secs(60);
-
-/// The state of the limits, as of a moment ago.
-#[derive(Clone, Debug, Default)]
-pub struct LimitsReport {
-    /// Those that need attention come first.
-    pub rows: Arc<[Row]>,
-    /// Why the file isn't in force, if it isn't.
-    pub problem: Option<String>,
-}
 
 /// What the background job remembers from one run to the next.
 #[derive(Default)]

@@ -28,7 +28,6 @@ use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
 use crate::inflight_commit::InflightCommit;
 use crate::interest::Interest;
-use crate::limits_file::LimitsReport;
 use crate::password_sources::PasswordSources;
 use crate::raft_status::RaftStatus;
 use crate::tokens::Tokens;
@@ -134,6 +133,15 @@ pub struct Shared {
     active: ArcSwap<BTreeMap<MemberId, Instant>>,
     /// Whether each peer knows read replicas, with the start of the connection on which it has answered.
     replica_support: Mutex<BTreeMap<MemberId, (Instant, bool)>>,
+}
+
+/// The state of the limits, as of a moment ago.
+#[derive(Clone, Debug, Default)]
+pub struct LimitsReport {
+    /// Those that need attention come first.
+    pub rows: Arc<[limits::Row]>,
+    /// Why the file isn't in force, if it isn't.
+    pub problem: Option<String>,
 }
 
 impl Shared {

@@ -219,8 +219,6 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     let mut lease = api.write("POST", LEASE, &json!({"metadata": {"name": "node"}}));
     let large = |step: u64| json!({"metadata": {"name": "large"}, "data": {"text": format!("{step}{}", "x".repeat(500_000))}});
     api.write("POST", "/api/v1/namespaces/default/configmaps", &large(0));
-    // The API server would only write this key after its first interval.
-    cluster.put(0, "compact_rev_key");
 
     let (end, mut outcome) = (Instant::now() + Duration::from_secs(duration), Outcome::default());
     let repeat = |pause_ms: u64, step: &mut dyn FnMut(u64) -> bool| {

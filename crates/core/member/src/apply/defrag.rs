@@ -122,23 +122,34 @@ impl ApplyStage {
 
     /// Begins to shrink the data file in the background if more than half of it is free.
     pub(super) fn shrink_if_half_free(&mut self, router: &dyn Router) {
-        let defrag = &self.defrag;
-        let is_busy = defrag.stepping || defrag.paused.is_some() || !defrag.ids.is_empty();
-        let may_begin = self.config.auto_shrink && self.now >= defrag.background_at && !is_busy;
-        if !may_begin || !matches!(self.installing, Installing::Idle) {
-            return;
-        }
         let db = self.replica.machine.store().db();
         let (size, size_in_use) = (db.size(), db.size_in_use());
-        let free = size - size_in_use;
-        if free < BACKGROUND_FREE_BYTES_MIN || free < size_in_use {
-            return;
+        if self.now >= self.defrag.background_at
+            && size - size_in_use >= size_in_use.max(BACKGROUND_FREE_BYTES_MIN)
+        {
+            self.shrink_in_background(
+                "more than half of the data file is free; shrinking it in the background",
+                router,
+            );
         }
-        let line = LogLine::info("more than half of the data file is free; shrinking it in the background");
-        router.log(with_sizes(line, db));
+    }
+
+    pub(super) fn is_defragmenting(&self) -> bool {
+        self.defrag.stepping || self.defrag.paused.is_some() || !self.defrag.ids.is_empty()
+    }
+
+    /// Begins a background defragmentation and logs `why`, unless that is turned off or one is running. Returns whether
+    /// it has begun.
+    pub(super) fn shrink_in_background(&mut self, why: &'static str, router: &dyn Router) -> bool {
+        if !self.config.auto_shrink || self.is_defragmenting() || !matches!(self.installing, Installing::Idle)
+        {
+            return false;
+        }
+        router.log(with_sizes(LogLine::info(why), self.replica.machine.store().db()));
         self.defrag.in_background = true;
         self.defrag.background_at = self.now + BACKGROUND_EVERY;
         self.begin_shrink(router);
+        true
     }
 
     /// Resumes a paused defragmentation, or starts a requested one once the compactions that it waits for have ended.

@@ -20,7 +20,7 @@ use super::internal_proposals::InternalProposal;
 use crate::compaction_guard::{CompactionGuard, Policy, Usage};
 use crate::config::AutoCompaction;
 use crate::limits_file::LimitsFile;
-use crate::message::{JobDone, JobResult, ToApply};
+use crate::message::{FrontendEvent, JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
 
 /// How often a busy member looks at its size. An idle one does so whenever it wakes up, which is once a second.
@@ -36,12 +36,24 @@ const KUBERNETES_IDLE: Duration = Duration::from_secs(15 * 60);
 /// does not fit.
 const YIELD_PERCENT_MAX: u64 = 50;
 
+/// etcd's quota counts its whole file, whose free pages are too scattered to be reused in full. With an etcd member, we
+/// therefore act as if the quota were only this many percent of what it is.
+const ETCD_USABLE_PERCENT: u64 = 80;
+/// We repack the pages once this percentage of the quota is needed, if their unused parts have grown by the second one.
+const REPACK_FROM_PERCENT: u64 = 70;
+const REPACK_GAIN_PERCENT: u64 = 15;
+/// We end snapshot downloads once this percentage of the quota is occupied, if readers hold the second one.
+const EVICT_FROM_PERCENT: u64 = 95;
+const EVICT_HELD_PERCENT: u64 = 10;
+
 pub(super) struct Retention {
     check_at: Instant,
     guard: CompactionGuard,
     reserve: Reserve,
     /// What the current keys take in the data file beyond [`Usage::live`].
     overhead_bytes: u64,
+    /// The part of that which the last repacking hasn't removed. `None` while it is running.
+    packed_overhead_bytes: Option<u64>,
     /// The last change of [`COMPACTION_KEY`], and when this member first saw it.
     kubernetes: Option<(mvcc::Rev, Instant)>,
     is_yielding: bool,
@@ -57,6 +69,7 @@ impl Retention {
             guard: CompactionGuard::default(),
             reserve: Reserve::default(),
             overhead_bytes: 0,
+            packed_overhead_bytes: Some(0),
             kubernetes: None,
             is_yielding: false,
             limits_file: Some(Box::default()),
@@ -79,8 +92,32 @@ impl ApplyStage {
         self.observe_kubernetes();
         if let Some(usage) = self.usage() {
             self.retention.guard.record(usage, self.now);
-            self.check_reserve(usage, router);
-            self.check_guard(usage, router);
+            // While a compaction runs, we don't know how much of the history is left. The overhead was known before it.
+            if !usage.is_compacting {
+                let needed = usage.used - self.retention.guard.history_bytes(usage);
+                self.retention.overhead_bytes = needed.saturating_sub(usage.live);
+            }
+            let is_kubernetes = limits::kubernetes::uses(&self.replica.machine.store().reader());
+            let must_have_room =
+                self.config.auto_compaction_guard && (is_kubernetes || self.config.auto_compaction_when_full);
+            let members = &self.replica.machine.membership().members;
+            let has_etcd = members
+                .keys()
+                .any(|id| self.shared.knows_replicas(*id) == Some(false));
+            let quota = usage.quota / 100 * ETCD_USABLE_PERCENT;
+            let usable = if has_etcd && (is_kubernetes || must_have_room) {
+                Usage {
+                    quota: quota.max(1),
+                    ..usage
+                }
+            } else {
+                usage
+            };
+            if must_have_room {
+                self.free_pages(usage, router);
+            }
+            self.check_reserve(usable, router);
+            self.check_guard(usable, must_have_room, router);
         }
         self.refresh_limits(router);
     }
@@ -104,14 +141,34 @@ impl ApplyStage {
         })
     }
 
+    /// Frees the space that no compaction can: pages that are half empty, and pages that a slow download holds.
+    fn free_pages(&mut self, usage: Usage, router: &dyn Router) {
+        let (percent, overhead) = (usage.quota / 100, self.retention.overhead_bytes);
+        if !self.is_defragmenting() && !usage.is_compacting {
+            let packed = self
+                .retention
+                .packed_overhead_bytes
+                .unwrap_or(overhead)
+                .min(overhead);
+            let is_worthwhile = usage.live + overhead >= REPACK_FROM_PERCENT * percent
+                && overhead >= packed + REPACK_GAIN_PERCENT * percent;
+            let has_begun = is_worthwhile
+                && self.shrink_in_background(
+                    "the quota is filling up with half-empty pages; repacking them",
+                    router,
+                );
+            self.retention.packed_overhead_bytes = (!has_begun).then_some(packed);
+        }
+        let db = self.replica.machine.store().db();
+        let occupied = db.size_occupied().unwrap_or(0);
+        if occupied >= (EVICT_FROM_PERCENT * percent).max(db.size_in_use() + EVICT_HELD_PERCENT * percent) {
+            self.replies.push_all(&FrontendEvent::PagesNeeded);
+        }
+    }
+
     fn check_reserve(&mut self, usage: Usage, router: &dyn Router) {
         if !self.config.quota_reserve {
             return;
-        }
-        // While a compaction runs, we don't know how much of the history is left. The overhead was known before it.
-        if !usage.is_compacting {
-            let needed = usage.used - self.retention.guard.history_bytes(usage);
-            self.retention.overhead_bytes = needed.saturating_sub(usage.live);
         }
         let needed = usage.live + self.retention.overhead_bytes;
         let (reader, limits) = (self.replica.machine.store().reader(), &self.shared.limits);
@@ -126,19 +183,14 @@ impl ApplyStage {
         }
     }
 
-    fn check_guard(&mut self, usage: Usage, router: &dyn Router) {
+    fn check_guard(&mut self, usage: Usage, must_have_room: bool, router: &dyn Router) {
         let (config, leader) = (&self.config, self.leadership.leader);
-        let is_kubernetes = self.retention.kubernetes.is_some();
         let is_unattended = config.auto_compaction == AutoCompaction::Off && !config.has_retention;
         // A leader that runs etcd would let the store fill up.
         let stands_in =
             || self.shared.knows_replicas(leader) == Some(false) && !self.shared.raft_status.is_learner();
         let policy = match config.auto_compaction_guard {
-            true if (is_kubernetes || config.auto_compaction_when_full)
-                && (self.is_leader() || stands_in()) =>
-            {
-                Policy::WhenFull
-            }
+            true if must_have_room && (self.is_leader() || stands_in()) => Policy::WhenFull,
             true if is_unattended && self.is_leader() => Policy::IfNobodyCompacts,
             _ => Policy::Nothing,
         };

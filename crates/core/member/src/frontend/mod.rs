@@ -570,6 +570,7 @@ impl Frontend {
             FrontendEvent::LeaderChanged => self.leader_changed(),
             FrontendEvent::FirstCommitInTerm => self.repeat_read_index(),
             FrontendEvent::Outvoted => self.end_streams(&error::OUTVOTED),
+            FrontendEvent::PagesNeeded => self.end_snapshots(),
             FrontendEvent::Stopped => self.stop(),
         }
         self.resume();

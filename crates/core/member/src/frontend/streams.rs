@@ -437,6 +437,24 @@ impl Frontend {
         }
     }
 
+    /// Ends all snapshot downloads, and releases their pages without waiting for their clients.
+    pub(super) fn end_snapshots(&mut self) {
+        const TOO_SLOW: Status = Status::new(
+            api::error::Code::Aborted,
+            "mainstay: this download was so slow that the old data that it holds nearly filled the store; try again",
+        );
+        let holders = self
+            .streams
+            .iter_mut()
+            .filter_map(|(token, stream)| match &mut stream.kind {
+                Kind::Snapshot(source) => source.reader.take().map(|_| *token),
+                _ => None,
+            });
+        for token in Vec::from_iter(holders) {
+            self.end_stream(token, Err(TOO_SLOW));
+        }
+    }
+
     /// Ends a stream with `error`, if there is one, after a request that the stream was waiting for has failed or timed
     /// out.
     pub(super) fn stream_failed(&mut self, token: Token, error: Option<Status>) {

@@ -71,7 +71,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "leave the leases out of an index checkpoint",
         "crates/storage/mvcc/src/checkpoint.rs",
-        "let leased = row.leased && !row.tombstone;",
+        "let leased = row.newest.leased && !row.tombstone;",
         "let leased = false;",
     ),
     mutant(

@@ -191,7 +191,7 @@ fn a_running_member_only_stops_for_backups_that_it_can_restore() {
         start_backups(&mut cluster, &[OFTEN]);
         if !are_good {
             let target = cluster.members[0].dir.join("target").display().to_string();
-            let spoil = "for file in $(find $0 -name '*.zst'); do printf XXXX | dd of=$file bs=1 seek=40 conv=notrunc; done";
+            let spoil = "for file in $(find $0 -name '*.zst'); do printf junk | dd of=$file bs=1 seek=40 conv=notrunc; done";
             assert!(run("sh".as_ref(), &["-c", spoil, &target]).0);
         }
         damage(&cluster, 0);

@@ -119,8 +119,9 @@ fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Witne
     let Some(index) = request.index else {
         return send_copy(common, request, rows);
     };
-    let dirs = crate::auto_cluster::directories(&common.config, &disk::RealDisk::shared());
-    offer(&dirs.disk, &dirs.wal_dir(), &rows, index)
+    let usual = || common.config.data_dir.join("member/wal");
+    let wal_dir = common.config.wal_dir.clone().unwrap_or_else(usual);
+    offer(&disk::RealDisk::shared(), &wal_dir, &rows, index)
 }
 
 fn send_copy(common: &Common, request: &Request, db: bbolt::Snapshot) -> Result<Witness, Obstacle> {

@@ -59,7 +59,17 @@ fn halted(cluster: &Cluster, halt: Option<&JournalHalt>) -> Finding {
             )
             .run("mainstay journal import --replace sealed.db", "afterwards"),
         Some(JournalHalt::LostWrites { name, url }) if !name.is_empty() => rescue(finding(lost), cluster, name, url),
-        _ => finding("")
+        Some(JournalHalt::LostWrites { .. }) => finding(lost)
+            .advise(
+                "No running member has those writes. If a stopped one does, start it. Keep all data directories, including \
+                 the files that were set aside, and check whether your backups have more than the journal.",
+            )
+            .run("mainstay journal snapshot journal.db", format!("{WITH_SETTINGS}, only if you have to give the writes up"))
+            .run(
+                "mainstay journal import --replace --discard-writes --bump-revision 1000000000 journal.db",
+                "afterwards. The members then exit, and must be started again",
+            ),
+        None => finding("")
             .advise("Keep the data directories of all members, because they may have the only copy of some writes.")
             .run(STATUS, format!("{WITH_SETTINGS}, to see the reason and the remedy")),
     };

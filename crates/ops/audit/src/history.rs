@@ -1,7 +1,7 @@
 //! The messages of `mainstay history`. A member makes the rows for the changes that it still has, and the command makes
 //! those from the backups.
 
-use console_values::{LineOp, Value};
+use console_values::{LineOp, Mask, Value};
 use serde::{Deserialize, Serialize};
 use state_machine::author::Origin;
 
@@ -54,6 +54,15 @@ pub struct Page {
     pub next: Option<[i64; 2]>,
     /// The revision of the last compaction, if that may have removed changes from the period.
     pub compacted: Option<i64>,
+    /// The member's `--console-mask-prefixes` and `--console-mask-fields`, for values that the client gets elsewhere.
+    pub masked: [Vec<String>; 2],
+}
+
+impl Page {
+    /// The member's rules for secrets.
+    pub fn mask(&self) -> Mask {
+        Mask::new(&self.masked[0], &self.masked[1])
+    }
 }
 
 /// One change of one key.

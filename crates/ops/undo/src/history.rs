@@ -225,7 +225,9 @@ impl<'a> History<'a> {
             Some((response["revision"].as_i64()?, response["is_approximate"] == true))
         };
         if let (Moment::Time(time), false) = (moment, self.options.is_foreign)
-            && let Some((revision, is_approximate)) = self.times("at", *time, answer).max()
+            && let Some((revision, is_approximate)) =
+                (self.times(&self.options.endpoints, "at", *time, answer).max())
+                    .or_else(|| self.times(&self.other_members(), "at", *time, answer).next())
         {
             if is_approximate {
                 self.host.note("The writes around that time went through etcd or an older Mainstay, so their times are approximate.");
@@ -251,9 +253,12 @@ impl<'a> History<'a> {
         let time = match self.backups {
             Some(_) => deletion.time,
             None => self
-                .times("revisions", deletion.before + 1, |response| {
-                    response["times"][0].as_i64()
-                })
+                .times(
+                    &self.options.endpoints,
+                    "revisions",
+                    deletion.before + 1,
+                    |response| response["times"][0].as_i64(),
+                )
                 .next(),
         };
         Deleted {
@@ -263,15 +268,33 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Calls [`Host::ask_times`] for each endpoint in our member's cluster, and yields what `pick` finds in the
-    /// responses.
+    /// The client URLs of the cluster's other members, as far as they are as secure as our endpoint.
+    fn other_members(&self) -> Vec<String> {
+        let list = |member: Connection<'_>| {
+            member
+                .call("Cluster/MemberList", &pb::MemberListRequest::default())
+                .ok()
+        };
+        let list: pb::MemberListResponse = self.connect().ok().and_then(list).unwrap_or_default();
+        let urls = list
+            .members
+            .into_iter()
+            .filter_map(|member| member.client_ur_ls.into_iter().next());
+        let is_secure =
+            |url: &String| url.starts_with("https:") || !self.options.endpoint.starts_with("https:");
+        Vec::from_iter(urls.filter(|url| is_secure(url) && !self.options.endpoints.contains(url)))
+    }
+
+    /// Calls [`Host::ask_times`] for those `endpoints` that are in our member's cluster, and yields what `pick` finds in
+    /// the responses.
     fn times<T>(
         &self,
+        endpoints: &[String],
         name: &str,
         number: i64,
         pick: fn(&serde_json::Value) -> Option<T>,
     ) -> impl Iterator<Item = T> {
-        self.options.endpoints.iter().filter_map(move |endpoint| {
+        endpoints.iter().filter_map(move |endpoint| {
             // This read makes the member catch up.
             newest_revision(
                 &self.host.connect(endpoint).ok()?,

@@ -75,8 +75,8 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
 
 /// A value in one line of up to `chars_max` characters. Secrets are masked as in the web console, because the user
 /// didn't ask to see this particular value.
-pub(crate) fn brief(key: &[u8], value: &[u8], chars_max: usize) -> String {
-    let value = Value::new(&Mask::default(), key, value);
+pub(crate) fn brief(mask: &Mask, key: &[u8], value: &[u8], chars_max: usize) -> String {
+    let value = Value::new(mask, key, value);
     let text = match (value.format(), value.document()) {
         (Format::Json | Format::Yaml, Some(document)) => document.to_string(),
         (Format::Json | Format::Yaml | Format::Text | Format::Hidden, _) => {
@@ -115,8 +115,13 @@ mod tests {
     fn neither_keys_nor_values_can_control_the_terminal_or_show_a_password() {
         assert_eq!(shown("städte/köln".as_bytes()), "städte/köln");
         assert_eq!(shown(b"a\x1b[2J"), r#""a\x1b[2J""#);
-        assert!(!brief(b"a", b"x\x1b[2Jy\nz", 40).contains(['\x1b', '\n']));
-        let masked = brief(b"a", br#"{"pool": 3, "password": "hunter2"}"#, 60);
+        assert!(!brief(&Mask::default(), b"a", b"x\x1b[2Jy\nz", 40).contains(['\x1b', '\n']));
+        let masked = brief(
+            &Mask::default(),
+            b"a",
+            br#"{"pool": 3, "password": "hunter2"}"#,
+            60,
+        );
         assert!(
             masked.contains(r#""pool":3"#) && !masked.contains("hunter2"),
             "{masked}"

@@ -95,9 +95,14 @@ fn history_shows_who_changed_what_also_after_a_crash() {
 
 #[test]
 fn history_goes_on_in_the_log_archive() {
-    let (shell, _server, _member) = with_backups("history-archive", "--backup-log-interval=1s");
+    let (shell, _server, _member) = with_backups(
+        "history-archive",
+        "--backup-log-interval=1s --console-mask-prefixes=vault/",
+    );
     shell.put("k=first k=second");
     shell.ok("del k");
+    shell.put("vault/a=hunter2 vault/a=hunter3");
+    shell.ok("del vault/a");
     let revision = shell.put("other=x");
     shell.ok(&format!("compaction {revision} --physical"));
     let expected = [
@@ -109,6 +114,10 @@ fn history_goes_on_in_the_log_archive() {
         (changes(&shell, "k") == expected).then_some(())
     });
     shell.expect("history k --since=1h", 0, &["- first\n", "+ second\n"]);
+    eventually("the archive has it all", || {
+        (changes(&shell, "vault/a").len() == 3).then_some(())
+    });
+    assert!(!(shell.ok("history vault/a") + &shell.ok("undo vault/ --dry-run")).contains("hunter"));
     shell.expect("undo k --dry-run", 0, &["by 127.0.0.1", "from the backups"]);
 }
 

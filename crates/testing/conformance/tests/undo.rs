@@ -328,7 +328,11 @@ pub(crate) fn with_backups(name: &str, flag: &str) -> (Shell, Server, Member) {
     let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
     let (shell, server) = (
         Shell::new(&harness, &member),
-        member.start(&harness, OURS, &[&target, ONCE, flag]),
+        member.start(
+            &harness,
+            OURS,
+            &Vec::from_iter([&target, ONCE].into_iter().chain(flag.split(' '))),
+        ),
     );
     eventually("there is a backup", || {
         (shell.attempt("backup verify").0 == Some(0)).then_some(())

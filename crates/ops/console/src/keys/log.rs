@@ -8,10 +8,13 @@ use super::store::{Change, Rev, SENT_BYTE_COST, Span, Store};
 use crate::context::Context;
 use crate::error::Error;
 
-const ROWS_MAX: u64 = 2000;
+const ROWS_MAX: usize = 2000;
+/// A slow write can be this many seconds out of order in the log, so we look that far beyond both ends of a period.
+const DISORDER: i64 = 10;
 
 pub(crate) fn page(context: &Context<'_>, query: &Query) -> Result<Page, Error> {
     let (store, mut page) = (Store::new(context), Page::default());
+    page.masked = [&context.settings.mask_prefixes, &context.settings.mask_fields].map(Vec::clone);
     let row = |change: &Change, difference| Row {
         key: change.key.to_vec(),
         revision: Some(change.revision.0),
@@ -29,7 +32,14 @@ pub(crate) fn page(context: &Context<'_>, query: &Query) -> Result<Page, Error> 
     }
     let millis = |second: i64| (second.max(0) as u64).saturating_mul(1000);
     let cut = |second| context.member.authors().cut(millis(second), store.revision());
-    let (after, up_to) = (query.since.and_then(cut), query.until.and_then(cut));
+    let (after, up_to) = (
+        query
+            .since
+            .and_then(|since| cut(since.saturating_sub(DISORDER)).or_else(|| cut(since))),
+        query
+            .until
+            .and_then(|until| cut(until.saturating_add(DISORDER)).or_else(|| cut(until))),
+    );
     let first = after.map_or(Revision::ZERO, |cut| cut.revision + 1);
     let before = match query.before[..] {
         [main, sub] => Rev::new(Revision(main), sub),
@@ -42,17 +52,13 @@ pub(crate) fn page(context: &Context<'_>, query: &Query) -> Result<Page, Error> 
             end => Some(end.to_vec()).filter(|end| *end != [0]),
         },
     };
-    let limit = query.limit.clamp(1, ROWS_MAX) as usize;
-    let revs = store.newest_changes(&span, Rev::new(first, 0)..before, query.only_deletions, limit);
-    // If the member doesn't know the revisions of the period, we can only leave out what is certainly beyond it.
-    let is_beyond = |ms: u64| {
-        after.is_none() && query.since.is_some_and(|since| ms < millis(since))
-            || up_to.is_none() && query.until.is_some_and(|until| ms >= millis(until))
-    };
+    let revs = store.newest_changes(&span, Rev::new(first, 0)..before, query.only_deletions, ROWS_MAX);
+    let period = query.since.map_or(0, millis)..query.until.map_or(u64::MAX, millis);
     for (at, rev) in revs.iter().enumerate() {
-        let change = store.read_change(*rev)?;
-        let mut row = row(&change, Vec::new());
-        if !row.origin.unix_ms.is_some_and(is_beyond) {
+        let time = context.member.authors().origin(rev.rev.main).unix_ms;
+        if time.is_none_or(|time| period.contains(&time)) {
+            let change = store.read_change(*rev)?;
+            let mut row = row(&change, Vec::new());
             let nothing = || store.decode(b"", b"");
             let old = match store.older(&change).filter(|_| change.version != 1) {
                 Some(older) => store
@@ -71,7 +77,7 @@ pub(crate) fn page(context: &Context<'_>, query: &Query) -> Result<Page, Error> 
             );
             page.rows.push(row);
         }
-        if at + 1 == limit || store.is_exhausted() {
+        if at + 1 == ROWS_MAX || page.rows.len() as u64 >= query.limit || store.is_exhausted() {
             page.next = Some([rev.rev.main.0, rev.rev.sub]);
             break;
         }

@@ -2,8 +2,9 @@
 //! compaction, and the backups the older ones.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
+use api::error::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use api::etcdserverpb as pb;
 use audit::Origin;
 use audit::history::{METHOD, Page, Query, Row, difference};
@@ -81,19 +82,20 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         key: start.into(),
         range_end: end.into(),
         since: time("since")?,
-        until: time("until")?,
+        // Periods consist of whole seconds, so a fraction makes that second count.
+        until: time("until")?.map(|until| until + i64::from(parsed.text("until").contains('.'))),
         only_deletions: parsed.is("deleted"),
         // One more shows whether the list is complete.
         limit: limit as u64 + 1,
         ..Query::default()
     };
     let context = &super::doctor::installed::daily_connection(context).0;
-    let (mut rows, mut notes) = find(context, runtime, &query)?;
+    let Found {
+        mut rows, mut notes, ..
+    } = find(context, runtime, &query)?;
     if rows.len() > limit {
         rows.truncate(limit);
-        notes.push(format!(
-            "These are the last {limit} changes. --limit, --since and --until select others."
-        ));
+        notes.push("There are more changes. --limit, --since and --until select others.".to_owned());
     }
     if context.printer.format == Format::Json {
         say!(
@@ -122,81 +124,139 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the changes, newest first, and notes about what may be missing.
-fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<(Vec<Row>, Vec<String>), Failure> {
-    let (mut rows, cluster_id, compacted) = match context.parsed.given(CLUSTER_ID.name) {
-        true => (Vec::new(), None, None),
-        false => match from_cluster(context, runtime, query.clone()) {
-            Ok((rows, _, None)) => return Ok((rows, Vec::new())),
-            Ok((rows, cluster_id, compacted)) => (rows, Some(cluster_id), compacted),
-            Err(failure) if super::backup::setting(context, TARGET.name).is_empty() => return Err(failure),
-            Err(failure) => {
-                note!(
-                    "Only the backups are searched, because the cluster didn't answer: {}",
-                    failure.text
-                );
-                (Vec::new(), None, None)
+/// The changes that we have found, newest first.
+#[derive(Default)]
+struct Found {
+    rows: Vec<Row>,
+    /// What may be missing.
+    notes: Vec<String>,
+    /// The remaining fields come from the member, if one has answered.
+    cluster_id: Option<u64>,
+    compacted: Option<i64>,
+    mask: Mask,
+}
+
+fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Failure> {
+    let mut found = Found::default();
+    if !context.parsed.given(CLUSTER_ID.name) {
+        let is_final = |failure: &Failure| {
+            [PERMISSION_DENIED, AUTH_FAILED, USER_EMPTY]
+                .iter()
+                .any(|it| failure.is(it))
+        };
+        let mut answer = from_member(context, runtime, query.clone());
+        // The endpoint that has answered first may run etcd.
+        for endpoint in context
+            .endpoints()
+            .into_iter()
+            .filter(|_| context.endpoints.len() > 1)
+        {
+            if answer.as_ref().is_err_and(|failure| !is_final(failure)) {
+                let mut pinned = context.clone();
+                pinned.endpoints = vec![endpoint];
+                answer = from_member(&pinned, runtime, query.clone()).or(answer);
             }
-        },
-    };
-    let is_recent = |row: &&Row| row.revision > compacted;
-    let recent = rows.iter().filter(is_recent).count();
-    let lost =
-        compacted.map(|revision| format!("The cluster has discarded the changes up to revision {revision}."));
+        }
+        match answer {
+            Ok(answer) if answer.compacted.is_none() => return Ok(answer),
+            Ok(answer) => found = answer,
+            Err(failure) if is_final(&failure) || super::backup::setting(context, TARGET.name).is_empty() => {
+                return Err(failure);
+            }
+            Err(failure) => (found.notes).push(format!(
+                "Only the backups were searched, because the cluster didn't answer: {}.",
+                failure.text
+            )),
+        }
+    }
+    let recent = found
+        .rows
+        .iter()
+        .filter(|row| row.revision > found.compacted)
+        .count();
+    let lost = (found.compacted)
+        .map(|revision| format!("The cluster has discarded the changes up to revision {revision}."));
     // Downloading and replaying backups takes time, so we only do that unasked if we have nothing to show.
     if recent as u64 >= query.limit {
-        return Ok((rows, Vec::new()));
-    } else if query.since.is_none() && rows.iter().any(|row| row.origin.unix_ms.is_some()) {
-        let note =
-            lost.map(|lost| format!("{lost} To search the backups too, add a period such as --since=7d."));
-        return Ok((rows, Vec::from_iter(note)));
+        return Ok(found);
+    } else if query.since.is_none() && found.rows.iter().any(|row| row.origin.unix_ms.is_some()) {
+        found.notes.extend(
+            lost.map(|lost| format!("{lost} To search the backups too, add a period such as --since=7d.")),
+        );
+        return Ok(found);
     }
-    let backups = match cluster_id {
+    let backups = match found.cluster_id {
         Some(id) => Backups::of_cluster(context, id),
         None => Backups::open(context),
     };
-    let mut notes = Vec::new();
-    let older = backups.and_then(|backups| {
-        let until = query.until.unwrap_or(backup::now());
-        let starts = query
-            .since
-            .map_or(AGES.map(|age| until.saturating_sub(age)).to_vec(), |since| {
-                vec![since]
-            });
-        let mut found = Vec::new();
-        for since in starts {
-            (found, notes) = from_backups(&backups, query, since, compacted)?;
-            if !found.is_empty() || backups.begin_after(since) {
-                break;
-            }
-        }
-        Ok(found)
-    });
-    match (older, lost) {
-        (Ok(older), _) => {
-            let known = BTreeSet::from_iter(older.iter().map(|row| (row.revision, row.key.clone())));
-            rows.retain(|row| !known.contains(&(row.revision, row.key.clone())));
-            rows.extend(older);
-            rows.sort_by_key(|row| Reverse(row.revision.or(compacted)));
-        }
+    match (
+        backups.and_then(|backups| add_older(&mut found, &backups, query)),
+        lost,
+    ) {
+        (Ok(()), _) => {}
         (Err(failure), Some(lost)) if !context.parsed.given(TARGET.name) => {
-            notes = vec![format!(
+            found.notes.push(format!(
                 "{lost} Only backups could have them, but {}.",
                 failure.text
-            )];
+            ));
         }
         (Err(failure), _) => return Err(failure),
     }
-    Ok((rows, notes))
+    Ok(found)
 }
 
-/// Returns the rows, the cluster's ID and [`Page::compacted`].
-fn from_cluster(
-    context: &Context,
-    runtime: &Runtime,
-    mut query: Query,
-) -> Result<(Vec<Row>, u64, Option<i64>), Failure> {
-    let member = super::plan::connect(context, runtime)?;
+/// Adds the changes from the backups.
+fn add_older(found: &mut Found, backups: &Backups<'_>, query: &Query) -> Result<(), Failure> {
+    let until = query.until.unwrap_or(backup::now());
+    let starts = (query.since).map_or(AGES.map(|age| until.saturating_sub(age)).to_vec(), |since| {
+        vec![since]
+    });
+    // What came before a fork may have been undone by a restore, and its revisions have been used again.
+    let fork = backups
+        .last_fork()
+        .filter(|_| found.cluster_id.is_some())
+        .unwrap_or(i64::MIN);
+    for (round, since) in starts.iter().map(|since| fork.max(*since)).enumerate() {
+        let (older, notes) = from_backups(backups, query, since, found)?;
+        let is_all = since == fork || backups.begin_after(since);
+        if older.is_empty() && !is_all && round + 1 < starts.len() {
+            continue;
+        }
+        found.notes.extend(notes);
+        if query.since.is_none() && !is_all {
+            found.notes.push(format!(
+                "The backups were only searched back to {}. --since goes further.",
+                format_time(since)
+            ));
+        }
+        let known = BTreeMap::from_iter(
+            found
+                .rows
+                .iter()
+                .enumerate()
+                .map(|(at, row)| ((row.revision, row.key.clone()), at)),
+        );
+        for row in older {
+            // A full backup only knows that a change came before it, whereas the member may know more.
+            match known
+                .get(&(row.revision, row.key.clone()))
+                .map(|at| &mut found.rows[*at])
+            {
+                Some(own) if own.origin.unix_ms.is_none() || own.origin == row.origin => *own = row,
+                Some(_) => {}
+                None => found.rows.push(row),
+            }
+        }
+        break;
+    }
+    found
+        .rows
+        .sort_by_key(|row| Reverse(row.revision.or(found.compacted)));
+    Ok(())
+}
+
+fn from_member(context: &Context, runtime: &Runtime, mut query: Query) -> Result<Found, Failure> {
+    let (member, mut found) = (super::plan::connect(context, runtime)?, Found::default());
     // A linearizable read makes the member catch up, and fails with etcd's usual error if we lack a permission.
     let mut probe = pb::RangeRequest {
         key: query.key.clone().into(),
@@ -205,18 +265,23 @@ fn from_cluster(
         ..Default::default()
     };
     let response = member.range(&probe).or_else(|_| {
+        found.notes.push(
+            "The member can't confirm that it is up to date, so the newest changes may be missing."
+                .to_owned(),
+        );
         probe.serializable = true;
         member.range(&probe)
     })?;
-    let cluster_id = response.header.unwrap_or_default().cluster_id;
-    let (mut rows, limit) = (Vec::new(), query.limit);
+    found.cluster_id = response.header.map(|header| header.cluster_id);
+    let limit = query.limit;
     loop {
         let page = ask(context, runtime, member.client.endpoint(), &query)?;
-        rows.extend(page.rows);
-        query.limit = limit.saturating_sub(rows.len() as u64);
+        (found.compacted, found.mask) = (page.compacted, page.mask());
+        found.rows.extend(page.rows);
+        query.limit = limit.saturating_sub(found.rows.len() as u64);
         match page.next {
             Some(next) if query.limit > 0 => query.before = next.into(),
-            _ => return Ok((rows, cluster_id, page.compacted)),
+            _ => return Ok(found),
         }
     }
 }
@@ -232,13 +297,14 @@ fn ask(context: &Context, runtime: &Runtime, endpoint: &str, query: &Query) -> R
     }
 }
 
-/// The origin of the last change of each key, as far as the member at `endpoint` knows it.
+/// The origin of the last change of each key, as far as the member at `endpoint` knows it, and its rules for secrets.
 pub(super) fn last_changes<'a>(
     context: &Context,
     runtime: &Runtime,
     endpoint: &str,
     keys: impl Iterator<Item = &'a Bytes>,
-) -> BTreeMap<Vec<u8>, Row> {
+) -> (BTreeMap<Vec<u8>, Row>, Mask) {
+    let mut mask = Mask::default();
     let (mut keys, mut found) = (
         keys.filter(|key| key.len() < QUERY_BYTES_MAX).peekable(),
         BTreeMap::new(),
@@ -252,18 +318,20 @@ pub(super) fn last_changes<'a>(
         let Ok(page) = ask(context, runtime, endpoint, &query) else {
             break;
         };
+        mask = page.mask();
         found.extend(page.rows.into_iter().map(|row| (row.key.clone(), row)));
     }
-    found
+    (found, mask)
 }
 
-/// The last changes in the backups since a time, up to the revision `compacted`.
+/// The last changes in the backups since a time, up to the member's last compaction.
 fn from_backups(
     backups: &Backups<'_>,
     query: &Query,
     since: i64,
-    compacted: Option<i64>,
+    found: &Found,
 ) -> Result<(Vec<Row>, Vec<String>), Failure> {
+    let (compacted, mask) = (found.compacted, &found.mask);
     let mut last = VecDeque::new();
     let mut notes = backups.with_restorer(|restorer| {
         restorer.find_with_values((&query.key, &query.range_end), since, &mut |time, mut change| {
@@ -286,10 +354,9 @@ fn from_backups(
     })?;
     notes.extend(backups.gaps_since(since, compacted));
     let row = |change: backup::Change| {
-        let mask = Mask::default();
         let value = |pair: &[u8]| match mvcc::Record::decode(pair).filter(|record| record.version > 0) {
-            Some(record) => (record.version, Value::new(&mask, &change.key, record.value)),
-            None => (0, Value::new(&mask, b"", b"")),
+            Some(record) => (record.version, Value::new(mask, &change.key, record.value)),
+            None => (0, Value::new(mask, b"", b"")),
         };
         let (version, new) = value(change.pair.as_deref().unwrap_or_default());
         let old = change

@@ -239,7 +239,7 @@ fn print_table(entries: &[Entry], format: Format) {
         Entry::Folder(prefix, keys) => vec![shown(prefix), count(*keys, "key"), String::new(), String::new()],
         Entry::Key(kv) => {
             let lease = if kv.lease == 0 { "" } else { " (leased)" };
-            let value = brief(&kv.key, &kv.value, room - lease.len()) + lease;
+            let value = brief(&Default::default(), &kv.key, &kv.value, room - lease.len()) + lease;
             vec![
                 shown(&kv.key),
                 bytes(kv.value.len() as u64),

@@ -40,6 +40,8 @@ pub(super) struct Proposal {
     pub(super) to_repeat: String,
     /// The changes that the plan undoes, by key.
     pub(super) last_changes: BTreeMap<Vec<u8>, audit::history::Row>,
+    /// What the preview hides.
+    pub(super) mask: Mask,
 }
 
 /// Fails if the output format or the flags don't suit a command that runs a plan.
@@ -134,6 +136,7 @@ impl Proposal {
             facts: Map::new(),
             to_repeat: String::new(),
             last_changes: BTreeMap::new(),
+            mask: Mask::default(),
         }
     }
 
@@ -254,7 +257,11 @@ impl Proposal {
                         let blame = change
                             .and_then(super::history::blame)
                             .map_or(String::new(), |it| format!("  [{it}]"));
-                        describe(step, room.saturating_sub(blame.chars().count()).max(30)) + &blame
+                        describe(
+                            &self.mask,
+                            step,
+                            room.saturating_sub(blame.chars().count()).max(30),
+                        ) + &blame
                     }),
                 ));
             }
@@ -352,8 +359,8 @@ impl Proposal {
     }
 }
 
-fn describe(step: &Step, chars_max: usize) -> String {
-    let value = |kv: &KeyValue| Value::new(&Mask::default(), &kv.key, &kv.value);
+fn describe(mask: &Mask, step: &Step, chars_max: usize) -> String {
+    let value = |kv: &KeyValue| Value::new(mask, &kv.key, &kv.value);
     let expiry = match (step.seen.lease != 0, step.wanted.lease != 0) {
         (true, false) => " (no longer expires)",
         (false, true) => " (expires with its lease)",
@@ -365,7 +372,7 @@ fn describe(step: &Step, chars_max: usize) -> String {
             let summary = console_values::summary(&value(&step.seen), &value(&step.wanted));
             console_values::shorten(&summary, chars_max)
         }
-        _ => brief(&step.wanted.key, &step.wanted.value, chars_max),
+        _ => brief(mask, &step.wanted.key, &step.wanted.value, chars_max),
     };
     change + expiry
 }

@@ -83,10 +83,13 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let undo = undo::plan(&Host { context, runtime }, &options)?;
     let (heading, revision) = (heading(&options, &undo), undo.revision);
     let keys = undo.plan.steps.iter().map(|step| &step.wanted.key);
-    let keys = keys.take(if options.is_foreign { 0 } else { AUTHORS_MAX });
-    let changes = super::history::last_changes(context, runtime, &options.endpoint, keys);
+    let changes = super::history::last_changes(context, runtime, &options.endpoint, keys.take(AUTHORS_MAX));
     let mut proposal = Proposal::new(heading, undo.plan);
-    proposal.last_changes = changes;
+    (proposal.last_changes, proposal.mask) = changes;
+    if options.is_foreign {
+        // Our history says nothing about another cluster's keys.
+        proposal.last_changes.clear();
+    }
     // These two flags would mean a later state the next time.
     if let Some(flag) = [moment::AT.name, moment::BEFORE_CHANGE.name]
         .into_iter()

@@ -109,15 +109,34 @@ impl Backups<'_> {
             .all(|entry| entry.id.time >= time)
     }
 
+    /// When the history last began anew, because the cluster was restored under the same ID.
+    pub(crate) fn last_fork(&self) -> Option<i64> {
+        let gaps = self.inventory.gaps();
+        gaps.iter()
+            .rfind(|gap| gap.cause == "fork")
+            .map(|gap| gap.to.time)
+    }
+
     /// Sentences about the periods since a time whose changes the target may lack, up to the revision `compacted`.
     pub(crate) fn gaps_since(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
         let is_needed = |point: &backup::Point| compacted.is_none_or(|revision| point.revision.0 < revision);
+        let only_full = "Full backups only have the changes that weren't compacted yet, and no authors.";
+        let start = match self.inventory.spans().first() {
+            None => Some(format!(
+                "There is no log archive, so changes may be missing. {only_full}"
+            )),
+            Some(span) if span.from.time > since && span.from.revision.0 > 1 => Some(format!(
+                "The log archive begins at {}, so earlier changes may be missing. {only_full}",
+                span.from
+            )),
+            Some(_) => None,
+        };
         let gaps =
             (self.inventory.gaps().into_iter()).filter(|gap| gap.to.time >= since && is_needed(&gap.from));
-        let end = self.inventory.newest().filter(is_needed);
         let gaps = gaps.map(|gap| format!("Changes may be missing {gap}."));
-        gaps.chain(end.map(|end| format!("The backups end at {end}.")))
-            .collect()
+        let end = self.inventory.newest().filter(is_needed);
+        let end = end.map(|end| format!("The backups end at {end}, so later changes may be missing."));
+        start.into_iter().chain(gaps).chain(end).collect()
     }
 
     pub(crate) fn open(context: &Context) -> Result<Backups<'_>, Failure> {

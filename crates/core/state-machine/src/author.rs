@@ -13,7 +13,7 @@
 
 use std::net::IpAddr;
 
-use prost::encoding::decode_varint;
+use prost::encoding::{WireType, decode_key, decode_varint, skip_field};
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision};
 
@@ -99,19 +99,26 @@ pub fn address_of(bytes: &[u8]) -> Option<IpAddr> {
         .ok()
 }
 
-/// Iterates over a message's fields as (field number, varint value or length, bytes), without allocating. Stops at the
-/// first field that is neither a varint nor length-delimited.
+/// Iterates over a message's varints and length-delimited fields as (field number, value or length, bytes), without
+/// allocating. Like a decoder, it skips fields of the other types, and it stops at a malformed one.
 pub fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
     std::iter::from_fn(move || {
-        // Check for the end of the message ourselves, because `decode_varint` would allocate an error there.
-        rest.first()?;
-        let (tag, number) = (decode_varint(&mut rest).ok()?, decode_varint(&mut rest).ok()?);
-        let bytes = match tag & 7 {
-            0 => &[],
-            2 => rest.split_off(..usize::try_from(number).ok()?)?,
-            _ => return None,
-        };
-        Some((tag >> 3, number, bytes))
+        // Check for the end of the message ourselves, because `decode_key` would allocate an error there.
+        while !rest.is_empty() {
+            let (field, kind) = decode_key(&mut rest).ok()?;
+            if !matches!(kind, WireType::Varint | WireType::LengthDelimited) {
+                skip_field(kind, field, &mut rest, Default::default()).ok()?;
+                continue;
+            }
+            let number = decode_varint(&mut rest).ok()?;
+            let len = if kind == WireType::Varint {
+                0
+            } else {
+                usize::try_from(number).ok()?
+            };
+            return Some((field.into(), number, rest.split_off(..len)?));
+        }
+        None
     })
 }
 
@@ -143,8 +150,8 @@ impl<'a> Proposal<'a> {
                 _ => (proposal.field, proposal.request) = (field, bytes),
             }
         }
-        // The leader revokes an expired lease as root, so that name would be misleading.
-        if matches!(proposal.cause(), Cause::LeaseExpired | Cause::LeaseEnded) {
+        // A member acts as root or as the client that gave it the reason, so that name would be misleading.
+        if proposal.stamp.is_some_and(|stamp| stamp.is_internal) || proposal.cause() == Cause::LeaseEnded {
             proposal.user = &[];
         }
         proposal

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
+use api::etcdserverpb as pb;
 use api::method::Method;
 use api::raftpb::ConfChange;
 use console_values::{SECRET_NAME_PREFIXES, is_deceptive};
@@ -18,6 +19,8 @@ use state_machine::author::{Change, Proposal, fields};
 const TEXT_BYTES_MAX: usize = 512;
 /// How many keys of one change are listed. That is enough for every key that a default transaction can name.
 const KEYS_MAX: usize = 128;
+/// A list also ends once it has this many bytes, so that a line fits into a datagram for systemd's journal.
+const LIST_BYTES_MAX: usize = 32 << 10;
 /// How deep we look into nested transactions for a request's keys.
 const DEPTH_MAX: usize = 3;
 
@@ -173,7 +176,11 @@ impl<'a> Line<'a> {
         let mut keys = keys.take(KEYS_MAX).peekable();
         if keys.peek().is_some() {
             self.name(name);
+            let end = self.0.len() + LIST_BYTES_MAX;
             for (at, key) in keys.enumerate() {
+                if self.0.len() > end {
+                    break;
+                }
                 self.0.push(if at == 0 { b'[' } else { b',' });
                 self.string(key);
             }
@@ -274,7 +281,17 @@ pub(crate) fn change(
 pub(crate) fn call(out: &mut Vec<u8>, times: &mut Times, call: &Call<'_>, now: u64) {
     let line = &mut Line::begin(out, times, now, call.name.unwrap_or(name_of(call.method)));
     line.text("user", call.user.as_bytes()).address(call.address);
-    subject(line, call.method, call.request);
+    // A client can repeat and split nested fields, so we let the decoder decide what it has asked for.
+    let normal = match call.method {
+        Method::Txn => pb::TxnRequest::decode(call.request)
+            .map(|txn| txn.encode_to_vec())
+            .ok(),
+        Method::Watch => pb::WatchRequest::decode(call.request)
+            .map(|watch| watch.encode_to_vec())
+            .ok(),
+        _ => None,
+    };
+    subject(line, call.method, normal.as_deref().unwrap_or(call.request));
     match call.outcome {
         Outcome::Done => line,
         Outcome::Refused(why) => line.text("refused", why.as_bytes()),
@@ -367,9 +384,16 @@ fn keys_of_txn<'a>(txn: &'a [u8], depth: usize, keys: &mut Vec<&'a [u8]>) {
 
 #[cfg(test)]
 mod tests {
-    use api::etcdserverpb as pb;
-
     use super::*;
+
+    #[test]
+    fn a_client_cannot_disguise_the_key_that_it_reads() {
+        // A harmless key, an unknown field of 32 bits, and the real key.
+        let range = b"\x0a\x01a\xfd\x01\0\0\0\0\x0a\x06secret";
+        let mut out = Vec::new();
+        subject(&mut Line(&mut out), Method::Range, range);
+        assert_eq!(out, br#","key":"secret""#);
+    }
 
     #[test]
     fn each_field_of_an_entry_stands_for_the_right_method() {

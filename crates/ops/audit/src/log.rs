@@ -29,8 +29,8 @@ const GATHERING: Duration = Duration::from_millis(200);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long the data file waits for the log.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Token buckets for the refusals of strangers and of users: the burst, and the milliseconds that earn another line.
-const REFUSAL_RATES: [(u64, u64); 2] = [(200, 1000), (2000, 50)];
+/// Token buckets for the failed calls of strangers and of users: the burst in bytes, and the bytes per second.
+const FAILURE_RATES: [(u64, u64); 2] = [(64 << 10, 250), (1 << 20, 5000)];
 
 /// The flags that begin with `--audit-log`.
 #[derive(Clone, Debug, Default)]
@@ -60,6 +60,9 @@ pub struct Status {
 pub struct Log {
     settings: Settings,
     clock: fn() -> u64,
+    started_ms: u64,
+    /// This file exists while the output is behind, so that the next start knows that calls may be missing.
+    marker: PathBuf,
     state: Mutex<State>,
     /// Wakes the writer, and those who wait for it.
     changed: [Condvar; 2],
@@ -77,7 +80,7 @@ struct State {
     synced: LogIndex,
     /// Dropped calls that no line has reported yet.
     unreported_calls: u64,
-    /// For each of [`REFUSAL_RATES`], the time at which the bucket will be full again.
+    /// For each of [`FAILURE_RATES`], the time at which the bucket will be full again.
     full_at_ms: [u64; 2],
     status: Status,
     is_urgent: bool,
@@ -112,7 +115,18 @@ impl Log {
                 .id("member", ids.1)
                 .end()
         });
+        let marker = position.with_file_name("audit-behind");
+        state.status.is_behind = marker.exists();
+        if state.status.is_behind {
+            state.push(|out, times| {
+                Line::begin(out, times, clock(), "Gap")
+                    .text("calls", b"unknown")
+                    .end()
+            });
+        }
         let log = Arc::new(Log {
+            started_ms: clock(),
+            marker,
             settings,
             clock,
             state: Mutex::new(state),
@@ -128,7 +142,14 @@ impl Log {
     pub fn change(&self, change: &Change<'_>, proposal: &Proposal<'_>) {
         let (index, state) = (change.index(), &mut *lock(&self.state));
         if index <= state.seen {
-            return;
+            // We can't have seen an entry that is newer than this process, so somebody has put another log in place.
+            if proposal
+                .stamp
+                .is_none_or(|stamp| stamp.unix_ms <= self.started_ms)
+            {
+                return;
+            }
+            (state.queued, state.synced) = Default::default();
         }
         state.seen = index - 1;
         state.report_losses(self.clock);
@@ -175,14 +196,17 @@ impl Log {
         if state.bytes == 0 {
             self.changed[0].notify_one();
         }
-        if state.bytes >= QUEUE_BYTES_MAX / 2
-            || is_refusal && !state.admits_refusal(!call.user.is_empty(), now)
-        {
+        let bucket = (!matches!(call.outcome, Outcome::Done)).then_some(usize::from(!call.user.is_empty()));
+        if state.bytes >= QUEUE_BYTES_MAX / 2 || bucket.is_some_and(|bucket| !state.has_tokens(bucket, now)) {
             state.unreported_calls += 1;
             state.status.lost_calls += 1;
             return;
         }
+        let before = state.bytes;
         state.push(|out, times| line::call(out, times, call, now));
+        if let Some(bucket) = bucket {
+            state.full_at_ms[bucket] += (state.bytes - before) as u64 * 1000 / FAILURE_RATES[bucket].1;
+        }
     }
 
     /// Waits until the output has synced every change so far. Gives up after a second, and then doesn't wait again until
@@ -198,7 +222,9 @@ impl Log {
         let is_waiting = |state: &mut State| state.synced < wanted && !state.status.is_behind;
         let waited = self.changed[1].wait_timeout_while(state, SYNC_WAIT_MAX, is_waiting);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        state.status.is_behind |= state.synced < wanted;
+        if state.synced < wanted {
+            self.set_behind(&mut state, true);
+        }
     }
 
     /// Writes what is left, if that takes no more than a second, and ends the writer.
@@ -212,6 +238,17 @@ impl Log {
     /// How the log is doing.
     pub fn status(&self) -> Status {
         lock(&self.state).status
+    }
+
+    fn set_behind(&self, state: &mut State, is_behind: bool) {
+        match (
+            std::mem::replace(&mut state.status.is_behind, is_behind),
+            is_behind,
+        ) {
+            (false, true) => drop(File::create(&self.marker)),
+            (true, false) => drop(fs::remove_file(&self.marker)),
+            _ => {}
+        }
     }
 
     fn ignores(&self, name: &[u8]) -> bool {
@@ -242,7 +279,7 @@ impl Log {
                 reported_at = now;
             }
             chunks.extend(state.chunks.drain(..));
-            let (index, is_closed, has_moved) = (state.queued, state.is_closed, state.queued > state.synced);
+            let (index, is_closed, has_moved) = (state.queued, state.is_closed, state.queued != state.synced);
             state.is_urgent = false;
             drop(state);
 
@@ -267,7 +304,7 @@ impl Log {
             let mut state = lock(&self.state);
             state.bytes -= written;
             state.synced = if is_failing { state.synced } else { index };
-            state.status.is_behind = is_failing || began.elapsed() >= SYNC_WAIT_MAX;
+            self.set_behind(&mut state, is_failing || began.elapsed() >= SYNC_WAIT_MAX);
             self.changed[1].notify_all();
             drop(state);
             if is_closed {
@@ -282,6 +319,7 @@ impl Log {
 impl State {
     fn has_work(&self) -> bool {
         self.bytes > 0
+            || self.queued < self.seen
             || self.unreported_calls > 0
             || self.status.is_behind
             || self.is_urgent && self.synced < self.seen
@@ -307,16 +345,12 @@ impl State {
         }
     }
 
-    fn admits_refusal(&mut self, is_of_user: bool, now: u64) -> bool {
-        let ((burst, each_ms), full_at) = (
-            REFUSAL_RATES[usize::from(is_of_user)],
-            &mut self.full_at_ms[usize::from(is_of_user)],
-        );
-        // The upper limit matters if the clock is set back.
-        *full_at = (*full_at).clamp(now, now + burst * each_ms);
-        let has_token = *full_at + each_ms <= now + burst * each_ms;
-        *full_at += if has_token { each_ms } else { 0 };
-        has_token
+    fn has_tokens(&mut self, bucket: usize, now: u64) -> bool {
+        let ((burst, rate), full_at) = (FAILURE_RATES[bucket], &mut self.full_at_ms[bucket]);
+        let empty_at = now + burst * 1000 / rate;
+        // The upper limit leaves room for the debt of a long line, and matters if the clock is set back.
+        *full_at = (*full_at).clamp(now, empty_at + burst * 1000 / rate);
+        *full_at < empty_at
     }
 }
 

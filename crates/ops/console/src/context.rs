@@ -113,8 +113,7 @@ impl<'a> Context<'a> {
             right,
         };
         context.caller = context.caller_of(context.user().as_deref());
-        context.check_right()?;
-        Ok(context)
+        context.checked()
     }
 
     fn check_right(&self) -> Result<(), Error> {
@@ -241,7 +240,15 @@ impl<'a> Context<'a> {
             right,
             ..self
         };
-        context.check_right().map(|()| context)
+        context.checked()
+    }
+
+    fn checked(self) -> Result<Context<'a>, Error> {
+        let checked = self.check_right();
+        if checked.is_err() {
+            self.audit_read("Console", Default::default(), &checked);
+        }
+        checked.map(|()| self)
     }
 
     pub fn is_root(&self) -> bool {

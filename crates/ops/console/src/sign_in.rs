@@ -110,6 +110,8 @@ fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Erro
         .attempts
         .admit(address, &request.user, Instant::now())
     {
+        let outcome = audit::Outcome::Refused("too many failed attempts");
+        context.audit("ConsoleSignIn", api::method::Method::Authenticate, &(), outcome);
         return Err(Error::new(
             Kind::Busy,
             "Too many failed sign-in attempts. Try again in a minute.",

@@ -135,20 +135,18 @@ impl Auditor {
         self.audit_log.iter().for_each(|log| log.wait_for_sync());
     }
 
-    /// Records a call of a client, if it is of interest. `is_entry` says whether it has gone through the log.
+    /// Records a call of a client, if it is of interest.
     pub fn called(
         &self,
         client: &usage_stats::Client,
         method: Method,
         request: &[u8],
         result: Result<(), &Status>,
-        is_entry: bool,
     ) {
         let Some(log) = &self.audit_log else { return };
-        let has_own_line = is_entry && method == Method::Txn;
         let outcome = match result {
             Err(status) if is_refusal(status) => Outcome::Refused(&status.message),
-            _ if has_own_line || !log.wants(method) => return,
+            _ if !log.wants(method) => return,
             Err(status) => Outcome::Failed(&status.message),
             Ok(()) => Outcome::Done,
         };

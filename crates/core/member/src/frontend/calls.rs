@@ -508,7 +508,7 @@ impl Frontend {
             id,
             connection: context.connection,
             operations,
-            entry: self.proposal(field, request, id, &context.caller, context.source())?,
+            entry: self.proposal(field, request, id, &context.caller, Some(context.source()))?,
         };
         let admission = self
             .writes
@@ -539,7 +539,9 @@ impl Frontend {
     ) -> Answer {
         let deadline = self.consensus_deadline(context);
         let id = self.ids.next_id();
-        let data = self.proposal(field, request, id, &context.caller, context.source())?;
+        // The client has only asked for a write. The alarm is our own idea.
+        let source = Some(context.source()).filter(|_| !matches!(what, WaitFor::NoSpaceAlarm));
+        let data = self.proposal(field, request, id, &context.caller, source)?;
         self.wait_as(id, token, what, deadline);
         self.note_proposed(id);
         self.to_raft.push(RaftRequest::Propose { id, data });
@@ -560,7 +562,13 @@ impl Frontend {
             .get(&id)
             .and_then(|it| it.source.as_deref().cloned())
             .unwrap_or_default();
-        let data = self.proposal(field, request, id, caller, (address, certificate.as_deref()))?;
+        let data = self.proposal(
+            field,
+            request,
+            id,
+            caller,
+            Some((address, certificate.as_deref())),
+        )?;
         let own = self.now + self.config.request_timeout;
         let before = self
             .waiting
@@ -575,14 +583,15 @@ impl Frontend {
     }
 
     /// Encodes a request as a raft entry. Fails if the member has stopped, the apply stage is too far behind, or the
-    /// entry is too large (etcd: v3_server.go, processInternalRaftRequestOnce).
+    /// entry is too large (etcd: v3_server.go, processInternalRaftRequestOnce). `source` is [`Context::source`], or `None` if
+    /// no client has asked for the entry.
     pub(super) fn proposal(
         &self,
         field: u32,
         request: &impl Message,
         id: u64,
         caller: &Caller,
-        (address, certificate): (Option<IpAddr>, Option<&str>),
+        source: Option<(Option<IpAddr>, Option<&str>)>,
     ) -> Result<Bytes, Status> {
         if self.stopped || self.shared.raft_status.is_stopped() {
             return Err(error::STOPPED);
@@ -594,6 +603,7 @@ impl Frontend {
         if self.shared.raft_status.committed() > self.shared.applied() + APPLY_LAG_MAX {
             return Err(error::REQUEST_TOO_MANY_REQUESTS);
         }
+        let (address, certificate) = source.unwrap_or_default();
         let stamp = Stamp {
             unix_ms: self.shared.unix_ms(self.now),
             address,
@@ -601,7 +611,7 @@ impl Frontend {
                 .map(str::as_bytes)
                 .filter(|name| *name != caller.user)
                 .unwrap_or_default(),
-            is_internal: false,
+            is_internal: source.is_none(),
         };
         let (data, unstamped_len) = encode::internal_request(field, request, id, caller, &stamp);
         if unstamped_len > self.config.request_bytes_max {

@@ -298,7 +298,13 @@ impl Frontend {
     }
 
     pub(super) fn propose_downgrade(&mut self, id: u64, request: &DowngradeInfoSetRequest) {
-        match self.proposal(DOWNGRADE_INFO_SET, request, id, &Caller::default(), (None, None)) {
+        match self.proposal(
+            DOWNGRADE_INFO_SET,
+            request,
+            id,
+            &Caller::default(),
+            Some((None, None)),
+        ) {
             Ok(data) => {
                 if let Some(waiting) = self.waiting.get_mut(&id) {
                     // Remember the cluster version now, because the leader may lower it before we build the response.

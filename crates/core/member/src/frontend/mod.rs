@@ -102,6 +102,8 @@ pub struct Context {
     pub is_comparing: bool,
     /// `None` if the client does not authenticate.
     pub credentials: Option<Arc<Credentials>>,
+    /// The name in a certificate that isn't among the `credentials`. It only says who the author of a write is.
+    pub certificate: Option<Arc<str>>,
     /// The client's address; `None` on a unix socket.
     pub client: Option<IpAddr>,
     /// The user agent to show in the server's statistics for a call that has no gRPC connection. The frontend itself
@@ -113,11 +115,9 @@ pub struct Context {
 
 impl Context {
     /// The client's address, and the name in its certificate.
-    fn source(&self) -> (Option<IpAddr>, Option<&str>) {
-        (
-            self.client,
-            self.credentials.as_ref().and_then(|it| it.common_name.as_deref()),
-        )
+    pub fn source(&self) -> (Option<IpAddr>, Option<&str>) {
+        let name = self.credentials.as_ref().and_then(|it| it.common_name.as_deref());
+        (self.client, name.or(self.certificate.as_deref()))
     }
 }
 

@@ -20,14 +20,14 @@ pub(super) struct CountedStream {
     connection: Option<Connection>,
     /// Set if the stream has only a single request. Such a stream is counted as one call when it ends.
     call: Option<MeasuredCall>,
+    method: Method,
     bytes_out: usize,
 }
 
 /// Describes the client connection on which a request arrived.
 pub fn connection(context: &Context, agent: &str) -> Connection {
-    let credentials = context.credentials.as_ref();
-    let common_name = credentials.and_then(|credentials| credentials.common_name.as_deref());
-    Connection::new(context.client, agent, common_name.unwrap_or_default())
+    let (address, common_name) = context.source();
+    Connection::new(address, agent, common_name.unwrap_or_default())
 }
 
 impl Front {
@@ -61,14 +61,8 @@ impl Front {
         streamed_bytes: usize,
     ) {
         if let Some(sender) = sender {
-            let (result, is_entry) = (result.as_ref().map(drop), path == Path::Applied);
-            (self.common.driver.auditor()).called(
-                sender.client(),
-                call.method,
-                &call.message,
-                result,
-                is_entry,
-            );
+            let result = result.as_ref().map(drop);
+            (self.common.driver.auditor()).called(sender.client(), call.method, &call.message, result);
         }
         if let (Some(recorder), Some(sender)) = (&self.recorder, sender) {
             let call = usage_stats::Call {
@@ -93,6 +87,11 @@ impl Front {
             Some(stream) => (&stream.call, stream.bytes_out),
             None => (&waiting.call, 0),
         };
+        if let (None, Some(stream), Some(sender), Some(Err(status))) =
+            (call, &waiting.stream, &waiting.sender, end)
+        {
+            (self.common.driver.auditor()).called(sender.client(), stream.method, &[], Err(status));
+        }
         if let (Some(call), Some(sender)) = (call, &waiting.sender) {
             let result = end.cloned().unwrap_or(Err(CANCELED)).map(|()| Bytes::new());
             self.count(Some(sender), call, &result, Path::Other, self.now(), bytes);
@@ -105,6 +104,7 @@ impl Front {
             waiting.stream = Some(Box::new(CountedStream {
                 connection: self.connection_of(context),
                 call: (method.shape() == Shape::ServerStream).then_some(MeasuredCall { method, message, at }),
+                method,
                 bytes_out: 0,
             }));
         }
@@ -127,13 +127,7 @@ impl Front {
         }
         if let (Some(sender), Some(result)) = (&sender, self.frontend.borrow().last_watch()) {
             let auditor = self.common.driver.auditor();
-            auditor.called(
-                sender.client(),
-                Method::Watch,
-                &message,
-                result.as_ref().copied(),
-                false,
-            );
+            auditor.called(sender.client(), Method::Watch, &message, result.as_ref().copied());
         }
         match &mut stream.call {
             Some(call) => call.message = message,

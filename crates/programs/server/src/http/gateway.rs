@@ -21,7 +21,7 @@ use tokio::sync::SemaphorePermit;
 
 use super::body::{Body, Inbound};
 use super::protojson::{self, Requests};
-use super::{ClientAddress, SharedConnection, json_pieces, json_response, routes, text_response};
+use super::{ClientAddress, ClientName, SharedConnection, json_pieces, json_response, routes, text_response};
 use crate::front_thread::{Common, Front, call};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::auth::Bearer;
@@ -55,6 +55,7 @@ pub async fn respond(front: Rc<Front>, path: &str, request: Request<Inbound>) ->
     let context = match context(&head.headers, front.now()) {
         Ok(context) => frontend::Context {
             client: head.extensions.get().and_then(|&ClientAddress(client)| client),
+            certificate: head.extensions.get().and_then(|ClientName(name)| name.clone()),
             connection: connection.number,
             memory: connection.memory,
             delivery,

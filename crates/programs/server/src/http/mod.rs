@@ -83,6 +83,10 @@ pub enum HttpRoutes {
 #[derive(Clone, Copy, Default)]
 struct ClientAddress(Option<IpAddr>);
 
+/// The common name in the certificate of a request's client.
+#[derive(Clone)]
+struct ClientName(Option<Arc<str>>);
+
 /// A request extension that identifies the connection and holds its memory budget.
 #[derive(Clone, Default)]
 pub struct SharedConnection {
@@ -178,7 +182,13 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
         } if is_gateway_call(&front, &request) && front.is_auth_enabled() => {
             text_response(StatusCode::BAD_REQUEST, NAME_IGNORED)
         }
-        HttpRoutes::Client { tls, client, .. } => {
+        HttpRoutes::Client {
+            tls,
+            client,
+            common_name,
+            ..
+        } => {
+            request.extensions_mut().insert(ClientName(common_name));
             request.extensions_mut().insert(ClientAddress(client));
             guarded(front, request, tls).await
         }

@@ -4,6 +4,7 @@ use super::{Check, each};
 use crate::facts::Member;
 use crate::finding::{Action, Finding, Impact, Severity};
 
+const DAMAGED_GAUGE: &str = "mainstay_data_file_damaged";
 const DISK_ERRORS: &str = "dmesg --level=err,warn";
 
 pub(super) const DAMAGED: Check = Check {
@@ -15,12 +16,38 @@ pub(super) const DAMAGED: Check = Check {
         let known = cluster
             .members
             .iter()
-            .filter(|member| member.metric("mainstay_data_file_damaged").is_some());
+            .filter(|member| member.metric(DAMAGED_GAUGE).is_some());
         each(known, |member| {
             damaged(member)
                 .or_else(|| damaged_wal(member))
                 .or_else(|| differs(member))
                 .or_else(|| repaired(member))
+        })
+    },
+};
+
+pub(super) const NO_GOOD_COPY: Check = Check {
+    name: "no-good-copy",
+    about: "Reports an error if the data file of every voter is damaged, and there are no backups to repair them from.",
+    run: |cluster| {
+        let has_other_source = cluster.has_journal
+            || (cluster.members.iter()).any(|member| member.metric(super::backup::INTERVAL).is_some());
+        let is_hopeless = !has_other_source && cluster.voters().all(|voter| voter.has_gauge(DAMAGED_GAUGE));
+        let leader = cluster
+            .leader()
+            .filter(|leader| leader.metric(DAMAGED_GAUGE).is_some());
+        each(leader.into_iter(), |member| {
+            let text = "Every voter has a damaged data file, and there are no backups. Only a WAL that reaches back to the \
+                        start of the cluster can still repair one, and until then no member can join.";
+            let finding = Finding::new(Severity::Error, &member.name, text)
+                .causes(Impact::Reduced, "No voter has an intact data file.")
+                .advise("Read the member's log, and go on only if it says that its WAL doesn't reach back that far.")
+                .control(Action::Stop, "on every machine, starting with this member's")
+                .run(
+                    "mainstay recover --dry-run",
+                    "on this member's machine, to see what remains. See docs/runbooks/corruption.md",
+                );
+            is_hopeless.then_some(finding)
         })
     },
 };
@@ -49,7 +76,7 @@ fn damaged(member: &Member) -> Option<Finding> {
                 false => "Don't restart it, because it may not start again. See docs/runbooks/corruption.md.",
             },
         );
-    member.has_gauge("mainstay_data_file_damaged").then_some(finding)
+    member.has_gauge(DAMAGED_GAUGE).then_some(finding)
 }
 
 fn damaged_wal(member: &Member) -> Option<Finding> {

@@ -87,6 +87,7 @@ pub const CHECKS: &[Check] = &[
     split::ENDPOINTS,
     availability::NO_LEADER,
     members::DATA_LOST,
+    damage::NO_GOOD_COPY,
     backup::STARTED_EMPTY,
     availability::DOWN,
     availability::UNAVAILABLE,

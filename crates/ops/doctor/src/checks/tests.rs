@@ -819,6 +819,11 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             c.members[1].host.as_mut().unwrap().growth_bytes_per_second = Some(f64::from(1 << 20));
         },
     ),
+    ("no-good-copy", Severity::Error, "Every voter", |c| {
+        for member in &mut c.members {
+            member.metrics = window("mainstay_data_file_damaged 1");
+        }
+    }),
     ("data-damaged", Severity::Error, "m2 has a damaged page", |c| {
         c.members[1].metrics = window("mainstay_data_file_damaged 1")
     }),

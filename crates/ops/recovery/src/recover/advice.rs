@@ -363,7 +363,8 @@ impl Recovery<'_> {
             .as_ref()
             .is_some_and(|db| db.damage().is_some())
         {
-            text += ". docs/runbooks/corruption.md has the last resort, under \"The cluster has only one member\"";
+            text += ". Otherwise, --snapshot names a backup that you have saved yourself, and docs/runbooks/corruption.md has \
+                     the last resort, under \"The cluster has only one member\"";
         } else if self.seen.local.db.is_some() {
             text += &format!(
                 ". The last resort is --snapshot={}",

@@ -126,6 +126,8 @@ pub struct ApplyStage {
     unpurged_bytes: u64,
     /// When to next check that the data file is still in place. This check also runs on an idle member.
     file_check_at: Instant,
+    /// When a damaged data file may next be tried as a snapshot.
+    damaged_snapshot_at: Instant,
     stopping: bool,
     failed: bool,
 }
@@ -194,6 +196,7 @@ impl ApplyStage {
             purge_at: now,
             unpurged_bytes: 0,
             file_check_at: now,
+            damaged_snapshot_at: now,
             stopping: false,
             failed: false,
             disk: parts.disk,

@@ -5,6 +5,7 @@
 //! file into place in a background job, and then replaces its whole `Replica`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use disk::Disk;
 use failpoint::failpoint;
@@ -30,6 +31,10 @@ use crate::message::{JobDone, JobResult, SnapshotTransfer, ToApply, ToFront, ToP
 use crate::router::{Job, JobKind, Router};
 use crate::shared::ClusterInfo;
 
+/// Sending a damaged file fails at the bad page, unless a write has replaced that page since. Raft asks again with each
+/// heartbeat, which would flood the network and the log.
+const DAMAGED_SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
+
 /// The progress of installing a snapshot from the leader.
 pub(super) enum Installing {
     Idle,
@@ -45,12 +50,14 @@ pub(super) enum Installing {
 
 impl ApplyStage {
     pub(super) fn send_snapshot(&mut self, message: Box<raft::Message>, router: &dyn Router) {
-        if self.stopping || self.shared.is_outvoted() {
+        let is_damaged = self.shared.counters.data_file_damaged.get() > 0;
+        if self.stopping || self.shared.is_outvoted() || (is_damaged && self.now < self.damaged_snapshot_at) {
             return router.to_raft(ToRaft::SnapshotSent {
                 id: message.to,
                 arrived: false,
             });
         }
+        self.damaged_snapshot_at = self.now + DAMAGED_SNAPSHOT_PAUSE;
         self.commits.wait(Waiting::SendSnapshot(message));
     }
 

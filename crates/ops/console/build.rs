@@ -15,8 +15,9 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 /// The pages in the repository's `docs` folder that the console serves under `docs/`. A test in `src/assets.rs` checks
 /// that the list is complete.
-const DOCS: [&str; 17] = [
+const DOCS: [&str; 18] = [
     "guides/backups",
+    "guides/history",
     "guides/journal",
     "guides/membership",
     "guides/read-replicas",

@@ -576,7 +576,7 @@ fn a_cache_is_kept_unless_it_is_damaged_corrupt_or_too_old() {
     assert!(matches!(cluster.start(disk.clone()), Err(Error::Damaged { .. })));
     cluster.join(disk);
     assert!(cluster.has_logged(1, "loading a snapshot"));
-    assert_eq!(cluster.copies(1), [Reason::Unverified]);
+    assert_eq!(cluster.copies(1), [Reason::Repair, Reason::Unverified]);
 }
 
 #[test]

@@ -181,7 +181,7 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     const REPORTS: &str = "/apis/example.com/v1/namespaces/default/reports";
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     let (duration, quota) = if harness.is_long {
-        (600, 256 << 20)
+        (600, 96 << 20)
     } else {
         (60, 32 << 20)
     };
@@ -275,7 +275,12 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
         )
     };
     outcome.refusal = kubectl("create --filename=report.json --validate=false").1;
-    if kubectl(&format!("delete --raw={REPORTS}")).0 {
+    // The API server gives up on a request after a minute, so a busy machine needs several.
+    let mut deletions = (0..5).map(|_| kubectl(&format!("delete --raw={REPORTS}")));
+    if deletions.any(|(is_done, error)| {
+        eprint!("{error}");
+        is_done
+    }) {
         let began = Instant::now();
         while !outcome.has_recovered && began.elapsed() < Duration::from_secs(60) {
             outcome.has_recovered = kubectl("create --filename=report.json --validate=false").0;

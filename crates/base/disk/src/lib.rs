@@ -122,6 +122,15 @@ pub trait Dir: Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
+/// A hint for the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Advice {
+    /// Reads through this handle load only what they ask for.
+    NoReadAhead,
+    /// The file's clean pages are dropped.
+    Evict,
+}
+
 /// An open file. Reads and writes take an offset, so threads can share one handle.
 #[allow(clippy::len_without_is_empty)] // No caller needs it.
 pub trait File: Send + Sync {
@@ -144,6 +153,8 @@ pub trait File: Send + Sync {
     /// and `None` means that only zeros remain. On file systems with sparse files, this lets callers avoid reading
     /// preallocated space.
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>>;
+    /// Tells the kernel how to cache this file, where that is possible. It has no effect on the content.
+    fn advise(&self, _advice: Advice) {}
     /// Writes all of `buf`.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Truncates or extends the file. New bytes read as zero.

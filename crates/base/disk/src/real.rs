@@ -175,6 +175,15 @@ impl File for RealFile {
         }
     }
 
+    #[cfg(target_os = "linux")]
+    fn advise(&self, advice: crate::Advice) {
+        let advice = match advice {
+            crate::Advice::NoReadAhead => rustix::fs::Advice::Random,
+            crate::Advice::Evict => rustix::fs::Advice::DontNeed,
+        };
+        let _ = rustix::fs::fadvise(&self.0, 0, None, advice);
+    }
+
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
         // Moving the file cursor is harmless, because all other operations use explicit offsets.
         match seek_data(&self.0, offset) {

@@ -137,6 +137,11 @@ impl Wal {
         let to_rewrite = std::mem::take(&mut wal.to_rewrite);
         wal.sync()?;
         wal.to_rewrite = to_rewrite;
+        // Another reader, such as etcd, may have left large folios where we are about to append. Records that we
+        // still have to rewrite may exist only in the page cache, though.
+        if wal.to_rewrite.is_empty() {
+            wal.tail().file.advise(disk::Advice::Evict);
+        }
         wal.sync_dir()?;
         if let Some(parent_handle) = parent_handle {
             parent_handle.sync().map_err(|error| poisoned(&parent, &error))?;

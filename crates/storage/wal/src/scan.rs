@@ -164,6 +164,11 @@ impl Records {
     }
 
     pub(crate) fn from_files(files: Vec<(PathBuf, Arc<dyn File>)>) -> Result<Records, Error> {
+        // Read-ahead would fill the page cache with the preallocated zeros, in folios of up to 2 MiB. Each small append
+        // would then dirty a whole folio, and be counted as a write of that size.
+        files
+            .iter()
+            .for_each(|(_, file)| file.advise(disk::Advice::NoReadAhead));
         let (mut waiting, last) = (VecDeque::new(), files.last().cloned());
         for (path, file) in files {
             waiting.push_back(Segment::new(path, file)?);

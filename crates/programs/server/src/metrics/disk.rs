@@ -196,6 +196,10 @@ impl File for MeasuredFile {
         self.file.read_from_device(buf, offset)
     }
 
+    fn advise(&self, advice: disk::Advice) {
+        self.file.advise(advice);
+    }
+
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
         self.file.next_data(offset)
     }

@@ -219,13 +219,13 @@ impl Records {
         else {
             return Ok(true);
         };
-        if is_zero_from(&**file, offset).at("read", path)? {
-            return Ok(true);
-        }
         let path = path.clone();
         if has_damaged_length(&**file, offset, self.crc).at("read", &path)? {
             let what = "the length of the record";
             return Err(Error::Undecodable { path, offset, what });
+        }
+        if is_zero_from(&**file, offset).at("read", &path)? {
+            return Ok(true);
         }
         if !has_sync_mark_after(&**file, offset).at("read", &path)? {
             return Ok(false);

@@ -630,6 +630,7 @@ impl Frontend {
             self.reads.next_retry(),
             self.large_reads.next_retry(self.now),
             self.writes.next_release(),
+            self.writes.next_charge_ends(),
             self.hub.next_tick(),
             leader_check,
         ]
@@ -653,6 +654,7 @@ impl Frontend {
                 _ => self.timed_out(id),
             }
         }
+        self.writes.forget_lost(now);
         self.retry_read_index();
         self.resume();
         self.hub.tick(now);

@@ -223,17 +223,8 @@ impl WriteQueue {
     /// Stops counting a write towards the window once [`WAIT_MAX`] has passed since its call ended. A proposal that a
     /// failed leader has dropped never gets a result, and would otherwise occupy the window forever.
     pub(super) fn forget_lost(&mut self, now: Instant) {
-        // Unless a later write has overtaken it, we may merely be lagging.
-        while let Some(first) = self.charges.first_entry()
-            && now
-                >= first.get().0
-                    + if *first.key() < self.last_finished {
-                        WAIT_MAX
-                    } else {
-                        CHARGE_MAX
-                    }
-        {
-            first.remove();
+        while self.next_charge_ends().is_some_and(|end| now >= end) {
+            self.charges.pop_first();
         }
         while let Some(first) = self.abandoned.first_entry()
             && now >= first.get().1 + WAIT_MAX
@@ -243,6 +234,20 @@ impl WriteQueue {
         }
     }
 
+    /// When [`WriteQueue::forget_lost`] gives back the oldest room, for which the writes of other threads may be waiting.
+    pub(super) fn next_charge_ends(&self) -> Option<Instant> {
+        let (id, (abandoned, _)) = self.charges.first_key_value()?;
+        // Unless a later write has overtaken it, we may merely be lagging.
+        Some(
+            *abandoned
+                + if *id < self.last_finished {
+                    WAIT_MAX
+                } else {
+                    CHARGE_MAX
+                },
+        )
+    }
+
     /// The total cost of the in-flight writes whose calls are still open.
     pub(super) fn load(&self) -> u64 {
         let abandoned: u64 = self.abandoned.values().map(|(cost, ..)| cost).sum();
@@ -250,7 +255,7 @@ impl WriteQueue {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.in_flight_cost == 0
+        self.in_flight_cost == 0 && self.charges.is_empty()
     }
 
     /// When to call [`WriteQueue::release`] at the latest. `None` if no write is queued.

@@ -9,7 +9,7 @@ use crate::message::{ConfState, Entry, EntryKind, HardState};
 pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 2;
 
 /// A member's Raft settings. [`Config::new`] returns etcd's defaults.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Config {
     /// The ID of this member; never [`MemberId::NONE`].
     pub id: MemberId,
@@ -37,8 +37,8 @@ pub struct Config {
     pub uncommitted_bytes_max: u64,
     /// The maximum number of waiting read requests. The leader drops requests beyond it.
     pub reads_max: usize,
-    /// Whether to leave out messages that etcd's library would send, but that tell their receiver nothing new. Members
-    /// with different settings can share a cluster. The [crate documentation](crate#shortcuts) lists these messages.
+    /// Whether to take the [shortcuts](crate#shortcuts) that etcd's library doesn't know. Members with different settings
+    /// can share a cluster.
     pub shortcuts: bool,
 }
 

@@ -14,7 +14,7 @@ use crate::progress::{Inflights, Progress};
 use crate::read_queue::ReadQueue;
 
 /// The state of a follower that has evidence that its leader is down. Any message from the leader ends it.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Hash, Default)]
 pub(crate) struct Vacancy {
     /// The member whose early pre-vote we have granted since the last tick. Meanwhile we don't stand ourselves.
     pub(crate) backed: Option<MemberId>,
@@ -23,7 +23,7 @@ pub(crate) struct Vacancy {
 /// The consensus state of one member. The [crate documentation](crate) lists the duties of the caller.
 ///
 /// You can make several calls before one [`Raft::poll`], and their changes will share one WAL write. No call blocks.
-#[derive(Debug)]
+#[derive(Debug, Clone, Hash)]
 pub struct Raft {
     pub(crate) config: Config,
     pub(crate) term: Term,
@@ -49,7 +49,16 @@ pub struct Raft {
     pub(crate) vacancy: Option<Vacancy>,
     /// The highest index that this follower has acknowledged to its current leader.
     pub(crate) acknowledged: LogIndex,
+    /// The highest commit index in the current leader's appends.
+    pub(crate) told_commit: LogIndex,
+    /// The last entry that this follower's leader has announced as synced.
+    pub(crate) announced: LogIndex,
+    /// The answers to this follower's reads whose index isn't committed yet.
+    pub(crate) held_reads: Vec<ReadState>,
 
+    pub(crate) is_announcing: bool,
+    /// The number of ticks for which this leader has had announcements outstanding without committing anything.
+    pub(crate) stalled_ticks: u32,
     /// The member that leadership is being transferred to.
     pub(crate) transferee: MemberId,
     /// An upper bound on the index of the last membership change in the log. The leader accepts no new membership
@@ -110,6 +119,11 @@ impl Raft {
             jitter: Jitter::new(config.seed),
             vacancy: None,
             acknowledged: LogIndex::ZERO,
+            told_commit: LogIndex::ZERO,
+            announced: LogIndex::ZERO,
+            held_reads: Vec::new(),
+            is_announcing: config.shortcuts,
+            stalled_ticks: 0,
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex::ZERO,
             uncommitted_bytes: 0,
@@ -238,7 +252,8 @@ impl Raft {
             match self.role {
                 Role::Leader => self.acknowledge_own_log(),
                 Role::Candidate => self.acknowledge_own_vote(),
-                _ => {}
+                Role::Follower => self.commit_early(self.announced),
+                Role::PreCandidate => {}
             }
         }
         self.check();
@@ -266,6 +281,7 @@ impl Raft {
 
     /// Takes the pending work, if there is any.
     pub fn poll(&mut self) -> Option<Output> {
+        self.release_held_reads();
         // A lone voter must persist entries before applying them, because no other member could restore them after a
         // crash.
         let own_disk = self.is_lone_voter();
@@ -447,10 +463,17 @@ impl Raft {
     /// The highest value that a quorum of voters has reached, where `number` gives each voter's value. For example,
     /// this finds the highest index that a quorum has stored.
     pub(crate) fn reached(&mut self, number: impl Fn(&Progress) -> u64) -> u64 {
-        self.scratch.clear();
         self.scratch
             .extend(self.peers.iter().filter(|peer| !peer.learner).map(number));
-        crate::quorum::reached(&mut self.scratch)
+        let reached = crate::quorum::reached(&mut self.scratch);
+        self.scratch.clear();
+        reached
+    }
+
+    /// Whether this member and `other` alone are a quorum.
+    pub(crate) fn is_quorum_with(&mut self, other: MemberId) -> bool {
+        let pair = [self.config.id, other];
+        self.reached(|peer| pair.contains(&peer.id).into()) == 1
     }
 
     /// Picks a new random election timeout between n and 2n - 1 ticks, where n is `config.election_ticks`.

@@ -38,6 +38,9 @@ impl Raft {
     }
 
     pub(crate) fn tick_leader(&mut self) {
+        if self.committed_anywhere() > self.log.commit() {
+            self.stalled_ticks = self.stalled_ticks.saturating_add(1);
+        }
         self.heartbeat_elapsed += 1;
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
@@ -262,6 +265,10 @@ impl Raft {
         self.leader = MemberId::NONE;
         self.vacancy = None;
         self.acknowledged = LogIndex::ZERO;
+        self.told_commit = LogIndex::ZERO;
+        self.announced = LogIndex::ZERO;
+        self.held_reads.clear();
+        self.stalled_ticks = 0;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.draw_election_timeout();

@@ -2,7 +2,7 @@
 //! Never use them for secrets.
 
 /// A SplitMix64 generator.
-#[derive(Debug)]
+#[derive(Debug, Clone, Hash)]
 pub(crate) struct Jitter {
     state: u64,
 }

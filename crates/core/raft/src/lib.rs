@@ -11,8 +11,8 @@
 //! To read the implementation, start with the public methods in `core`. `step` dispatches incoming messages to the
 //! rules in `election`, `replication` and `read_index`, and `membership` handles changes to the cluster. `log` holds
 //! the entries that are in memory, `progress` tracks what a leader knows about each follower, and `catch_up` serves
-//! lagging followers from the WAL. `early_election` replaces a leader whose process has ended without waiting for the
-//! timeout.
+//! lagging followers from the WAL. `early_election` replaces a dead leader without waiting for the timeout, and
+//! `early_commit` lets a follower commit without waiting for the leader.
 //!
 //! # The caller's duties
 //!
@@ -106,6 +106,9 @@
 //!   such a read takes two messages instead of six. `read_index` explains why this is safe.
 //! - The heartbeats that a read would send to learners, whose answers don't count.
 //! - The response to an append that only brings a new commit index for entries that were already acknowledged.
+//!
+//! Such members also commit early, so a follower's commit index can be ahead of its leader's. Only a read index is sure
+//! to cover every entry that a member has applied.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[macro_use]
@@ -114,6 +117,7 @@ mod invariant;
 mod catch_up;
 mod config;
 mod core;
+mod early_commit;
 mod early_election;
 mod election;
 mod error;

@@ -28,7 +28,7 @@ use crate::error::Fatal;
 use crate::message::{Entry, EntryKind, Message, Snapshot};
 
 /// The state of a snapshot that was received from the leader.
-#[derive(Debug)]
+#[derive(Debug, Clone, Hash)]
 enum Pending {
     None,
     /// Not given to the caller yet.
@@ -38,7 +38,7 @@ enum Pending {
 }
 
 /// A write that is not durable yet.
-#[derive(Debug)]
+#[derive(Debug, Clone, Hash)]
 struct Write {
     number: u64,
     /// The last entry that will be durable when this write completes. It is lowered if entries are replaced in the
@@ -49,7 +49,7 @@ struct Write {
 }
 
 /// The raft log. The module's header explains its indexes.
-#[derive(Debug)]
+#[derive(Debug, Clone, Hash)]
 pub(crate) struct Log {
     base: (LogIndex, Term),
     entries: VecDeque<Entry>,

@@ -37,7 +37,7 @@ impl EntryKind {
 }
 
 /// One entry of the raft log.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Entry {
     /// Whether the entry holds application data or a membership change.
     pub kind: EntryKind,
@@ -70,7 +70,7 @@ fn varint_bytes(number: u64) -> u64 {
 }
 
 /// The state that a member must remember over a restart, in addition to its raft log (raftpb.HardState).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct HardState {
     /// The latest term that the member has seen.
     pub term: Term,
@@ -82,7 +82,7 @@ pub struct HardState {
 
 /// The cluster's membership as of a particular log entry (raftpb.ConfState). When this crate builds one, its lists are
 /// sorted and have no duplicates.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct ConfState {
     /// The IDs of the members that vote.
     pub voters: Vec<MemberId>,
@@ -152,7 +152,7 @@ pub struct ConfChange {
 }
 
 /// The state of the application as of some entry (raftpb.Snapshot).
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Snapshot {
     /// The index of the last entry that is part of the state.
     pub index: LogIndex,
@@ -182,9 +182,10 @@ pub enum MessageKind {
     VoteResponse,
     /// Carries a snapshot, which the leader sends when it no longer has the entries that the follower lacks.
     Snapshot,
-    /// Tells a follower that the leader is alive. The follower must copy `context` into its response.
+    /// Tells a follower that the leader is alive. The follower must copy `context` into its response. With an `index`, it
+    /// announces that the leader has synced that entry, and needs no response.
     Heartbeat,
-    /// Answers [`MessageKind::Heartbeat`].
+    /// Answers [`MessageKind::Heartbeat`]. A follower that commits early puts its last durable entry into `index`.
     HeartbeatResponse,
     /// Asks the leader to transfer leadership to `from`.
     TransferLeader,
@@ -281,7 +282,7 @@ impl MessageKind {
 }
 
 /// One message between members (raftpb.Message). Fields that a kind does not use are zero.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Message {
     /// The kind of the message, which says what the other fields mean.
     pub kind: MessageKind,

@@ -8,7 +8,7 @@ use crate::message::{Entry, HardState, Message, Snapshot};
 ///
 /// All of these entries are from the current leader's term. A leader never replaces its own entries, so the WAL has
 /// only one version of them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CatchUpRead {
     /// The ID of the follower.
     pub id: MemberId,
@@ -37,7 +37,7 @@ pub enum Role {
 }
 
 /// Leader and role. They are not persisted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct SoftState {
     /// The leader's ID, or [`MemberId::NONE`] if it is unknown.
     pub leader: MemberId,
@@ -46,7 +46,7 @@ pub struct SoftState {
 }
 
 /// The answer to a read request of this member. The read may be served as soon as `index` is applied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ReadState {
     /// The number that was passed to [`crate::Raft::read_index`].
     pub context: u64,

@@ -10,7 +10,7 @@ use types::{LogIndex, MemberId};
 use crate::output::PeerState;
 
 /// The state of one member. The leader has one for itself, too.
-#[derive(Debug)]
+#[derive(Debug, Clone, Hash)]
 pub(crate) struct Progress {
     pub(crate) id: MemberId,
     pub(crate) learner: bool,
@@ -36,6 +36,12 @@ pub(crate) struct Progress {
     pub(crate) vote: Option<bool>,
     /// The sequence number of the newest read request for which the member has confirmed our leadership in this term.
     pub(crate) read_ack: u64,
+    /// Whether the member understands announcements, once it has answered a heartbeat. See `early_commit`.
+    pub(crate) commits_early: Option<bool>,
+    /// The last entry that the member may commit as soon as it has synced it.
+    pub(crate) announced: LogIndex,
+    /// The newest read request after whose beginning the member had synced nothing beyond the leader's commit index.
+    pub(crate) level_ack: u64,
 }
 
 impl Progress {
@@ -57,6 +63,9 @@ impl Progress {
             inflights,
             vote: None,
             read_ack: 0,
+            commits_early: None,
+            announced: LogIndex::ZERO,
+            level_ack: 0,
         }
     }
 
@@ -71,6 +80,9 @@ impl Progress {
         self.recent_active = false;
         self.vote = None;
         self.read_ack = 0;
+        self.commits_early = None;
+        self.announced = LogIndex::ZERO;
+        self.level_ack = 0;
     }
 
     fn enter(&mut self, state: PeerState) {
@@ -171,7 +183,7 @@ impl Progress {
 }
 
 /// The in-flight append messages to one member: last index and size of each, oldest first.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Hash)]
 pub(crate) struct Inflights {
     window: VecDeque<(LogIndex, u64)>,
     bytes: u64,

@@ -37,7 +37,7 @@ impl Raft {
         if !self.has_committed_in_term() {
             self.reads.wait_for_commit(request);
         } else if self.is_confirmed_by_sender(&request) {
-            self.answer_read(request, self.log.commit());
+            self.answer_read(request, self.committed_anywhere());
         } else {
             self.begin_read(request);
             self.confirm_round();
@@ -56,10 +56,17 @@ impl Raft {
     /// Clients' reads have a context of eight bytes, in etcd too. Any other request gets its heartbeats, because its
     /// sender may want to know whether we have a quorum *without* it (see `history` in the `member` crate).
     fn is_confirmed_by_sender(&mut self, request: &ReadRequest) -> bool {
-        let pair = [self.config.id, request.from];
+        // An index that is only announced suits neither a follower that ignores announcements, nor one whose disk may
+        // never take the entry.
+        let can_commit = self.committed_anywhere() == self.log.commit()
+            || (self
+                .peer(request.from)
+                .is_some_and(|peer| peer.commits_early == Some(true))
+                && self.stalled_ticks <= self.config.election_ticks / 3);
         self.config.shortcuts
             && request.context.len() == size_of::<u64>()
-            && self.reached(|peer| pair.contains(&peer.id).into()) == 1
+            && can_commit
+            && self.is_quorum_with(request.from)
     }
 
     /// Starts confirming the read requests that were held back until this leader had committed an entry in its term.
@@ -79,7 +86,7 @@ impl Raft {
     }
 
     fn begin_read(&mut self, request: ReadRequest) {
-        let index = self.log.commit();
+        let index = self.committed_anywhere();
         if self.is_lone_voter() {
             self.answer_read(request, index);
         } else {
@@ -97,11 +104,19 @@ impl Raft {
         self.send_heartbeats(!self.config.shortcuts);
     }
 
-    /// Answers the reads that a quorum has confirmed.
+    /// Answers the reads that a quorum has confirmed, once our commit index covers what followers may have committed.
     pub(crate) fn confirm_reads(&mut self) {
-        let confirmed = self.reached(|peer| peer.read_ack);
-        while let Some((request, index)) = self.reads.pop_confirmed(confirmed) {
-            self.answer_read(request, index);
+        let (confirmed, commit) = (self.reached(|peer| peer.read_ack), self.log.commit());
+        while let Some(index) = self.reads.oldest_index() {
+            let covered = if index <= commit {
+                u64::MAX
+            } else {
+                self.reads_covered_by_commit()
+            };
+            let Some((request, index)) = self.reads.pop_confirmed(confirmed.min(covered)) else {
+                return;
+            };
+            self.answer_read(request, index.min(commit));
         }
     }
 
@@ -117,6 +132,9 @@ impl Raft {
         }
         let mut message = self.message(MessageKind::ReadIndexResponse, request.from);
         message.index = index;
+        if let Some(position) = self.position(request.from).filter(|_| index > self.log.commit()) {
+            (message.commit, self.peers[position].announced) = (index, index);
+        }
         message.entries = vec![Entry {
             data: request.context,
             ..Entry::default()

@@ -1,6 +1,6 @@
 //! The read requests that wait until a quorum has confirmed that this member is still the leader.
 //!
-//! Each request is numbered, and remembers the commit index at the time it arrived. A heartbeat carries the newest
+//! Each request is numbered, and remembers the last entry that can have been committed when it arrived. A heartbeat carries the newest
 //! request's number, so one response confirms all requests up to that number. Numbering restarts whenever the member
 //! becomes leader, which is safe because responses from older terms are dropped before they get here.
 //!
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use types::{LogIndex, MemberId};
 
 /// One request for a read index.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ReadRequest {
     /// The member that asked: this one, or a follower that forwarded the request.
     pub(crate) from: MemberId,
@@ -22,7 +22,7 @@ pub(crate) struct ReadRequest {
 }
 
 /// The read requests received during one term as leader.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Hash, Default)]
 pub(crate) struct ReadQueue {
     /// Requests that arrived before this leader committed an entry in its term. They have to wait, because until then
     /// its commit index may be out of date.
@@ -74,6 +74,11 @@ impl ReadQueue {
     pub(crate) fn parse_ack(&self, context: &[u8]) -> Option<u64> {
         let number = u64::from_le_bytes(context.try_into().ok()?);
         (number <= self.confirmed + self.awaiting_quorum.len() as u64).then_some(number)
+    }
+
+    /// The read index of the oldest request that waits for a quorum.
+    pub(crate) fn oldest_index(&self) -> Option<LogIndex> {
+        self.awaiting_quorum.front().map(|(_, index)| *index)
     }
 
     /// Removes and returns the oldest waiting request if its sequence number is at most `number`, the newest request

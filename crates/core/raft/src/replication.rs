@@ -81,6 +81,7 @@ impl Raft {
         {
             self.after_commit();
         }
+        self.announce();
     }
 
     /// Advances the commit index to the last entry that a quorum has stored, provided that this entry is from the
@@ -94,15 +95,19 @@ impl Raft {
             return false;
         }
         self.log.commit_to(reached);
+        self.stalled_ticks = 0;
         let committed = self.log.payload_bytes(before, reached, self.term);
         self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(committed);
         true
     }
 
-    /// Sends the new commit index to all members, and starts the reads that waited for the first commit of the term.
+    /// Sends the new commit index to all members, and continues the reads that have waited for a commit.
     pub(crate) fn after_commit(&mut self) {
         self.release_reads();
         self.broadcast_append();
+        if self.config.shortcuts {
+            self.confirm_reads();
+        }
     }
 
     /// Whether this leader has committed an entry in its own term. Until it has, its commit index may lag behind what
@@ -274,6 +279,7 @@ impl Raft {
         let peer = &mut self.peers[position];
         peer.recent_active = true;
         peer.paused = false;
+        peer.commits_early = Some(message.index > LogIndex::ZERO);
         // Send an append to a member in the probe state even if it lacks nothing, because its response ends the
         // probing.
         if peer.matched < self.log.last() || peer.state == PeerState::Probe {
@@ -282,6 +288,9 @@ impl Raft {
         if let Some(number) = self.reads.parse_ack(&message.context) {
             let peer = &mut self.peers[position];
             peer.read_ack = peer.read_ack.max(number);
+            if (LogIndex(1)..=self.log.commit()).contains(&message.index) {
+                peer.level_ack = peer.level_ack.max(number);
+            }
             self.confirm_reads();
         }
     }
@@ -303,7 +312,7 @@ impl Raft {
             self.send_durably(response);
             return Ok(());
         }
-        let (commit, is_empty) = (self.log.commit(), message.entries.is_empty());
+        let (told, is_empty) = (self.told_commit, message.entries.is_empty());
         match self
             .log
             .maybe_append(message.index, message.log_term, message.entries, message.commit)
@@ -311,7 +320,8 @@ impl Raft {
             Some(last) => {
                 // If our earlier response was lost, the leader asks again with each heartbeat. It gets an answer once
                 // the commit index has stopped moving, which it must if the leader depends on us.
-                let is_known = is_empty && last <= self.acknowledged && self.log.commit() > commit;
+                self.told_commit = told.max(message.commit.min(last));
+                let is_known = is_empty && last <= self.acknowledged && self.told_commit > told;
                 if self.config.shortcuts && is_known {
                     return Ok(());
                 }
@@ -341,7 +351,14 @@ impl Raft {
             .into());
         }
         self.log.commit_to(message.commit);
+        if self.config.shortcuts && message.index > LogIndex::ZERO {
+            self.commit_early(message.index);
+            return Ok(());
+        }
         let mut response = self.message(MessageKind::HeartbeatResponse, message.from);
+        if self.config.shortcuts {
+            response.index = self.log.durable();
+        }
         // Echo the context without parsing it, because its format depends on the leader's version.
         response.context = message.context;
         self.send(response);

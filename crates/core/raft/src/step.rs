@@ -11,7 +11,7 @@ use crate::config::NUMBER_MAX;
 use crate::core::Raft;
 use crate::error::Error;
 use crate::message::{EntryKind, Message, MessageKind, Snapshot};
-use crate::output::{ReadState, Role};
+use crate::output::Role;
 
 /// The maximum number of members in a snapshot. etcd recommends up to seven; a message with a thousand is broken.
 const MEMBERS_MAX: usize = 1024;
@@ -138,14 +138,7 @@ impl Raft {
                 Ok(())
             }
             MessageKind::ReadIndexResponse if self.role == Role::Follower => {
-                let context = &message.entries[0].data[..];
-                if let Ok(context) = context.try_into() {
-                    let context = u64::from_be_bytes(context);
-                    self.read_states.push(ReadState {
-                        context,
-                        index: message.index,
-                    });
-                }
+                self.handle_read_response(&message);
                 Ok(())
             }
             _ => Ok(()),

@@ -65,6 +65,8 @@ pub struct Config {
     pub tick: Duration,
     /// `--election-timeout` in ticks.
     pub election_ticks: u32,
+    /// Whether followers may replace a silent leader before the election timeout.
+    pub notices_silence: bool,
     /// `--initial-election-tick-advance`.
     pub initial_election_tick_advance: bool,
     /// `--pre-vote`.
@@ -243,6 +245,7 @@ impl Default for Config {
             force_new_cluster: false,
             tick: Duration::from_millis(100),
             election_ticks: 10,
+            notices_silence: true,
             initial_election_tick_advance: true,
             pre_vote: true,
             snapshot_count: 10_000,

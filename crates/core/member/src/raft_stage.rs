@@ -11,6 +11,7 @@ mod gathering;
 mod leadership_transfer;
 mod proposal_queue;
 mod replica_gate;
+mod silence;
 mod unapplied;
 mod wal_holds;
 mod warnings;
@@ -47,6 +48,7 @@ use gathering::{Gathering, LeaderLog};
 use leadership_transfer::{DiskFullTransfer, Removal};
 use proposal_queue::{ProposalQueue, Target};
 use replica_gate::ReplicaGate;
+use silence::Silence;
 pub(crate) use unapplied::Unapplied;
 use wal_holds::WalHolds;
 use warnings::Warnings;
@@ -114,6 +116,7 @@ pub struct RaftStage {
     leader: MemberId,
     /// The last term whose leader we know to have been Mainstay, which asks a quorum before it renews a lease.
     mainstay_term: Option<Term>,
+    silence: Option<Silence>,
     wal_full: bool,
     file_full: bool,
     overloaded: bool,
@@ -186,6 +189,9 @@ impl RaftStage {
             campaign_at,
             leader: MemberId::NONE,
             mainstay_term: None,
+            silence: config
+                .notices_silence
+                .then(|| Silence::new(config.election_timeout())),
             wal_full: false,
             file_full: false,
             overloaded: false,
@@ -203,6 +209,7 @@ impl RaftStage {
     pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
         let last_index = self.raft.last_index();
         self.unapplied.note_applied(self.shared.applied());
+        self.raft.set_announcing(!self.gathering.are_commits_fast(now));
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
                 self.take(input, now, router);
@@ -242,6 +249,7 @@ impl RaftStage {
             }
             ToRaft::Tick => {
                 self.raft.tick();
+                self.listen_for_leader(now, router);
                 self.proposals.expire(now, router);
                 self.inflight_writes.tick();
                 self.transfer_from_stalled_disk(router);
@@ -275,14 +283,7 @@ impl RaftStage {
                 self.history.refuse_snapshot(from, term, &self.raft, now, router);
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
-            ToRaft::Down { id } => {
-                // An etcd leader that is only cut off renews leases for up to two election timeouts. Its successor
-                // extends them by one, so the other has to pass before the election.
-                if self.mainstay_term == Some(self.raft.term()) {
-                    self.raft.report_down(id);
-                }
-                self.proposals.forwarded.note_down(id);
-            }
+            ToRaft::Down { id } => self.report_down(id),
             ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
                 self.proposals.take_back(*message, self.raft.term(), now);
             }
@@ -321,6 +322,13 @@ impl RaftStage {
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
         self.proposals.forwarded.note_alive(from);
+        if let Some(silence) = self
+            .silence
+            .as_mut()
+            .filter(|_| from == self.raft.soft_state().leader)
+        {
+            silence.hear(self.raft.term(), now);
+        }
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
             return;
         }
@@ -373,6 +381,26 @@ impl RaftStage {
             Err(_) => {}
         }
         self.note_leader_kind();
+    }
+
+    fn report_down(&mut self, id: MemberId) {
+        // An etcd leader that is only cut off renews leases for up to two election timeouts. Its successor extends them
+        // by one, so the other has to pass before the election.
+        if self.mainstay_term == Some(self.raft.term()) {
+            self.raft.report_down(id);
+        }
+        self.proposals.forwarded.note_down(id);
+    }
+
+    fn listen_for_leader(&mut self, now: Instant, router: &dyn Router) {
+        let (term, leader) = (self.raft.term(), self.raft.soft_state().leader);
+        let silent_for = self.silence.as_mut().and_then(|silence| silence.tick(term, now));
+        let is_ours = self.mainstay_term == Some(term) && leader != MemberId::NONE && !self.leads();
+        if let Some(silent_for) = silent_for.filter(|_| is_ours) {
+            let line = LogLine::warn("the leader has fallen silent").with_id("leader-id", leader);
+            router.log(line.with("silent-for", silent_for));
+            self.report_down(leader);
+        }
     }
 
     /// Remembers that the leader is Mainstay, since its answer is forgotten when its connection closes. A term's leader

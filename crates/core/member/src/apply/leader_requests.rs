@@ -85,6 +85,8 @@ pub(super) struct PendingRequests {
 struct Confirming {
     /// The request IDs of all attempts in this round. The list stays short, because the round ends at `until`.
     attempts: Vec<u64>,
+    /// The answer, which must be applied first, because a follower may have granted a lease before we knew of its commit.
+    index: Option<LogIndex>,
     retry_at: Instant,
     until: Instant,
 }
@@ -242,6 +244,7 @@ impl ApplyStage {
         requests.unconfirmed.append(&mut requests.unconfirmed_next);
         requests.confirming = Some(Confirming {
             attempts: Vec::new(),
+            index: None,
             retry_at: self.now,
             until: self.now + self.config.request_timeout(),
         });
@@ -268,10 +271,23 @@ impl ApplyStage {
         }
     }
 
-    /// Serves the requests in `unconfirmed`, if read index `id` belongs to the current round of confirmation.
-    pub(super) fn leadership_confirmed(&mut self, id: u64, router: &dyn Router) {
-        let confirming = self.leader_requests.confirming.as_ref();
-        if !confirming.is_some_and(|confirming| confirming.attempts.contains(&id)) {
+    /// Takes the read index `id`, if it belongs to the current round of confirmation.
+    pub(super) fn leadership_confirmed(&mut self, id: u64, index: LogIndex, router: &dyn Router) {
+        let confirming = self.leader_requests.confirming.as_mut();
+        if let Some(confirming) = confirming.filter(|confirming| confirming.attempts.contains(&id)) {
+            confirming.index.get_or_insert(index);
+            self.serve_confirmed(router);
+        }
+    }
+
+    /// Serves the requests in `unconfirmed`, if their read index has arrived and has been applied.
+    fn serve_confirmed(&mut self, router: &dyn Router) {
+        let index = self
+            .leader_requests
+            .confirming
+            .as_ref()
+            .and_then(|confirming| confirming.index);
+        if index.is_none_or(|index| index > self.replica.machine.store().consistent().0) {
             return;
         }
         self.leader_requests.confirming = None;
@@ -353,6 +369,7 @@ impl ApplyStage {
             let (_, pending) = self.leader_requests.pausing.pop_front().expect("just looked at");
             self.route(pending, router);
         }
+        self.serve_confirmed(router);
         let Some(confirming) = &self.leader_requests.confirming else {
             return;
         };

@@ -342,7 +342,7 @@ impl ApplyStage {
             ToApply::LeaderResponse { id, response } => self.leader_responded(id, response),
             ToApply::ReadConfirmed { id, index } => {
                 self.read_confirmed(id, index);
-                self.leadership_confirmed(id, router);
+                self.leadership_confirmed(id, index, router);
             }
             ToApply::Durable => self.send_gated_commit(router),
             ToApply::Dropped { id } => self.proposal_done(id, Err(error::TIMEOUT), router),

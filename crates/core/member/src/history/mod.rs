@@ -275,7 +275,7 @@ impl Guard {
     }
 
     /// Decides whether raft may see a message from another member. If a heartbeat comes from a leader whose history we
-    /// are still checking, we clear its commit index and read context before letting it through.
+    /// are still checking, we clear its commit index, announcement and read context before letting it through.
     pub(crate) fn examine(
         &mut self,
         message: &mut Message,
@@ -484,7 +484,10 @@ impl Guard {
             MessageKind::Heartbeat if message.commit >= witness => {
                 trial.standing = Standing::Trusted { floor: witness }
             }
-            MessageKind::Heartbeat => (message.commit, message.context) = (LogIndex::ZERO, Bytes::new()),
+            MessageKind::Heartbeat => {
+                (message.commit, message.index, message.context) =
+                    (LogIndex::ZERO, LogIndex::ZERO, Bytes::new())
+            }
             // The snapshot's data file has already been compared with our store. That comparison proves nothing if the
             // snapshot is older than the witness (our last committed entry with data), so drop such a snapshot.
             MessageKind::Snapshot if message.snapshot.as_ref().is_none_or(|it| it.index < witness) => {

@@ -61,10 +61,14 @@ impl Gathering {
         let is_recent = self
             .measured
             .is_some_and(|(_, since)| now - since < COMMIT_WAIT_MAX);
-        match is_busy && is_recent && now < self.fast_until {
+        match is_busy && is_recent && self.are_commits_fast(now) {
             true => Vec::new(),
             false => std::mem::take(&mut self.proposals),
         }
+    }
+
+    pub(super) fn are_commits_fast(&self, now: Instant) -> bool {
+        now < self.fast_until
     }
 
     pub(super) fn has_proposals(&self) -> bool {

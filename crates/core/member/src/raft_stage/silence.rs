@@ -1,0 +1,122 @@
+//! Notices that the leader has fallen silent, well before the election timeout, if it has been punctual so far.
+//!
+//! Like an accrual failure detector, this judges a silence by the earlier ones, but it goes by the longest instead of
+//! their distribution, because the pauses of a busy machine are anything but normally distributed. Its verdict is only
+//! evidence for an early election, which takes a quorum of followers that have all come to the same conclusion.
+
+use std::time::Duration;
+
+use api::clock::Instant;
+use types::Term;
+
+/// A silence is suspicious once it has lasted this many times as long as any that we remember.
+const MARGIN: u32 = 3;
+/// We only suspect a leader after we have listened for this many election timeouts.
+const LEARNING_TIMEOUTS: u32 = 5;
+/// A pause is remembered for between one and two times this many election timeouts.
+const MEMORY_TIMEOUTS: u32 = 900;
+
+pub(super) struct Silence {
+    election_timeout: Duration,
+    /// When we last heard the leader of a term.
+    heard: Option<(Term, Instant)>,
+    ticked: Option<Instant>,
+    learned_at: Option<Instant>,
+    /// The longest pause in the current period of our memory, and in the previous one.
+    longest: [Duration; 2],
+    period_ends: Instant,
+}
+
+impl Silence {
+    pub(super) fn new(election_timeout: Duration) -> Silence {
+        Silence {
+            election_timeout,
+            heard: None,
+            ticked: None,
+            learned_at: None,
+            longest: [Duration::ZERO; 2],
+            period_ends: Instant::default(),
+        }
+    }
+
+    /// Notes a message from the leader of `term`.
+    pub(super) fn hear(&mut self, term: Term, now: Instant) {
+        self.learned_at
+            .get_or_insert(now + self.election_timeout * LEARNING_TIMEOUTS);
+        if let Some((_, before)) = self
+            .heard
+            .replace((term, now))
+            .filter(|(heard, _)| *heard == term)
+        {
+            self.remember(now - before);
+        }
+    }
+
+    /// Returns how long the leader of `term` has been silent, if that has just become suspicious.
+    pub(super) fn tick(&mut self, term: Term, now: Instant) -> Option<Duration> {
+        if now >= self.period_ends {
+            self.longest = [Duration::ZERO, self.longest[0]];
+            self.period_ends = now + self.election_timeout * MEMORY_TIMEOUTS;
+        }
+        // If our own ticks are late, the leader's messages may be waiting for us, and its machine may be as busy as ours.
+        let before = self.ticked.replace(now)?;
+        self.remember(now - before);
+        let (_, heard) = self.heard.filter(|(heard, _)| *heard == term)?;
+        let usual = self.longest[0]
+            .max(self.longest[1])
+            .max(self.election_timeout / 10);
+        let is_suspicious = now >= self.learned_at? && now - heard >= usual * MARGIN;
+        // We may never learn whether the alarm was false, so each one makes us more patient.
+        is_suspicious.then(|| {
+            self.remember(now - heard);
+            now - heard
+        })
+    }
+
+    fn remember(&mut self, pause: Duration) {
+        self.longest[0] = self.longest[0].max(pause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+
+    /// Ticks and heartbeats come every 100 ms, except during `deaf` and `frozen`. Returns the times of the alarms.
+    fn alarms(deaf: &[Range<u64>], frozen: &Range<u64>) -> Vec<u64> {
+        let mut silence = Silence::new(Duration::from_secs(1));
+        let end = deaf.last().unwrap().end;
+        let mut steps = Vec::from_iter((0..end).step_by(100).filter(|ms| !frozen.contains(ms)));
+        steps.retain(|ms| {
+            let now = Instant::from_start(Duration::from_millis(*ms));
+            let is_alarm = silence.tick(Term(2), now).is_some();
+            if !deaf.iter().any(|span| span.contains(ms)) {
+                silence.hear(Term(2), now);
+            }
+            is_alarm
+        });
+        steps
+    }
+
+    #[test]
+    #[allow(clippy::single_range_in_vec_init)]
+    fn only_a_punctual_leader_is_suspected_early() {
+        for (case, deaf, frozen, expected) in [
+            ("a regular link", &[9000..9800][..], 0..0, &[9200][..]),
+            ("a link that we hardly know", &[2000..2800], 0..0, &[]),
+            ("one lost heartbeat", &[7000..7100, 9000..9800], 0..0, &[9500]),
+            ("a false alarm", &[7000..7300, 9000..9900], 0..0, &[7200]),
+            ("a pause of our own", &[9000..9800], 9000..9500, &[]),
+            (
+                "an old false alarm",
+                &[7000..7300, 1_900_000..1_900_800],
+                0..0,
+                &[7200, 1_900_200],
+            ),
+        ] {
+            assert_eq!(alarms(deaf, &frozen), expected, "{case}");
+        }
+    }
+}

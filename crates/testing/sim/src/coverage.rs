@@ -38,6 +38,8 @@ goals {
     LeadersIsolated => "leaders cut off by a partition",
     PreVotesRejected => "pre-votes rejected",
     EarlyPreVotesGranted => "early pre-votes granted",
+    SyncsAnnounced => "synced entries announced to a follower",
+    ReadsAtAnnouncement => "read indexes beyond the leader's commit index",
     RenewalsWithoutQuorum => "leases renewed by an etcd leader without a quorum",
     VotesRejected => "votes rejected",
     AppendsRejected => "append messages rejected",
@@ -153,6 +155,7 @@ goals {
     JournalExpiriesRefused => "journal: expiries refused because of a renewal",
 }
 others {
+    SilentLeadersGivenUp => "early pre-votes granted because the leader was silent",
     ResponsesInPieces => "responses sent in pieces",
     ConnectionsEvicted => "connections evicted for their memory",
     SnapshotsSuperseded => "snapshots superseded while they were being opened",

@@ -1,5 +1,5 @@
 //! Tells members that another member's process has ended, as the real transport does, and sometimes wrongly. Also checks
-//! that only a member with such evidence takes part in an early election, so that a leader that a quorum hears is safe.
+//! that only a member with such evidence or a silent leader takes part in an early election, so that a leader that a quorum hears is safe.
 
 use std::time::Duration;
 
@@ -46,17 +46,24 @@ impl Simulation {
     /// Checks the messages that a member has sent in one turn.
     pub(crate) fn check_evidence<'a>(&mut self, at: usize, sent: impl Iterator<Item = &'a Message>) {
         let (mut has_heard, left) = (false, self.evidence.get(&at).copied().unwrap_or(0));
+        // The member waits for three ticks, but its clock may be fast.
+        let heard_at = self.leader_heard_at.get(&at).copied().unwrap_or_default();
+        let is_silent = self.now >= heard_at + self.nodes[at].config.tick * 2;
         for message in sent {
             has_heard |= message.kind == MessageKind::HeartbeatResponse;
-            if message.is_early_pre_vote() && left == 0 {
+            if message.is_early_pre_vote() && left == 0 && !is_silent {
                 self.fail(format!(
                     "m{at} takes part in an early election, but hears its leader"
                 ));
             } else if message.is_early_pre_vote() && message.kind == MessageKind::PreVoteResponse {
-                self.trace.count(Counter::EarlyPreVotesGranted);
+                self.trace.count(match left {
+                    0 => Counter::SilentLeadersGivenUp,
+                    _ => Counter::EarlyPreVotesGranted,
+                });
             }
         }
         if has_heard {
+            self.leader_heard_at.insert(at, self.now);
             self.evidence.insert(at, left.saturating_sub(1));
         }
     }

@@ -33,6 +33,10 @@ pub fn counter_of(message: &Message) -> Option<Counter> {
         MessageKind::PreVoteResponse if message.reject => Some(Counter::PreVotesRejected),
         MessageKind::VoteResponse if message.reject => Some(Counter::VotesRejected),
         MessageKind::AppendResponse if message.reject => Some(Counter::AppendsRejected),
+        MessageKind::Heartbeat if message.index > LogIndex::ZERO => Some(Counter::SyncsAnnounced),
+        MessageKind::ReadIndexResponse if message.commit > LogIndex::ZERO => {
+            Some(Counter::ReadsAtAnnouncement)
+        }
         MessageKind::TimeoutNow => Some(Counter::LeadershipTransfers),
         _ => None,
     }

@@ -127,6 +127,8 @@ pub struct Simulation {
     pub(crate) lease_grant_terms: BTreeMap<LeaseId, Term>,
     /// For each node, how many more turns with a heartbeat prove that its evidence against the leader is gone.
     pub(crate) evidence: BTreeMap<usize, u8>,
+    /// When each node last answered a heartbeat.
+    pub(crate) leader_heard_at: BTreeMap<usize, Instant>,
     /// The ID of the last known leader.
     pub(crate) last_leader: MemberId,
     pub(crate) clients: Vec<Client>,
@@ -357,6 +359,7 @@ impl Simulation {
             requested_revocations: BTreeSet::new(),
             lease_grant_terms: BTreeMap::new(),
             evidence: BTreeMap::new(),
+            leader_heard_at: BTreeMap::new(),
             last_leader: MemberId::NONE,
             clients,
             bursts,

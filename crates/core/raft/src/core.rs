@@ -13,11 +13,15 @@ use crate::output::{CatchUpRead, Outgoing, Output, PeerStatus, ReadState, Role, 
 use crate::progress::{Inflights, Progress};
 use crate::read_queue::ReadQueue;
 
-/// The state of a follower that has evidence that its leader is down. Any message from the leader ends it.
+/// The state of a follower that has evidence that its leader is down. A message from the leader ends it.
 #[derive(Debug, Clone, Hash, Default)]
 pub(crate) struct Vacancy {
     /// The member whose early pre-vote we have granted since the last tick. Meanwhile we don't stand ourselves.
     pub(crate) backed: Option<MemberId>,
+    /// For this many more ticks, the member that we have backed may ask for our real vote, so we ignore the leader.
+    pub(crate) promised_ticks: u8,
+    /// Whether the leader has been heard again, so that only the promise is left.
+    pub(crate) is_ending: bool,
 }
 
 /// The consensus state of one member. The [crate documentation](crate) lists the duties of the caller.
@@ -53,10 +57,13 @@ pub struct Raft {
     pub(crate) told_commit: LogIndex,
     /// The last entry that this follower's leader has announced as synced.
     pub(crate) announced: LogIndex,
+    /// Whether this follower's leader has offered to bind proposals to its term.
+    pub(crate) binds: bool,
     /// The answers to this follower's reads whose index isn't committed yet.
     pub(crate) held_reads: Vec<ReadState>,
 
     pub(crate) is_announcing: bool,
+    pub(crate) is_disk_slow: bool,
     /// The number of ticks for which this leader has had announcements outstanding without committing anything.
     pub(crate) stalled_ticks: u32,
     /// The member that leadership is being transferred to.
@@ -121,8 +128,10 @@ impl Raft {
             acknowledged: LogIndex::ZERO,
             told_commit: LogIndex::ZERO,
             announced: LogIndex::ZERO,
+            binds: false,
             held_reads: Vec::new(),
             is_announcing: config.shortcuts,
+            is_disk_slow: false,
             stalled_ticks: 0,
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex::ZERO,
@@ -407,6 +416,17 @@ impl Raft {
     /// Whether this member is a learner.
     pub fn is_learner(&self) -> bool {
         self.peer(self.config.id).is_some_and(|peer| peer.learner)
+    }
+
+    /// Whether our leader has set `reject` in its heartbeats. It thereby promises to append a forwarded proposal only in
+    /// the term that its `log_term` names, and we set that field in all but membership changes.
+    pub fn binds_proposals(&self) -> bool {
+        self.binds
+    }
+
+    /// Whether this member leads, and isn't handing its leadership over.
+    pub fn appends_proposals(&self) -> bool {
+        self.role == Role::Leader && self.transferee == MemberId::NONE
     }
 
     /// The status of this member and, on a leader, of the others.

@@ -7,14 +7,23 @@
 //! therefore cover everything that was announced, except to followers that have since reported that they hadn't synced
 //! it. `docs/decisions/early-commit.md` has the argument in full.
 //!
-//! Only fields that etcd leaves at zero are used: `index` in a heartbeat is the announcement, `index` in its response is
-//! the follower's last durable entry, and `commit` in a read index response is an announcement too.
+//! Only fields that etcd leaves at zero are used: `index` in a heartbeat is the announcement, and so is `commit` in a read
+//! index response. In a heartbeat response, `index` is the last durable entry, and `reject` declines announcements.
 
 use types::LogIndex;
 
 use crate::core::Raft;
 use crate::message::{Message, MessageKind};
 use crate::output::{PeerState, ReadState};
+use crate::progress::Progress;
+
+/// How far a follower is behind. We time how long it takes to reach the end of the log, over and over.
+#[derive(Debug, Clone, Hash, Default)]
+pub(crate) struct Lag {
+    goal: LogIndex,
+    ticks: u32,
+    previous_ticks: u32,
+}
 
 impl Raft {
     /// Sets whether this member announces its synced entries while it leads. That is the default with
@@ -23,27 +32,54 @@ impl Raft {
         self.is_announcing = is_announcing && self.config.shortcuts;
     }
 
+    /// Sets whether this member declines announcements, because reads would have to wait for its syncs.
+    pub fn set_disk_slow(&mut self, is_slow: bool) {
+        self.is_disk_slow = is_slow;
+    }
+
+    pub(crate) fn tick_lags(&mut self) {
+        if self.committed_anywhere() > self.log.commit() {
+            self.stalled_ticks = self.stalled_ticks.saturating_add(1);
+        }
+        for Progress { lag, matched, .. } in &mut self.peers {
+            lag.ticks = lag.ticks.saturating_add(1);
+            if *matched >= lag.goal {
+                (lag.goal, lag.previous_ticks) = (self.log.last(), std::mem::take(&mut lag.ticks));
+            }
+        }
+    }
+
+    /// Whether a follower wants announcements, and can be expected to commit them soon.
+    pub(crate) fn is_prompt(&self, peer: &Progress) -> bool {
+        let lag = peer.lag.ticks.max(peer.lag.previous_ticks);
+        peer.commits_early
+            && peer.state == PeerState::Replicate
+            && lag <= self.config.election_ticks.div_ceil(3)
+    }
+
+    /// Whether reads have been waiting for an election timeout to learn what a silent follower has committed. Leases
+    /// can't be renewed then, so we must not stay in office and let them expire.
+    pub(crate) fn are_reads_stuck(&self) -> bool {
+        self.stalled_ticks >= self.config.election_ticks
+            && (self.peers.iter()).any(|peer| peer.announced > self.log.commit() && !peer.recent_active)
+    }
+
     /// Tells the followers that can use it how far this leader has synced.
     pub(crate) fn announce(&mut self) {
-        let (durable, commit) = (self.log.durable(), self.log.commit());
-        // No announcement may still matter once the membership has changed. And a voter that ignores announcements would
-        // pay for them with slower reads.
+        let (durable, commit, own) = (self.log.durable(), self.log.commit(), self.config.id);
+        // No announcement may still matter once the membership has changed. And reads wait until it is committed, which
+        // has to happen soon even if the follower that received it dies.
         let is_allowed = self.is_announcing
             && durable > commit
             && self.pending_conf_index <= self.log.applied()
-            && !(self.peers.iter()).any(|peer| !peer.learner && peer.commits_early == Some(false));
+            && (self.peers.iter()).all(|peer| peer.learner || peer.id == own || self.is_prompt(peer));
         if !is_allowed {
             return;
         }
         for position in 0..self.peers.len() {
             let peer = &self.peers[position];
             let (id, matched) = (peer.id, peer.matched);
-            let is_following = peer.state == PeerState::Replicate && peer.recent_active;
-            if is_following
-                && peer.commits_early == Some(true)
-                && peer.announced < durable
-                && self.is_quorum_with(id)
-            {
+            if id != own && peer.announced < durable && self.is_quorum_with(id) {
                 self.peers[position].announced = durable;
                 let mut message = self.message(MessageKind::Heartbeat, id);
                 (message.index, message.commit) = (durable, matched.min(commit));
@@ -52,8 +88,8 @@ impl Raft {
         }
     }
 
-    /// The last entry that any member may have committed in this leader's term.
-    pub(crate) fn committed_anywhere(&self) -> LogIndex {
+    /// The commit index, or on a leader, the last entry that any member may have committed in its term.
+    pub fn committed_anywhere(&self) -> LogIndex {
         let announced = self.peers.iter().map(|peer| peer.announced);
         announced.fold(self.log.commit(), LogIndex::max)
     }

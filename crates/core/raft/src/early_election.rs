@@ -1,4 +1,4 @@
-//! Elects a new leader without waiting for the election timeout, if a quorum has seen the leader's process end.
+//! Elects a new leader without waiting for the election timeout, if a quorum believes that the leader is down.
 //!
 //! A follower with such evidence ([`Raft::report_down`]) sends an *early pre-vote*, which is a pre-vote with a mark in
 //! its context. Only followers with evidence of their own grant it, and they put the same mark on the grant. With a
@@ -9,7 +9,8 @@
 //! therefore goes on as if it had never asked.
 //!
 //! All followers see the leader die at the same moment, so no random timeout keeps them from splitting the vote.
-//! Instead, each one backs a single member per tick, and only one that outranks it.
+//! Instead, each one backs a single member per tick, and only one that outranks it. Backing is a short promise: if the
+//! leader came back just then and kept our vote from the candidate, neither could lead until the election timeout.
 
 use bytes::Bytes;
 use types::{LogIndex, MemberId, Term};
@@ -21,18 +22,19 @@ use crate::quorum::VoteResult;
 
 /// The context of early pre-votes and their grants.
 const MARK: &[u8] = b"LeaderIsDown";
+/// How long a grant waits for the request for a real vote.
+const PROMISE_TICKS: u8 = 2;
 
 impl Message {
-    /// Whether this is an early pre-vote or its grant, which a follower sends once it has seen its leader's process end.
+    /// Whether this is an early pre-vote or its grant, which a follower sends once it believes that its leader is down.
     pub fn is_early_pre_vote(&self) -> bool {
         matches!(self.kind, MessageKind::PreVote | MessageKind::PreVoteResponse) && self.context == MARK
     }
 }
 
 impl Raft {
-    /// Reports that the process of member `id` has probably ended: all connections to it have closed, and its port
-    /// refuses new ones. Repeat the report for as long as that is so. A wrong report does the log no harm, but the
-    /// caller must not report a leader that relies on staying in office for an election timeout.
+    /// Reports that member `id` is probably down, for example because its port refuses connections. A wrong report does
+    /// the log no harm, but the caller must not report a leader that relies on staying in office for an election timeout.
     pub fn report_down(&mut self, id: MemberId) {
         let is_leader = self.role == Role::Follower && id == self.leader && id != MemberId::NONE;
         if is_leader && self.vacancy.is_none() {
@@ -43,17 +45,30 @@ impl Raft {
         self.check();
     }
 
-    /// Asks again, since messages may have been lost, or the others may have backed different members.
+    /// Asks again, since messages may have been lost, or the others may have backed different members. Earlier grants
+    /// no longer count, because their senders may have heard from the leader since.
     pub(crate) fn tick_vacancy(&mut self) {
-        if let Some(vacancy) = &mut self.vacancy
-            && vacancy.backed.take().is_none()
-        {
+        let Some(vacancy) = &mut self.vacancy else { return };
+        vacancy.promised_ticks = vacancy.promised_ticks.saturating_sub(1);
+        if vacancy.is_ending && vacancy.promised_ticks == 0 {
+            self.vacancy = None;
+        } else if vacancy.backed.take().is_none() {
+            self.reset_votes();
             self.ask_early(|_| true);
         }
     }
 
+    /// Notes a message from the leader, and returns whether we are free to handle it.
+    pub(crate) fn end_vacancy(&mut self) -> bool {
+        self.vacancy.take_if(|vacancy| {
+            vacancy.is_ending = true;
+            vacancy.promised_ticks == 0
+        });
+        self.vacancy.is_none()
+    }
+
     fn stands(&self) -> bool {
-        self.may_campaign() && self.vacancy.as_ref().is_some_and(|it| it.backed.is_none())
+        self.may_campaign() && (self.vacancy.as_ref()).is_some_and(|it| it.backed.is_none() && !it.is_ending)
     }
 
     fn ask_early(&mut self, is_asked: impl Fn(MemberId) -> bool) {
@@ -81,7 +96,8 @@ impl Raft {
         let (Some(vacancy), from) = (&self.vacancy, message.from) else {
             return;
         };
-        if message.term != self.term + 1 || vacancy.backed.is_some_and(|backed| backed != from) {
+        let backs_another = vacancy.backed.is_some_and(|backed| backed != from);
+        if message.term != self.term + 1 || backs_another || vacancy.is_ending {
             return;
         }
         if message.kind == MessageKind::PreVoteResponse {
@@ -96,7 +112,11 @@ impl Raft {
             // It may have ignored our request because it had no evidence yet. Now it has.
             self.ask_early(|id| id == from);
         } else if self.log.is_up_to_date(message.index, message.log_term) {
-            self.vacancy = Some(Vacancy { backed: Some(from) });
+            self.vacancy = Some(Vacancy {
+                backed: Some(from),
+                promised_ticks: PROMISE_TICKS,
+                is_ending: false,
+            });
             self.reset_votes();
             let mut grant = Message::new(MessageKind::PreVoteResponse, from, self.config.id, message.term);
             grant.context = Bytes::from_static(MARK);

@@ -38,9 +38,7 @@ impl Raft {
     }
 
     pub(crate) fn tick_leader(&mut self) {
-        if self.committed_anywhere() > self.log.commit() {
-            self.stalled_ticks = self.stalled_ticks.saturating_add(1);
-        }
+        self.tick_lags();
         self.heartbeat_elapsed += 1;
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
@@ -57,14 +55,14 @@ impl Raft {
         }
     }
 
-    /// Steps down if no quorum has responded since the last check.
+    /// Steps down if no quorum has responded since the last check, or if we can't serve reads for another reason.
     fn check_quorum(&mut self) {
         let own = self.config.id;
         // The leader always counts itself as active, since it sends no messages to itself.
         let heard = self.peers.iter().filter(|peer| !peer.learner);
         let active =
             vote_result(heard.map(|peer| Some(peer.recent_active || peer.id == own))) == VoteResult::Won;
-        if !active {
+        if !active || self.are_reads_stuck() {
             self.become_follower(self.term, MemberId::NONE);
         }
         for peer in &mut self.peers {
@@ -267,6 +265,7 @@ impl Raft {
         self.acknowledged = LogIndex::ZERO;
         self.told_commit = LogIndex::ZERO;
         self.announced = LogIndex::ZERO;
+        self.binds = false;
         self.held_reads.clear();
         self.stalled_ticks = 0;
         self.election_elapsed = 0;

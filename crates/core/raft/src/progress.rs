@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use types::{LogIndex, MemberId};
 
+use crate::early_commit::Lag;
 use crate::output::PeerState;
 
 /// The state of one member. The leader has one for itself, too.
@@ -36,8 +37,9 @@ pub(crate) struct Progress {
     pub(crate) vote: Option<bool>,
     /// The sequence number of the newest read request for which the member has confirmed our leadership in this term.
     pub(crate) read_ack: u64,
-    /// Whether the member understands announcements, once it has answered a heartbeat. See `early_commit`.
-    pub(crate) commits_early: Option<bool>,
+    /// Whether the member's last heartbeat response has asked for announcements. See `early_commit`.
+    pub(crate) commits_early: bool,
+    pub(crate) lag: Lag,
     /// The last entry that the member may commit as soon as it has synced it.
     pub(crate) announced: LogIndex,
     /// The newest read request after whose beginning the member had synced nothing beyond the leader's commit index.
@@ -63,7 +65,8 @@ impl Progress {
             inflights,
             vote: None,
             read_ack: 0,
-            commits_early: None,
+            commits_early: false,
+            lag: Lag::default(),
             announced: LogIndex::ZERO,
             level_ack: 0,
         }
@@ -80,7 +83,8 @@ impl Progress {
         self.recent_active = false;
         self.vote = None;
         self.read_ack = 0;
-        self.commits_early = None;
+        self.commits_early = false;
+        self.lag = Lag::default();
         self.announced = LogIndex::ZERO;
         self.level_ack = 0;
     }

@@ -59,10 +59,7 @@ impl Raft {
         // An index that is only announced suits neither a follower that ignores announcements, nor one whose disk may
         // never take the entry.
         let can_commit = self.committed_anywhere() == self.log.commit()
-            || (self
-                .peer(request.from)
-                .is_some_and(|peer| peer.commits_early == Some(true))
-                && self.stalled_ticks <= self.config.election_ticks / 3);
+            || (self.peer(request.from)).is_some_and(|peer| self.is_prompt(peer));
         self.config.shortcuts
             && request.context.len() == size_of::<u64>()
             && can_commit

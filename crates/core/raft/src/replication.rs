@@ -17,6 +17,12 @@ impl Raft {
             Role::Leader => {}
             Role::Follower if self.leader != MemberId::NONE => {
                 let mut message = Message::new(MessageKind::Propose, self.leader, from, Term::ZERO);
+                if self.binds
+                    && from == self.config.id
+                    && entries.iter().all(|it| it.kind == EntryKind::Normal)
+                {
+                    message.log_term = self.term;
+                }
                 message.entries = entries;
                 self.send(message);
                 return Ok(());
@@ -279,7 +285,7 @@ impl Raft {
         let peer = &mut self.peers[position];
         peer.recent_active = true;
         peer.paused = false;
-        peer.commits_early = Some(message.index > LogIndex::ZERO);
+        peer.commits_early = message.index > LogIndex::ZERO && !message.reject;
         // Send an append to a member in the probe state even if it lacks nothing, because its response ends the
         // probing.
         if peer.matched < self.log.last() || peer.state == PeerState::Probe {
@@ -351,13 +357,14 @@ impl Raft {
             .into());
         }
         self.log.commit_to(message.commit);
+        self.binds |= self.config.shortcuts && message.reject;
         if self.config.shortcuts && message.index > LogIndex::ZERO {
             self.commit_early(message.index);
             return Ok(());
         }
         let mut response = self.message(MessageKind::HeartbeatResponse, message.from);
         if self.config.shortcuts {
-            response.index = self.log.durable();
+            (response.index, response.reject) = (self.log.durable(), self.is_disk_slow);
         }
         // Echo the context without parsing it, because its format depends on the leader's version.
         response.context = message.context;

@@ -114,7 +114,9 @@ impl Raft {
                     }
                     self.election_elapsed = 0;
                     self.leader = message.from;
-                    self.vacancy = None;
+                    if !self.end_vacancy() {
+                        return Ok(());
+                    }
                 } else {
                     self.become_follower(message.term, message.from);
                 }

@@ -1,4 +1,4 @@
-//! Tests the election that follows when followers see their leader's process end. No test here waits for a timeout.
+//! Tests the election that follows when followers believe that their leader is down. No test here waits for a timeout.
 
 use fastrand::Rng;
 use raft::{MessageKind, Role};
@@ -96,6 +96,47 @@ fn a_message_from_the_leader_cancels_the_evidence() {
     report(&mut cluster, 3);
     cluster.settle();
     assert_eq!(leader_and_term(&mut cluster, 3), (1, Term(2)));
+}
+
+/// Hands the messages that member `from` has for member `to` over, and drops its others.
+fn deliver(cluster: &mut Cluster, from: u64, to: u64) {
+    while cluster.node(from).poll().is_some() || cluster.node(from).persist() {}
+    for message in std::mem::take(&mut cluster.node(from).outbox) {
+        if message.to.0 == to {
+            cluster.node(to).raft().step(message).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_leader_that_returns_during_the_election_does_not_spoil_it() {
+    let mut cluster = led_by_1(3);
+    report(&mut cluster, 2);
+    report(&mut cluster, 3);
+    deliver(&mut cluster, 3, 2);
+    deliver(&mut cluster, 2, 3);
+    cluster.node(1).raft().propose(vec!["late".into()]).unwrap();
+    deliver(&mut cluster, 1, 2);
+    cluster.settle();
+    assert_eq!(leader_and_term(&mut cluster, 2), (3, Term(3)));
+}
+
+#[test]
+fn grants_from_different_times_do_not_add_up() {
+    let mut cluster = led_by_1(5);
+    report(&mut cluster, 5);
+    for backer in [2, 3] {
+        report(&mut cluster, backer);
+        cluster.node(5).raft().tick();
+        cluster.settle();
+        for _ in 0..3 {
+            let cut_off = cluster.node(5).raft.take();
+            (1..=4).for_each(|id| cluster.node(id).raft().tick());
+            cluster.settle();
+            cluster.node(5).raft = cut_off;
+        }
+    }
+    (1..=5).for_each(|id| assert_eq!(leader_and_term(&mut cluster, id), (1, Term(2))));
 }
 
 /// etcd doesn't know the mark, and grants an early pre-vote if it has no leader, as after a restart.

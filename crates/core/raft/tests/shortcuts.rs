@@ -1,4 +1,4 @@
-//! Tests which messages `Config::shortcuts` leaves out. `safety` runs most of its members with the shortcuts.
+//! Tests which messages `Config::shortcuts` leaves out or adds. `safety` runs most of its members with the shortcuts.
 
 use raft::MessageKind::{AppendResponse, Heartbeat, ReadIndex};
 use raft::{ConfState, Entry, Message};
@@ -86,4 +86,46 @@ fn an_acknowledgement_that_was_left_out_arrives_once_the_leader_depends_on_it() 
     cluster.node(1).raft().tick();
     cluster.settle();
     assert_eq!(cluster.node(1).raft().commit_index(), last);
+}
+
+fn pass(cluster: &mut Cluster, ticks: u32) {
+    for _ in 0..ticks {
+        cluster.node(1).raft().tick();
+        cluster.settle();
+    }
+}
+
+#[test]
+fn a_leader_only_announces_while_all_voters_are_prompt() {
+    type Trouble = fn(&mut Cluster);
+    for (case, trouble, announcements) in [
+        ("all is well", (|_| ()) as Trouble, 2),
+        ("a voter is silent", |it| it.node(3).raft = None, 0),
+        ("a voter's disk is stuck", |it| it.frozen = 3, 0),
+        (
+            "a voter's disk is slow",
+            |it| it.node(3).raft().set_disk_slow(true),
+            0,
+        ),
+        ("a learner is silent", |it| it.node(4).raft = None, 2),
+    ] {
+        let mut cluster = cluster(3);
+        pass(&mut cluster, 1);
+        trouble(&mut cluster);
+        cluster.propose(1, "a");
+        pass(&mut cluster, 12);
+        cluster.sent.clear();
+        cluster.propose(1, "b");
+        assert_eq!(count(&cluster, Heartbeat), announcements, "{case}");
+    }
+}
+
+#[test]
+fn a_leader_steps_down_if_it_cannot_learn_what_a_follower_has_committed() {
+    let mut cluster = cluster(3);
+    pass(&mut cluster, 1);
+    (cluster.frozen, cluster.node(2).raft) = (3, None);
+    cluster.propose(1, "a");
+    pass(&mut cluster, 20);
+    assert_eq!(cluster.node(1).raft().soft_state().leader, MemberId::NONE);
 }

@@ -13,7 +13,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     network: Vec<Message>,
     /// The ID of the member whose disk writes never complete, or 0 for none.
-    frozen: u64,
+    pub frozen: u64,
     /// The kinds of all messages so far.
     pub sent: Vec<MessageKind>,
 }

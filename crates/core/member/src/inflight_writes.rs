@@ -2,6 +2,9 @@
 //! disk.
 
 use std::collections::VecDeque;
+use std::time::Duration;
+
+use api::clock::Instant;
 
 use crate::error::invariant;
 
@@ -20,6 +23,8 @@ pub(crate) struct InflightWrites {
     last_ended: u64,
     /// The disk does not count as stalled before this tick.
     snoozed_until: u64,
+    /// How long the last write has taken.
+    last_duration: Duration,
 }
 
 #[derive(Debug)]
@@ -27,18 +32,23 @@ struct Write {
     number: u64,
     bytes: u64,
     began: u64,
+    began_at: Instant,
 }
 
 impl InflightWrites {
-    pub(crate) fn began(&mut self, number: u64, entries: &[raft::Entry]) {
+    pub(crate) fn began(&mut self, number: u64, entries: &[raft::Entry], now: Instant) {
         let bytes = entries.iter().map(|entry| cost(entry.data.len())).sum();
-        let began = self.now;
-        self.writes.push_back(Write { number, bytes, began });
+        self.writes.push_back(Write {
+            number,
+            bytes,
+            began: self.now,
+            began_at: now,
+        });
         self.bytes += bytes;
     }
 
     /// Records that all writes up to and including write `number` are now durable.
-    pub(crate) fn ended(&mut self, number: u64) {
+    pub(crate) fn ended(&mut self, number: u64, now: Instant) {
         let ends = self.writes.front().zip(self.writes.back());
         invariant!(
             ends.is_some_and(|(oldest, newest)| (oldest.number..=newest.number).contains(&number)),
@@ -48,11 +58,18 @@ impl InflightWrites {
             self.last_ended = self.now;
             let write = self.writes.pop_front().expect("just looked at");
             self.bytes -= write.bytes;
+            self.last_duration = now - write.began_at;
         }
     }
 
     pub(crate) fn tick(&mut self) {
         self.now += 1;
+    }
+
+    /// How long the last write has taken, or the oldest one in flight if that is longer.
+    pub(crate) fn latency(&self, now: Instant) -> Duration {
+        let waiting = self.writes.front().map(|write| now - write.began_at);
+        waiting.unwrap_or_default().max(self.last_duration)
     }
 
     /// The memory that the writes occupy.
@@ -89,14 +106,14 @@ mod tests {
 
     #[test]
     fn a_disk_is_stalled_while_writes_wait_and_none_ends() {
-        let entry = raft::Entry::default();
+        let (entry, now) = (raft::Entry::default(), Instant::default());
         let mut writes = InflightWrites::default();
         let pass = |writes: &mut InflightWrites, ticks: u64| (0..ticks).for_each(|_| writes.tick());
         pass(&mut writes, 50);
         assert!(!writes.is_stalled(10), "no write is in flight");
-        writes.began(1, std::slice::from_ref(&entry));
+        writes.began(1, std::slice::from_ref(&entry), now);
         pass(&mut writes, 10);
-        writes.began(2, std::slice::from_ref(&entry));
+        writes.began(2, std::slice::from_ref(&entry), now);
         assert!(!writes.is_stalled(10));
         pass(&mut writes, 1);
         assert!(writes.is_stalled(10));
@@ -106,12 +123,12 @@ mod tests {
         pass(&mut writes, 1);
         assert!(writes.is_stalled(10));
         // The disk is slow, but works.
-        writes.ended(1);
-        writes.began(3, &[]);
+        writes.ended(1, now);
+        writes.began(3, &[], now);
         assert!(!writes.is_stalled(10));
         pass(&mut writes, 11);
         assert!(writes.is_stalled(10));
-        writes.ended(2);
+        writes.ended(2, now);
         assert!(!writes.is_stalled(10));
         assert_eq!(writes.bytes(), 0);
     }

@@ -210,6 +210,8 @@ impl RaftStage {
         let last_index = self.raft.last_index();
         self.unapplied.note_applied(self.shared.applied());
         self.raft.set_announcing(!self.gathering.are_commits_fast(now));
+        self.raft
+            .set_disk_slow(self.wal_full || self.inflight_writes.latency(now) > self.tick / 4);
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
                 self.take(input, now, router);
@@ -263,7 +265,7 @@ impl RaftStage {
             }
             ToRaft::Persisted { write } => {
                 self.raft.persisted(write);
-                self.inflight_writes.ended(write);
+                self.inflight_writes.ended(write, now);
                 if self.shared.set_durable(self.raft.durable_index()) {
                     router.to_apply(ToApply::Durable);
                 }
@@ -284,10 +286,10 @@ impl RaftStage {
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Down { id } => self.report_down(id),
-            ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
+            ToRaft::Unsent(message) if self.stop_state == StopState::Running && !message.reject => {
                 self.proposals.take_back(*message, self.raft.term(), now);
             }
-            // During shutdown the proposal is not retried, and its client gets an error.
+            // During shutdown the proposal is not retried, and its client gets an error. A returned one isn't ours.
             ToRaft::Unsent(_) => {}
             ToRaft::SnapshotSent { id, arrived } => self.raft.report_snapshot(id, arrived),
             ToRaft::CatchUpEntries(fetched) => self.raft.catch_up_read_done(fetched.wanted, fetched.entries),
@@ -332,6 +334,18 @@ impl RaftStage {
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
             return;
         }
+        if message.kind == raft::MessageKind::Propose && message.log_term != Term::ZERO {
+            let is_running = self.stop_state == StopState::Running;
+            if message.reject && is_running {
+                return self.proposals.take_returned(message, now);
+            } else if message.reject || from == self.raft.id() {
+                return;
+            } else if !is_running || !self.raft.appends_proposals() || message.log_term != self.raft.term() {
+                // The proposal is bound to a term in which we can't append it. See `forwarded`.
+                (message.from, message.to, message.reject) = (self.raft.id(), from, true);
+                return peer::send(message, router);
+            }
+        }
         // If we are refusing proposals, drop a forwarded one without a reply. Its client is connected to the member
         // that forwarded it, and the request times out there.
         if message.kind == raft::MessageKind::Propose && self.refusal().is_some() {
@@ -371,6 +385,9 @@ impl RaftStage {
         if let Some(term) = message.transfer_term() {
             self.shared.raft_status.set_transfer_term(term);
         }
+        if self.leads() && message.term > self.raft.term() && message.kind != raft::MessageKind::PreVote {
+            self.proposals.follow_uncommitted(&self.raft, now);
+        }
         match self.raft.step(message) {
             Ok(()) => {}
             Err(error) if error.is_fatal() => self.fail(&error, router),
@@ -395,11 +412,11 @@ impl RaftStage {
     fn listen_for_leader(&mut self, now: Instant, router: &dyn Router) {
         let (term, leader) = (self.raft.term(), self.raft.soft_state().leader);
         let silent_for = self.silence.as_mut().and_then(|silence| silence.tick(term, now));
-        let is_ours = self.mainstay_term == Some(term) && leader != MemberId::NONE && !self.leads();
-        if let Some(silent_for) = silent_for.filter(|_| is_ours) {
+        let is_replaceable = self.raft.binds_proposals() && leader != MemberId::NONE;
+        if let Some(silent_for) = silent_for.filter(|_| is_replaceable) {
             let line = LogLine::warn("the leader has fallen silent").with_id("leader-id", leader);
             router.log(line.with("silent-for", silent_for));
-            self.report_down(leader);
+            self.raft.report_down(leader);
         }
     }
 
@@ -613,6 +630,8 @@ impl RaftStage {
         for raft::Outgoing { mut message, after } in output.messages {
             crate::history::mark(&mut message, &self.raft);
             replica_gate::mark(&mut message);
+            // This lets followers bind their proposals to our term, and replace us if we fall silent.
+            message.reject |= message.kind == raft::MessageKind::Heartbeat && self.silence.is_some();
             if message.kind == raft::MessageKind::Heartbeat
                 && let Some(late) = self.heartbeats.sent(message.to, now)
             {
@@ -626,7 +645,7 @@ impl RaftStage {
         }
         failpoint!("raftBeforeSave");
         if let Some(write) = output.write {
-            self.inflight_writes.began(write, &output.entries);
+            self.inflight_writes.began(write, &output.entries, now);
         }
         if output.write.is_some() || output.hard_state.is_some() || !waiting.is_empty() {
             let batch = SaveBatch {
@@ -658,6 +677,7 @@ impl RaftStage {
         let raft_status = &self.shared.raft_status;
         raft_status.set_leader(self.raft.term(), self.raft.soft_state().leader);
         raft_status.set_committed(self.raft.commit_index());
+        raft_status.set_committed_anywhere(self.raft.committed_anywhere());
         raft_status.set_read_gate(self.raft.lone_commit().is_some());
         raft_status.set_learner(self.raft.is_learner());
         // Publish the durable index here too, because it goes down when a new leader overwrites our entries. A commit

@@ -11,6 +11,7 @@ pub struct RaftStatus {
     leader: AtomicU64,
     transfer_term: AtomicU64,
     committed: AtomicU64,
+    committed_anywhere: AtomicU64,
     follower_ahead: AtomicU64,
     read_gate: AtomicBool,
     learner: AtomicBool,
@@ -40,6 +41,15 @@ impl RaftStatus {
     /// The commit index.
     pub fn committed(&self) -> LogIndex {
         LogIndex(self.committed.load(Ordering::Acquire))
+    }
+
+    /// Like [`RaftStatus::committed`], but on a leader, it includes what its followers may have committed before it.
+    pub fn committed_anywhere(&self) -> LogIndex {
+        LogIndex(self.committed_anywhere.load(Ordering::Acquire)).max(self.committed())
+    }
+
+    pub(crate) fn set_committed_anywhere(&self, index: LogIndex) {
+        self.committed_anywhere.store(index.0, Ordering::Release);
     }
 
     /// Returns the index that a linearizable read must wait for, if no quorum needs to be asked. That is the case when

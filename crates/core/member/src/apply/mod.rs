@@ -128,6 +128,8 @@ pub struct ApplyStage {
     file_check_at: Instant,
     /// When a damaged data file may next be tried as a snapshot.
     damaged_snapshot_at: Instant,
+    /// The requests that wait for an entry which a follower may have acknowledged already, but only until a deadline.
+    postponed: Vec<(LogIndex, Instant, ApplyRequest)>,
     stopping: bool,
     failed: bool,
 }
@@ -197,6 +199,7 @@ impl ApplyStage {
             unpurged_bytes: 0,
             file_check_at: now,
             damaged_snapshot_at: now,
+            postponed: Vec::new(),
             stopping: false,
             failed: false,
             disk: parts.disk,
@@ -231,6 +234,7 @@ impl ApplyStage {
             self.take(input, router)?;
         }
         self.publish(router);
+        self.resume_postponed(router);
         self.watch_data_file(router)?;
         self.run_timers(router);
         // The timers may just have set the cluster or storage version. Publish again, so that the first clients see
@@ -268,6 +272,7 @@ impl ApplyStage {
         let timers = [
             Some(self.purge_at),
             Some(self.file_check_at),
+            self.postponed.first().map(|(_, until, _)| *until),
             Some(self.versions.next_wake()),
             self.proposals.next_wake(),
             self.commits.next_wake(),
@@ -316,7 +321,7 @@ impl ApplyStage {
             ToApply::Leadership(leadership) => self.set_leadership(leadership, router),
             ToApply::Requests(requests) => {
                 for request in requests {
-                    self.take_request(request, router);
+                    self.take_or_postpone(request, router);
                 }
             }
             ToApply::FileCommitted(done) => self.file_committed(done, router)?,
@@ -570,6 +575,30 @@ impl ApplyStage {
         let may_decide = self.versions.peers_answered(others, leads_in, self.now);
         if may_decide && self.replica.machine.membership().version.is_none() {
             self.check_cluster_version(router);
+        }
+    }
+
+    /// Lists of leases and snapshots aren't linearizable, but people expect the leader's to have every acknowledged write.
+    fn take_or_postpone(&mut self, request: ApplyRequest, router: &dyn Router) {
+        let (status, until) = (
+            &self.shared.raft_status,
+            self.now + self.config.election_timeout(),
+        );
+        let index = status.committed_anywhere();
+        if index > status.committed()
+            && matches!(request, ApplyRequest::Leases { .. } | ApplyRequest::Pin { .. })
+        {
+            self.postponed.push((index, until, request));
+        } else {
+            self.take_request(request, router);
+        }
+    }
+
+    fn resume_postponed(&mut self, router: &dyn Router) {
+        let (applied, now) = (self.shared.applied(), self.now);
+        let due = (self.postponed).extract_if(.., |(index, until, _)| *index <= applied || *until <= now);
+        for (_, _, request) in Vec::from_iter(due) {
+            self.take_request(request, router);
         }
     }
 

@@ -1,15 +1,21 @@
-//! Remembers which proposals this member has forwarded to a leader, so that their clients needn't wait for their timeout
-//! if that leader dies.
+//! Remembers which proposals have gone to a leader, so that their clients needn't wait for their timeout if it's replaced.
 //!
 //! Once an entry of a later term is committed, a proposal that isn't committed yet has almost certainly died with its
-//! leader. It isn't quite certain, because a forwarded proposal carries no term, and any member that still receives it
-//! passes it on. So its outcome is reported as unknown, and it is never sent again. For the same reason we only give up
-//! if the leader is down: after a leadership transfer, the old leader passes on what it receives, and the write succeeds.
+//! leader. With etcd that isn't certain, because a former leader passes on any proposal that still reaches it. A client
+//! that we had told of the failure could then see that write land after its next one. So we only give up on such a
+//! proposal if the leader's process has ended.
+//!
+//! A leader that may be replaced early says so in its heartbeats, and we then *bind* our proposals to its term. It either
+//! appends a bound proposal in that term or returns it to us, so one that we have given up on can never take effect later.
+//! These marks travel in fields that etcd ignores: `reject` in a heartbeat, and `log_term` and `reject` in a proposal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::clock::Instant;
 use types::{MemberId, Term};
+
+/// How long a former leader has to return our proposals, once its successor has committed an entry.
+const RETURN_TICKS: u8 = 2;
 
 #[derive(Default)]
 pub(super) struct Forwarded {
@@ -18,6 +24,8 @@ pub(super) struct Forwarded {
     /// The members that were reported to be down, and have sent nothing since.
     down: BTreeSet<MemberId>,
     committed_term: Term,
+    /// The number of ticks since `committed_term` has changed.
+    committed_ticks: u8,
     /// Whether anything has happened that can turn a proposal into an orphan.
     has_news: bool,
 }
@@ -25,6 +33,7 @@ pub(super) struct Forwarded {
 pub(super) struct Sent {
     pub(super) leader: MemberId,
     pub(super) term: Term,
+    pub(super) is_bound: bool,
     /// When its client stops waiting.
     pub(super) until: Instant,
 }
@@ -34,12 +43,14 @@ impl Forwarded {
         self.proposals.insert(id, sent);
     }
 
-    pub(super) fn remove(&mut self, id: u64) {
-        self.proposals.remove(&id);
+    pub(super) fn remove(&mut self, id: u64) -> Option<Sent> {
+        self.proposals.remove(&id)
     }
 
-    pub(super) fn expire(&mut self, now: Instant) {
+    pub(super) fn tick(&mut self, now: Instant) {
         self.proposals.retain(|_, sent| sent.until > now);
+        self.committed_ticks = self.committed_ticks.saturating_add(1);
+        self.has_news = true;
     }
 
     pub(super) fn note_down(&mut self, id: MemberId) {
@@ -57,20 +68,63 @@ impl Forwarded {
             {
                 self.proposals.remove(&id);
             }
-            self.has_news |= std::mem::replace(&mut self.committed_term, entry.term) != entry.term;
+            if std::mem::replace(&mut self.committed_term, entry.term) != entry.term {
+                (self.has_news, self.committed_ticks) = (true, 0);
+            }
         }
     }
 
-    /// Removes and returns the proposals whose leader is down and has been succeeded.
+    /// Removes and returns the proposals whose leader has been succeeded, and will no longer pass them on.
     pub(super) fn take_orphans(&mut self) -> Vec<u64> {
         let mut orphans = Vec::new();
         if std::mem::take(&mut self.has_news) {
             self.proposals.retain(|id, sent| {
-                let is_orphan = sent.term < self.committed_term && self.down.contains(&sent.leader);
+                let is_final = sent.is_bound && self.committed_ticks >= RETURN_TICKS;
+                let is_orphan =
+                    sent.term < self.committed_term && (is_final || self.down.contains(&sent.leader));
                 orphans.extend(is_orphan.then_some(*id));
                 !is_orphan
             });
         }
         orphans
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_proposal_is_only_given_up_once_it_can_no_longer_take_effect() {
+        for (case, is_bound, is_down, committed_term, ticks, is_orphan) in [
+            ("the leader may pass it on", false, false, 3, 9, false),
+            ("the leader's process has ended", false, true, 3, 0, true),
+            ("the successor may still have it", true, true, 2, 9, false),
+            ("it may be on its way back", true, false, 3, 1, false),
+            ("it is bound to a past term", true, false, 3, 2, true),
+        ] {
+            let (mut forwarded, leader, term) = (Forwarded::default(), MemberId(1), Term(2));
+            let until = Instant::from_start(Duration::from_secs(7));
+            forwarded.insert(
+                7,
+                Sent {
+                    leader,
+                    term,
+                    is_bound,
+                    until,
+                },
+            );
+            if is_down {
+                forwarded.note_down(leader);
+            }
+            forwarded.note_committed(&[raft::Entry {
+                term: Term(committed_term),
+                ..raft::Entry::default()
+            }]);
+            (0..ticks).for_each(|_| forwarded.tick(Instant::default()));
+            assert_eq!(forwarded.take_orphans() == [7], is_orphan, "{case}");
+        }
     }
 }

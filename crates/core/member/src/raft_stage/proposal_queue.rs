@@ -1,9 +1,8 @@
 //! The proposals that the raft stage has admitted, but that are not on their way into the raft log yet.
 //!
 //! Normally a proposal leaves this queue as soon as it arrives. It has to wait while there is no leader, during a
-//! leadership transfer, or if the transport hands it back because the leader was unreachable. The transport only hands
-//! back a proposal if it sent none of it, so we can send the proposal to the next leader without the risk of applying
-//! it twice.
+//! leadership transfer, or if the transport or a former leader hands it back. They only do so if it can't have reached a
+//! log, so we can send the proposal to the next leader without the risk of applying it twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -107,12 +106,50 @@ impl ProposalQueue {
         }
     }
 
+    /// Takes back the bound proposals that a leader has returned, unless we have given up on them.
+    pub(super) fn take_returned(&mut self, message: raft::Message, now: Instant) {
+        for entry in message.entries {
+            let id = state_machine::request_id(&entry.data).unwrap_or_default();
+            if let Some(sent) = self.forwarded.remove(id) {
+                self.deadlines.insert(id, sent.until);
+                self.push(
+                    id,
+                    entry.kind,
+                    entry.data,
+                    Target::Except(sent.leader, sent.term),
+                    now,
+                );
+            }
+        }
+    }
+
+    /// Starts to follow our clients' uncommitted entries, since this leader is about to be deposed.
+    pub(super) fn follow_uncommitted(&mut self, raft: &Raft, now: Instant) {
+        let (leader, term, until) = (raft.id(), raft.term(), now + self.timeout);
+        for entry in raft.entries(raft.commit_index() + 1, u64::MAX) {
+            let id =
+                state_machine::request_id(&entry.data).filter(|id| !self.shared.fronts_of(*id).is_empty());
+            if let Some(id) = id {
+                let is_bound = true;
+                self.forwarded.insert(
+                    id,
+                    Sent {
+                        leader,
+                        term,
+                        is_bound,
+                        until,
+                    },
+                );
+            }
+        }
+    }
+
     /// Marks a proposal whose client has stopped waiting, so that it is not sent to a later leader.
     pub(super) fn withdraw(&mut self, id: u64, now: Instant) {
         self.withdrawn.insert(id, now + 2 * self.timeout);
     }
 
-    /// Stops the wait for the proposals that have gone to a leader that has died since.
+    /// Stops the wait for the proposals that have gone to a leader that has been replaced since.
     pub(super) fn give_up_orphans(&mut self, now: Instant, router: &dyn Router) {
         for id in self.forwarded.take_orphans() {
             self.withdraw(id, now);
@@ -175,8 +212,16 @@ impl ProposalQueue {
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
             if leader != raft.id() && proposal.kind == EntryKind::Normal {
-                let until = proposal.until;
-                self.forwarded.insert(proposal.id, Sent { leader, term, until });
+                let (is_bound, until) = (raft.binds_proposals(), proposal.until);
+                self.forwarded.insert(
+                    proposal.id,
+                    Sent {
+                        leader,
+                        term,
+                        is_bound,
+                        until,
+                    },
+                );
             }
             if let Target::Except(..) = proposal.target {
                 self.deadlines.insert(proposal.id, proposal.until);
@@ -188,7 +233,7 @@ impl ProposalQueue {
     /// Refuses the proposals that have waited too long.
     pub(super) fn expire(&mut self, now: Instant, router: &dyn Router) {
         self.withdrawn.retain(|_, until| *until > now);
-        self.forwarded.expire(now);
+        self.forwarded.tick(now);
         self.deadlines.retain(|_, until| *until > now);
         self.refuse_where(router, |_, proposal| {
             (proposal.until <= now).then_some(error::TIMEOUT)

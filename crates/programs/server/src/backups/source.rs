@@ -86,7 +86,7 @@ impl Source {
             applied_term: view.applied_term,
             revision: view.revision,
             applied_bytes: shared.counters.applied_bytes.get(),
-            committed: shared.raft_status.committed(),
+            committed: shared.raft_status.committed_anywhere(),
             durable: shared.durable(),
             data_file_bytes: view.db.size(),
             is_ready: shared.is_ready(),

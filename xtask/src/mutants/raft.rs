@@ -5,6 +5,7 @@ use super::Mutant;
 const JUDGES: &str = "raft/lib, raft/tests";
 
 const CORE: &str = "crates/core/raft/src/core.rs";
+const EARLY_COMMIT: &str = "crates/core/raft/src/early_commit.rs";
 const ELECTION: &str = "crates/core/raft/src/election.rs";
 const LOG: &str = "crates/core/raft/src/log.rs";
 const READ_INDEX: &str = "crates/core/raft/src/read_index.rs";
@@ -16,7 +17,54 @@ const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: 
     super::mutant(name, file, from, to, JUDGES)
 }
 
+/// A defect that the model check must find without the help of other tests.
+const fn modelled(name: &'static str, file: &'static str, from: &'static str, to: &'static str) -> Mutant {
+    super::mutant(name, file, from, to, "raft/tests model::")
+}
+
 pub const MUTANTS: &[Mutant] = &[
+    modelled(
+        "shortcuts: announce entries before they are synced",
+        EARLY_COMMIT,
+        "(message.index, message.commit) = (durable, matched.min(commit));",
+        "(message.index, message.commit) = (durable + 1, matched.min(commit));",
+    ),
+    modelled(
+        "shortcuts: commit early without syncing",
+        EARLY_COMMIT,
+        "self.announced.min(self.log.durable())",
+        "self.announced.min(self.log.last())",
+    ),
+    modelled(
+        "shortcuts: a follower's read ignores the announcement",
+        READ_INDEX,
+        "self.answer_read(request, self.committed_anywhere());",
+        "self.answer_read(request, self.log.commit());",
+    ),
+    modelled(
+        "shortcuts: the leader's read ignores the announcement",
+        READ_INDEX,
+        "let index = self.committed_anywhere();",
+        "let index = self.log.commit();",
+    ),
+    modelled(
+        "shortcuts: a read trusts one follower to speak for both",
+        EARLY_COMMIT,
+        "peer.level_ack).min()",
+        "peer.level_ack).max()",
+    ),
+    modelled(
+        "shortcuts: a read doesn't wait for the announced entry",
+        EARLY_COMMIT,
+        "|read| read.index <= commit",
+        "|read| read.index <= commit + 1",
+    ),
+    modelled(
+        "shortcuts: back a candidate while hearing the leader",
+        "crates/core/raft/src/early_election.rs",
+        "let (Some(vacancy), from) =",
+        "self.vacancy.get_or_insert_default();\n        let (Some(vacancy), from) =",
+    ),
     mutant(
         "forget the vote on restart",
         CORE,

@@ -45,6 +45,24 @@ pub const MUTANTS: &[Mutant] = &[
         "used + (then - then) + in_flight",
     ),
     mutant(
+        "shortcuts: commit an announced entry at once",
+        "crates/core/raft/src/early_commit.rs",
+        "let on_both_disks =",
+        "self.log.commit_to(self.announced.min(self.log.last()));\n        let on_both_disks =",
+    ),
+    mutant(
+        "shortcuts: reads ignore all announcements",
+        "crates/core/raft/src/early_commit.rs",
+        "announced.fold(self.log.commit(), LogIndex::max)",
+        "announced.fold(self.log.commit(), |commit, _| commit)",
+    ),
+    mutant(
+        "shortcuts: suspect a leader that is heard",
+        "crates/core/member/src/raft_stage/silence.rs",
+        "now - heard >= usual * MARGIN",
+        "now - heard < usual * MARGIN",
+    ),
+    mutant(
         "replace an etcd leader early",
         "crates/core/member/src/raft_stage.rs",
         "if self.mainstay_term == Some(self.raft.term()) {",

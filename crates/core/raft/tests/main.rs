@@ -8,6 +8,7 @@ mod go;
 mod harness;
 mod interactions;
 mod limits;
+mod model;
 mod one_voter;
 mod oracle;
 mod safety;

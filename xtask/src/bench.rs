@@ -9,6 +9,7 @@ mod disturbance;
 mod failover;
 mod journal;
 mod large_store;
+mod network;
 mod overload;
 mod replicas;
 mod traffic;
@@ -32,7 +33,15 @@ const ROWS: &[(usize, &str, &str)] = &[
     (3, "put-512", "put, 512 clients"),
     (3, "get-linearizable-256", "linearizable get, 256 clients"),
     (3, replicas::NAME, "put that 10,000 watchers on read replicas see"),
-    (3, failover::NAME, "pause in writes when the leader is killed"),
+    (3, failover::KILLED, "pause in writes when the leader is killed"),
+    (
+        3,
+        failover::FROZEN,
+        "pause in writes when the leader's machine dies",
+    ),
+    (3, network::REGIONS, "round trip of 40 ms"),
+    (3, network::ZONES, "round trip of 2.5 ms"),
+    (3, network::ELECTIONS, "half an hour with jitter and slow syncs"),
     (3, traffic::NAME, "traffic of Kubernetes"),
     (1, traffic::NAME, "traffic of Kubernetes"),
     (1, large_store::NAME, "large store"),
@@ -161,6 +170,14 @@ pub struct Protection {
     pub auth: bool,
 }
 
+fn is_failover(row: &str) -> bool {
+    [failover::KILLED, failover::FROZEN].contains(&row)
+}
+
+fn is_apart(row: &str) -> bool {
+    [network::REGIONS, network::ZONES, network::ELECTIONS].contains(&row)
+}
+
 /// The rows to measure: the number of members, and the scenario.
 fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
     let size = options.members;
@@ -182,7 +199,8 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
     let is_possible = |(members, name): &(usize, String)| match is_plain(name) {
         true => *members == 1 && !protected,
         false if name == replicas::NAME => !protected && !options.console,
-        false if name == failover::NAME => *members >= 3 && !protected && !options.console,
+        false if is_failover(name) => *members >= 3 && !protected && !options.console,
+        false if is_apart(name) => *members == 3 && !protected && !options.console,
         false if name == traffic::NAME => !protected && !options.console,
         false => !(is_overload(name) && protected),
     };
@@ -191,13 +209,13 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
         // three-member rows.
         let rows = ROWS
             .iter()
-            .filter(|row| row.1 != large_store::GROWTH)
+            .filter(|row| row.1 != large_store::GROWTH && row.1 != network::ELECTIONS)
             .filter(|row| size.is_none_or(|size| (row.0 > 1) == (size > 1)))
             .map(|row| (size.unwrap_or(row.0), row.1.to_string()))
             .filter(is_possible);
         return Ok(rows.collect());
     }
-    let default_size = |name: &str| if name == failover::NAME { 3 } else { 1 };
+    let default_size = |name: &str| if is_failover(name) || is_apart(name) { 3 } else { 1 };
     let rows: Vec<(usize, String)> = names
         .into_iter()
         .map(|name| (size.unwrap_or(default_size(&name)), name))
@@ -251,8 +269,16 @@ pub fn run_all(options: &Options) -> Result<(), String> {
             binaries.map(|binary| large_store::measure(binary, &peers, &options.scale))
         } else if name == traffic::NAME {
             binaries.map(|binary| traffic::measure(binary, &tool, *members))
-        } else if name == failover::NAME {
-            median_round(|| binaries.map(|binary| failover::measure(binary, &tool, *members)))?
+        } else if name == network::ELECTIONS {
+            let scale = options
+                .scale
+                .parse()
+                .map_err(|error| format!("--scale: {error}"))?;
+            network::elections([&against, &ours], &tool, scale)
+        } else if is_apart(name) {
+            binaries.map(|binary| network::latencies(binary, &tool, name))
+        } else if is_failover(name) {
+            median_round(|| binaries.map(|binary| failover::measure(binary, &tool, *members, name)))?
                 .map(|figure| Ok(vec![figure]))
         } else {
             let round = || binaries.map(|binary| requests(binary, &tool, name, *members, options));
@@ -453,17 +479,18 @@ impl Server {
         mut command: Command,
         dir: &Path,
         name: &str,
-        peer: &str,
+        peer: impl Into<PeerUrls>,
         cluster: &str,
         protection: Protection,
     ) -> Result<Server, String> {
+        let peer = peer.into();
         command.args([
-            format!("--listen-peer-urls={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
+            format!("--listen-peer-urls={}", peer.listen),
+            format!("--initial-advertise-peer-urls={}", peer.advertised),
             format!("--initial-cluster={cluster}"),
         ]);
         let mut server = Server::spawn_without_peers(command, dir, name, protection)?;
-        server.peer_url = peer.to_string();
+        server.peer_url = peer.advertised;
         Ok(server)
     }
 
@@ -557,6 +584,30 @@ impl Drop for Server {
     }
 }
 
+/// Where a member listens for its peers, and where they connect to.
+#[derive(Clone)]
+struct PeerUrls {
+    listen: String,
+    advertised: String,
+}
+
+impl From<&String> for PeerUrls {
+    fn from(url: &String) -> PeerUrls {
+        PeerUrls {
+            listen: url.clone(),
+            advertised: url.clone(),
+        }
+    }
+}
+
+impl PeerUrls {
+    fn direct(members: usize, protection: Protection) -> Result<Vec<PeerUrls>, String> {
+        (0..members)
+            .map(|_| Ok(PeerUrls::from(&url(free_port()?, protection))))
+            .collect()
+    }
+}
+
 /// Starts the members of a cluster and waits until all of them are ready.
 fn start_cluster(
     command: &dyn Fn() -> Command,
@@ -564,17 +615,35 @@ fn start_cluster(
     members: usize,
     protection: Protection,
 ) -> Result<Vec<Server>, String> {
-    let mut peers = Vec::new();
-    for n in 0..members {
-        peers.push((format!("m{n}"), url(free_port()?, protection)));
-    }
-    let cluster: Vec<String> = peers.iter().map(|(name, url)| format!("{name}={url}")).collect();
-    let cluster = cluster.join(",");
+    start_members(command, dir, &PeerUrls::direct(members, protection)?, protection)
+}
+
+fn start_members(
+    command: &dyn Fn() -> Command,
+    dir: &Path,
+    peers: &[PeerUrls],
+    protection: Protection,
+) -> Result<Vec<Server>, String> {
+    let cluster = Vec::from_iter(
+        peers
+            .iter()
+            .enumerate()
+            .map(|(n, peer)| format!("m{n}={}", peer.advertised)),
+    )
+    .join(",");
     let mut servers = Vec::new();
-    for (name, peer) in &peers {
-        let dir = dir.join(name);
+    for (n, peer) in peers.iter().enumerate() {
+        let name = format!("m{n}");
+        let dir = dir.join(&name);
         fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        servers.push(Server::spawn(command(), &dir, name, peer, &cluster, protection)?);
+        servers.push(Server::spawn(
+            command(),
+            &dir,
+            &name,
+            peer.clone(),
+            &cluster,
+            protection,
+        )?);
     }
     for server in &mut servers {
         server.wait_until_ready()?;

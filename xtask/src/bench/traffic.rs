@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::disturbance::output;
-use super::{Figure, Protection, Scratch, field, start_cluster};
+use super::{Figure, PeerUrls, Protection, Scratch, field, start_members};
 
 pub const NAME: &str = "kubernetes-traffic";
 
@@ -15,7 +15,11 @@ pub fn measure(binary: &Path, tool: &Path, members: usize) -> Result<Vec<Figure>
         tls: true,
         auth: false,
     };
-    let servers = start_cluster(&|| Command::new(binary), &dir.0, members, protection)?;
+    // Real members have been restarted, which changes how the page cache holds their files.
+    let peers = PeerUrls::direct(members, protection)?;
+    let start = || start_members(&|| Command::new(binary), &dir.0, &peers, protection);
+    drop(start()?);
+    let servers = start()?;
     let ids: Vec<String> = servers
         .iter()
         .map(|server| server.child.id().to_string())

@@ -5,4 +5,6 @@ package suites
 import (
 	_ "go.etcd.io/etcd/tests/v3/common"
 	_ "go.etcd.io/etcd/tests/v3/e2e"
+	_ "go.etcd.io/etcd/tests/v3/robustness/scenarios"
+	_ "go.etcd.io/etcd/tests/v3/robustness/validate"
 )

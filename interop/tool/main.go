@@ -38,11 +38,12 @@ var commands = map[string]func(args []string) error{
 	"overload":  overload,
 	"apiserver": apiserver,
 	"traffic":   traffic,
+	"latencies": latencies,
 }
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|leases|lists|overload|apiserver|traffic [flags]")
+		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|leases|lists|overload|apiserver|traffic|latencies [flags]")
 		os.Exit(2)
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {

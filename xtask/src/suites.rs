@@ -1,4 +1,4 @@
-//! Runs etcd's own end-to-end suites (`tests/e2e` and `tests/common`) against the built binary. They use etcd's etcdctl
+//! Runs etcd's own end-to-end suites (`tests/e2e`, `common` and `robustness`) against the built binary. They use etcd's etcdctl
 //! and etcdutl, and see only what those tools and the server print. A "scope" is a list of tests in `interop/suites`.
 //!
 //! Each test runs in its own process, with a time limit and an empty directory. The tests use fixed ports, so to run
@@ -49,6 +49,9 @@ pub struct Options {
     /// Test this server instead of ours; etcd 3.7 must pass all listed tests
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
+    /// The server that mixed clusters use beside ours [default: etcd 3.6]
+    #[arg(long, value_name = "PATH", conflicts_with = "journal")]
+    last_release: Option<PathBuf>,
     /// Run three members on a journal; the server must be Mainstay (needs PostgreSQL)
     #[arg(long)]
     journal: bool,
@@ -110,7 +113,7 @@ fn read_list(text: &str) -> Result<Vec<Test>, String> {
                 Some(("skip", reason)) => Kind::Skip(reason.to_string()),
                 _ => return Err(wrong()),
             };
-            if !["e2e", "common"].contains(&suite) {
+            if !["e2e", "common", "robustness"].contains(&suite) {
                 return Err(wrong());
             }
             Ok(Test {
@@ -298,7 +301,10 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
         etcd: module_folder(&module, "go.etcd.io/etcd/v3")?,
         bin,
         _server: server,
-        last_release: peers.join(if options.journal { "none" } else { "3.6/etcd" }),
+        last_release: match &options.last_release {
+            Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
+            None => peers.join(if options.journal { "none" } else { "3.6/etcd" }),
+        },
         work,
         isolation,
         mark: format!("{}", std::process::id()),

@@ -89,6 +89,15 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     if options.is_foreign {
         // Our history says nothing about another cluster's keys.
         proposal.last_changes.clear();
+    } else if undo.is_from_backups
+        && !matches!(parsed.text(moment::AT.name), "" | "latest")
+        && !prefix.is_empty()
+    {
+        // Finding the authors in the backups would double the wait, at a moment when the keys matter more.
+        let [prefix, at] = [prefix, parsed.text(moment::AT.name)].map(installation::quote);
+        note!(
+            "The cluster may have forgotten who changed these keys. 'mainstay history {prefix} --prefix --since={at}' asks the backups."
+        );
     }
     // These two flags would mean a later state the next time.
     if let Some(flag) = [moment::AT.name, moment::BEFORE_CHANGE.name]

@@ -4,6 +4,13 @@
 # "helm upgrade", not with "kubectl scale". With a journal, any number works, and two members survive one failure.
 replicas: 3
 
+# Members that serve clients but don't vote, behind the Service NAME-replica. They keep their copy of the data on the
+# node's disk, and download it again when their pod is replaced.
+readReplicas:
+  count: 0
+  # Defaults to the resources of the other members.
+  resources: {}
+
 # Set url to keep the data in PostgreSQL. The members then run as a Deployment without persistent volumes, and storage,
 # tls.peer and backup.logInterval don't apply. docs/guides/journal.md explains the setup.
 journal:
@@ -24,8 +31,10 @@ journal:
 
 image:
   repository: mainstay
-  # Defaults to the chart's appVersion. To pin a digest, append it: "1.1.0@sha256:...".
+  # Defaults to the chart's appVersion, and must not be older than that.
   tag: ""
+  # Such as sha256:0123...
+  digest: ""
   pullPolicy: IfNotPresent
   # Names of Secrets with registry credentials.
   pullSecrets: []
@@ -33,7 +42,7 @@ image:
 # Each member's volume. We recommend SSDs, and five times the quota (2 GiB by default) plus 5 GiB.
 storage:
   size: 16Gi
-  # Defaults to the default StorageClass.
+  # Defaults to global.storageClass, or else to the default StorageClass.
   className: ""
 
 # There is no CPU limit, because a throttled member delays every write.
@@ -47,11 +56,11 @@ resources:
 auth:
   # Create the user root and require a login before the first client is served.
   enabled: true
-  # A Secret with root's password. By default, the chart generates a password and stores it in NAME-root.
+  # A Secret with root's password. By default, a Job generates a password and stores it in NAME-root.
   existingSecret: ""
   secretKey: password
 
-# By default, the chart generates one certificate authority (CA) for the client port and another for the peer port.
+# By default, a Job generates one certificate authority (CA) for the client port and another for the peer port.
 # An existing Secret needs the keys tls.crt, tls.key and ca.crt.
 tls:
   client:
@@ -110,10 +119,23 @@ networkPolicy:
   enabled: true
   # Who may connect to the client port, as the "from" list of a NetworkPolicy rule. By default, everybody may.
   clients: []
+  # Where the pods may connect besides each other and DNS, as NetworkPolicy egress rules. The default allows everything.
+  # If you narrow it, remember your bucket and your journal.
+  egress: [{}]
 
+# The Service for clients. The other options are fields of its spec.
 service:
-  type: ClusterIP
   annotations: {}
+  labels: {}
+  nodePort: 0
+  type: ClusterIP
+  clusterIP: ""
+  externalTrafficPolicy: ""
+  ipFamilyPolicy: ""
+  loadBalancerClass: ""
+  loadBalancerIP: ""
+  loadBalancerSourceRanges: []
+  sessionAffinity: ""
 
 # More server flags, without the dashes. docs/reference/flags.md lists them, and null removes a default.
 settings:
@@ -137,9 +159,12 @@ tolerations: []
 topologySpreadConstraints: []
 priorityClassName: ""
 
+# These go on every resource, and the labels also on every pod.
+commonLabels: {}
+commonAnnotations: {}
 podLabels: {}
 podAnnotations: {}
-# On OpenShift, set the three IDs to null so that the platform assigns them.
+# On OpenShift, the three IDs are left out, so that the platform assigns them.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 1001
@@ -148,14 +173,28 @@ podSecurityContext:
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile:
     type: RuntimeDefault
+containerSecurityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+# The members' account. To use an existing one, turn create off and give its name.
 serviceAccount:
+  create: true
+  name: ""
   annotations: {}
 
 extraEnv: []
-# This list and auth.existingSecret may contain template expressions.
-extraVolumes: []
 extraVolumeMounts: []
+# These three lists and auth.existingSecret may contain template expressions.
+extraVolumes: []
+initContainers: []
+sidecars: []
 
 clusterDomain: cluster.local
 nameOverride: ""
 fullnameOverride: ""
+
+# A parent chart's imageRegistry, imagePullSecrets, storageClass (or defaultStorageClass) and
+# compatibility.openshift.adaptSecurityContext (auto, force or disabled) are honoured.
+global: {}

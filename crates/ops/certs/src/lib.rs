@@ -11,12 +11,13 @@
 //! docs/decisions/certificates.md explains this choice and the others.
 //!
 //! Start with [`Directory`]. `request` parses what the user asks for, `x509` signs and reads certificates, and `files`
-//! writes them safely.
+//! writes them safely. [`Pair`] serves the Helm chart, which keeps its certificates in Secrets instead of a directory.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod directory;
 mod error;
 mod files;
+mod pair;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ mod x509;
 
 pub use directory::{Change, Directory, Entry, Problem, Renewal};
 pub use error::Error;
+pub use pair::Pair;
 pub use request::{Kind, MEMBER_COMMON_NAME, Request, parse_named_hosts};
 
 /// Whether the first certificate in a PEM file names a CA of `mainstay certs` as its issuer. Nothing is verified, so

@@ -99,7 +99,11 @@ pub(crate) fn authority_name(public_key: &[u8]) -> String {
 
 /// Creates the CA's own certificate, in PEM. All certificates for one key are interchangeable until they expire.
 pub(crate) fn sign_authority(key: &KeyPair, now: i64, days: u16) -> Result<String, Error> {
-    let mut params = authority_params(key);
+    sign_named_authority(&authority_name(key.public_key_raw()), key, now, days)
+}
+
+pub(crate) fn sign_named_authority(name: &str, key: &KeyPair, now: i64, days: u16) -> Result<String, Error> {
+    let mut params = authority_params(name);
     set_serial_and_dates(&mut params, now, days)?;
     Ok(params.self_signed(key)?.pem())
 }
@@ -112,33 +116,45 @@ pub(crate) fn sign(
     now: i64,
     days: u16,
 ) -> Result<String, Error> {
-    let mut params = CertificateParams::new(request.hosts.clone())?;
-    set_serial_and_dates(&mut params, now, days)?;
-    params.distinguished_name = DistinguishedName::new();
+    let mut params = leaf_params(&request.hosts, request.kind, now, days)?;
     params
         .distinguished_name
         .push(DnType::OrganizationalUnitName, request.name.as_str());
     if let Some(name) = request.common_name() {
         params.distinguished_name.push(DnType::CommonName, name);
     }
+    let issuer = Issuer::new(
+        authority_params(&authority_name(authority.public_key_raw())),
+        authority,
+    );
+    Ok(params.signed_by(&PublicKey(public_key), &issuer)?.pem())
+}
+
+/// Everything but the subject of a certificate that isn't a CA's.
+pub(crate) fn leaf_params(
+    hosts: &[String],
+    kind: Kind,
+    now: i64,
+    days: u16,
+) -> Result<CertificateParams, Error> {
+    let mut params = CertificateParams::new(hosts)?;
+    set_serial_and_dates(&mut params, now, days)?;
+    params.distinguished_name = DistinguishedName::new();
     // Strict verifiers, such as the default one of Python 3.13, insist on the key identifiers and the key usage.
     params.is_ca = IsCa::ExplicitNoCa;
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![DigitalSignature];
-    params.extended_key_usages = match request.kind {
+    params.extended_key_usages = match kind {
         Kind::Member => vec![ServerAuth, ClientAuth],
         _ => vec![ClientAuth],
     };
-    let issuer = Issuer::new(authority_params(authority), authority);
-    Ok(params.signed_by(&PublicKey(public_key), &issuer)?.pem())
+    Ok(params)
 }
 
-fn authority_params(key: &KeyPair) -> CertificateParams {
+fn authority_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::CommonName, authority_name(key.public_key_raw()));
+    params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyCertSign, CrlSign];
     params

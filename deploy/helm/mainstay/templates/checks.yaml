@@ -4,11 +4,11 @@
 {{- $tls := .Values.tls }}
 {{- $journal := .Values.journal }}
 
-{{- if gt (len $name) 52 }}
+{{- if gt (len $name) (empty .Values.readReplicas.count | ternary 52 44) }}
   {{- fail (printf "The name %s is too long for a StatefulSet. Use a shorter release name, or set fullnameOverride." $name) }}
 {{- end }}
 {{- range $flag, $_ := .Values.settings }}
-  {{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|root-password-file|journal(-schema|-durability|-password-file)?|(peer-)?(cert-file|key-file|trusted-ca-file|client-cert-auth|auto-tls)|backup-(target|interval|log-interval|retention|encrypt-to)|(listen-|initial-cluster|initial-advertise|auto-cluster|auto-restore|join|discovery).*)$" $flag }}
+  {{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|root-password-file|journal(-schema|-durability|-password-file)?|(peer-)?(cert-file|key-file|trusted-ca-file|client-cert-auth|auto-tls)|backup-(target|interval|log-interval|retention|encrypt-to)|(listen-|initial-cluster|initial-advertise|auto-cluster|auto-restore|replica|join|discovery).*)$" $flag }}
     {{- fail (printf "Remove settings.%s, because the chart controls this flag. 'helm show values' lists what you can set instead." $flag) }}
   {{- end }}
 {{- end }}
@@ -21,6 +21,9 @@
   {{- end }}
   {{- if not $journal.schema }}
     {{- fail "Set journal.schema to a name that no other cluster in this database uses." }}
+  {{- end }}
+  {{- if .Values.readReplicas.count }}
+    {{- fail "A journal's members don't vote, so raise replicas instead of readReplicas.count." }}
   {{- end }}
   {{- if or .Values.maintenance $backup.autoRestore $backup.restoreKeySecret }}
     {{- fail "maintenance, backup.autoRestore and backup.restoreKeySecret recover volumes, and a journal's members have none. To restore a journal, use 'mainstay journal import', as docs/runbooks/journal.md describes." }}
@@ -82,12 +85,15 @@
     {{- fail (printf "The StatefulSet %s has no persistent volumes, so replacing its pods would lose the data." $name) }}
   {{- end }}
   {{- $claim := (first .spec.volumeClaimTemplates).spec }}
-  {{- if or (ne $claim.resources.requests.storage $.Values.storage.size) (ne ($claim.storageClassName | default "") $.Values.storage.className) }}
+  {{- if or (ne $claim.resources.requests.storage $.Values.storage.size) (ne ($claim.storageClassName | default "") (include "mainstay.storageClass" $)) }}
     {{- fail (printf "Kubernetes can't change the volumes of a StatefulSet. Set storage.size=%s and storage.className=%q, or see 'Growing the volumes' in docs/guides/kubernetes.md." $claim.resources.requests.storage ($claim.storageClassName | default "")) }}
   {{- end }}
   {{- $hasPeerTls := regexMatch "\"ETCD_PEER_(CERT_FILE|AUTO_TLS)\"" (toJson $container) }}
   {{- if ne $hasPeerTls $tls.peer.enabled }}
     {{- fail (printf "Set tls.peer.enabled=%t, as in the running cluster. Members with and without TLS can't reach each other." $hasPeerTls) }}
+  {{- end }}
+  {{- if and (contains (printf "\"%s-members\"" $name) (toJson .spec.template.spec.volumes)) (ne (int .spec.replicas) (int $.Values.replicas)) }}
+    {{- fail (printf "Keep replicas=%d for the upgrade from the chart of version 1.1, and scale afterwards." (int .spec.replicas)) }}
   {{- end }}
   {{- if hasPrefix "etcd-" (dig "metadata" "labels" "helm.sh/chart" "" .) }}
     {{- with regexFind ":3\\.[0-9]+\\.[0-9]+" $container.image | trimPrefix ":" }}

@@ -4,11 +4,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ include "mainstay.fullname" . }}-create
-  {{- include "mainstay.metadata" . | nindent 2 }}
-  annotations:
-    helm.sh/hook: pre-install
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-output-log-policy: hook-failed
+  {{- include "mainstay.hookMetadata" (list . "pre-install" 0) | nindent 2 }}
 spec:
   backoffLimit: 2
   activeDeadlineSeconds: 240
@@ -16,19 +12,17 @@ spec:
   template:
     metadata:
       labels:
-        {{- merge (dict "app.kubernetes.io/component" "hook") (include "mainstay.releaseSelector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        {{- include "mainstay.podLabels" (list . "hook") | nindent 8 }}
     spec:
       {{- include "mainstay.pod" . | nindent 6 }}
+      automountServiceAccountToken: false
       restartPolicy: Never
       containers:
         - name: create
-          {{- include "mainstay.container" . | nindent 10 }}
+          {{- include "mainstay.jobContainer" . | nindent 10 }}
           command: [/usr/local/bin/mainstay, journal, create]
           env:
             {{- include "mainstay.journalEnv" . | nindent 12 }}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
-            limits: {cpu: 500m, memory: 128Mi}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
             {{- include "mainstay.journalMounts" . | trim | nindent 12 }}

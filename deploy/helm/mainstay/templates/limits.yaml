@@ -9,7 +9,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "mainstay.fullname" $ }}-limits
-  {{- include "mainstay.metadata" $ | nindent 2 }}
+  {{- include "mainstay.metadata" (list $) | nindent 2 }}
 data:
   limits: |
     {{- range . }}

@@ -1,7 +1,6 @@
 {{- $name := include "mainstay.fullname" . }}
 {{- $job := include "mainstay.job" . }}
-{{- $metadata := include "mainstay.metadata" . | fromYaml }}
-{{- $_ := set $metadata "labels" (merge (deepCopy .Values.monitoring.labels) $metadata.labels) }}
+{{- $metadata := include "mainstay.metadata" (list . dict .Values.monitoring.labels) | fromYaml }}
 {{- if .Values.monitoring.podMonitor }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -1,28 +1,30 @@
 {{- $name := include "mainstay.fullname" . }}
 {{- $scheme := include "mainstay.clientScheme" . }}
-{{- $target := include "mainstay.backupTarget" . }}
-{{- $backup := .Values.backup }}
 {{- $tls := .Values.tls }}
 {{- $journal := .Values.journal.url }}
 {{- $hasPeerTls := and $tls.peer.enabled (not $journal) }}
+{{- $account := .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary $name "default") }}
+{{- if .Values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: {{ $name }}
-  {{- include "mainstay.metadata" . | nindent 2 }}
-  {{- with .Values.serviceAccount.annotations }}
-  annotations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+  name: {{ $account }}
+  {{- include "mainstay.metadata" (list . .Values.serviceAccount.annotations) | nindent 2 }}
 automountServiceAccountToken: false
+{{- end }}
+{{- range $isReplica := gt (int .Values.readReplicas.count) 0 | ternary (list false true) (list false) }}
+{{- with $ }}
+{{- $workload := $isReplica | ternary (printf "%s-replica" $name) $name }}
+{{- $component := list $ ($isReplica | ternary "replica" "etcd") }}
+{{- $backup := $isReplica | ternary dict .Values.backup }}
 ---
 apiVersion: apps/v1
 kind: {{ if $journal }}Deployment{{ else }}StatefulSet{{ end }}
 metadata:
-  name: {{ $name }}
-  {{- include "mainstay.metadata" . | nindent 2 }}
+  name: {{ $workload }}
+  {{- include "mainstay.metadata" (list .) | nindent 2 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ $isReplica | ternary (.Values.maintenance | ternary 0 .Values.readReplicas.count) .Values.replicas }}
   {{- if $journal }}
   {{- /* If each member needs a node of its own, there may be no room for a new one until an old one has stopped. */}}
   strategy:
@@ -30,25 +32,26 @@ spec:
       maxSurge: 1
       maxUnavailable: {{ eq .Values.antiAffinity "required" | ternary 1 0 }}
   {{- else }}
-  serviceName: {{ $name }}-headless
+  serviceName: {{ $workload }}-headless
   # A new cluster forms only when all of its members are running.
   podManagementPolicy: Parallel
   {{- end }}
   selector:
     matchLabels:
-      {{- include "mainstay.memberSelector" . | nindent 6 }}
+      {{- include "mainstay.selector" $component | nindent 6 }}
   {{- /* Nothing in the pod template may depend on replicas, or scaling would restart the members. */}}
   template:
     metadata:
       labels:
-        {{- merge (include "mainstay.memberSelector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        {{- include "mainstay.podLabels" $component | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       {{- include "mainstay.pod" . | nindent 6 }}
-      serviceAccountName: {{ $name }}
+      serviceAccountName: {{ $account }}
+      automountServiceAccountToken: false
       # Leaves time to hand over leadership and to upload the rest of the log archive.
       terminationGracePeriodSeconds: {{ .Values.maintenance | ternary 1 60 }}
       affinity:
@@ -56,7 +59,7 @@ spec:
         nodeAffinity:
           {{- toYaml . | nindent 10 }}
         {{- end }}
-        {{- $members := dict "matchLabels" (include "mainstay.memberSelector" . | fromYaml) | toJson }}
+        {{- $members := dict "matchLabels" (include "mainstay.selector" $component | fromYaml) | toJson }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -74,6 +77,10 @@ spec:
       topologySpreadConstraints:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- with .Values.initContainers }}
+      initContainers:
+        {{- tpl (toYaml .) $ | nindent 8 }}
+      {{- end }}
       containers:
         - name: mainstay
           {{- include "mainstay.container" . | nindent 10 }}
@@ -88,68 +95,13 @@ spec:
           {{- end }}
           # The settings are variables so that commands such as "mainstay recover" inherit them.
           env:
-            - name: ETCD_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - {name: ETCD_DATA_DIR, value: /var/lib/etcd/data}
-            {{- if $journal }}
-            {{- include "mainstay.journalEnv" . | nindent 12 }}
-            # The pods of a Deployment have no DNS names of their own that a certificate could cover.
-            - name: ETCD_ADVERTISE_CLIENT_URLS
-              value: {{ $scheme }}://{{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:2379
-            {{- else }}
-            - {name: ETCD_AUTO_CLUSTER_FILE, value: /etc/mainstay/members/members}
-            {{- end }}
-            {{- if .Values.limits }}
-            - {name: ETCD_LIMITS_FILE, value: /etc/mainstay/limits/limits}
-            {{- end }}
-            - {name: ETCD_LISTEN_CLIENT_URLS, value: "{{ $scheme }}://0.0.0.0:2379"}
-            - {name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
-            {{- if .Values.auth.enabled }}
-            - {name: ETCD_ROOT_PASSWORD_FILE, value: /etc/mainstay/root/password}
-            {{- end }}
-            {{- if $tls.client.enabled }}
-            - {name: ETCD_CERT_FILE, value: /etc/mainstay/client/tls.crt}
-            - {name: ETCD_KEY_FILE, value: /etc/mainstay/client/tls.key}
-            {{- end }}
-            {{- if $tls.client.requireCertificates }}
-            - {name: ETCD_CLIENT_CERT_AUTH, value: "true"}
-            - {name: ETCD_TRUSTED_CA_FILE, value: /etc/mainstay/client/ca.crt}
-            {{- end }}
-            {{- if $hasPeerTls }}
-            - {name: ETCD_PEER_CERT_FILE, value: /etc/mainstay/peer/tls.crt}
-            - {name: ETCD_PEER_KEY_FILE, value: /etc/mainstay/peer/tls.key}
-            - {name: ETCD_PEER_TRUSTED_CA_FILE, value: /etc/mainstay/peer/ca.crt}
-            - {name: ETCD_PEER_CLIENT_CERT_AUTH, value: "true"}
-            # The common name identifies a member. Its address can't, because DNS lags behind a pod that has moved.
-            - {name: ETCD_PEER_CERT_ALLOWED_CN, value: {{ $tls.peer.commonName | quote }}}
-            - {name: ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION, value: "true"}
-            {{- end }}
-            {{- if $target }}
-            - {name: ETCD_BACKUP_TARGET, value: {{ $target | quote }}}
-            - {name: ETCD_BACKUP_INTERVAL, value: {{ $backup.interval | quote }}}
-            {{- if not $journal }}
-            - {name: ETCD_BACKUP_LOG_INTERVAL, value: {{ $backup.logInterval | quote }}}
-            {{- end }}
-            - {name: ETCD_BACKUP_RETENTION, value: {{ $backup.retention | quote }}}
-            {{- end }}
-            {{- if $backup.autoRestore }}
-            - {name: ETCD_AUTO_RESTORE, value: "true"}
-            {{- if $backup.restoreKeySecret }}
-            {{- /* The image of 1.1.0 only knows this old name of ETCD_BACKUP_KEY_FILE. */}}
-            - {name: ETCD_AUTO_RESTORE_KEY_FILE, value: /etc/mainstay/restore/backup.key}
-            {{- end }}
-            {{- end }}
-            {{- with $backup.encryptTo }}
-            - {name: ETCD_BACKUP_ENCRYPT_TO, value: {{ . | quote }}}
-            {{- end }}
-            # These let "kubectl exec" run etcdctl and "mainstay doctor" without any flags.
+            {{- include "mainstay.serverEnv" (list $ $isReplica) | nindent 12 }}
+            # These let "kubectl exec" run the commands of mainstay and etcdctl without any flags.
             - name: ETCDCTL_ENDPOINTS
               {{- if $journal }}
               value: {{ $scheme }}://localhost:2379
               {{- else }}
-              value: {{ $scheme }}://$(ETCD_NAME).{{ include "mainstay.domain" . }}:2379
+              value: {{ $scheme }}://$(ETCD_NAME).{{ include ($isReplica | ternary "mainstay.replicaDomain" "mainstay.domain") . }}:2379
               {{- end }}
             {{- if $tls.client.enabled }}
             - {name: ETCDCTL_CACERT, value: /etc/mainstay/client/ca.crt}
@@ -206,7 +158,7 @@ spec:
             failureThreshold: 3
           {{- end }}
           resources:
-            {{- toYaml .Values.resources | nindent 12 }}
+            {{- and $isReplica .Values.readReplicas.resources | default .Values.resources | toYaml | nindent 12 }}
           {{- $secrets := dict "backup" $backup.credentialsSecret "restore" $backup.restoreKeySecret }}
           {{- if $tls.client.enabled }}{{ $_ := set $secrets "client" (include "mainstay.clientSecret" .) }}{{ end }}
           {{- if $hasPeerTls }}{{ $_ := set $secrets "peer" (include "mainstay.peerSecret" .) }}{{ end }}
@@ -216,7 +168,7 @@ spec:
             - {name: tmp, mountPath: /tmp}
             {{- if $journal }}
             {{- include "mainstay.journalMounts" . | trim | nindent 12 }}
-            {{- else }}
+            {{- else if not $isReplica }}
             - {name: members, mountPath: /etc/mainstay/members, readOnly: true}
             {{- end }}
             {{- if .Values.limits }}
@@ -234,18 +186,21 @@ spec:
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- with .Values.sidecars }}
+        {{- tpl (toYaml .) $ | nindent 8 }}
+        {{- end }}
       volumes:
         - name: tmp
           emptyDir: {}
-        {{- if $journal }}
-        # Only a cache. A new pod loads the data from the journal.
+        {{- if or $journal $isReplica }}
+        # Only a cache. A new pod loads the data from the journal or from the voters.
         - name: data
           emptyDir: {}
         {{- include "mainstay.journalVolumes" . | trim | nindent 8 }}
         {{- else }}
         - name: members
           configMap:
-            name: {{ $name }}-members
+            name: {{ $name }}-member-list
         {{- end }}
         {{- if .Values.limits }}
         - name: limits
@@ -279,25 +234,27 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- tpl (toYaml .) $ | nindent 8 }}
         {{- end }}
-  {{- if not $journal }}
+  {{- if not (or $journal $isReplica) }}
   volumeClaimTemplates:
     - metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
+        {{- with include "mainstay.storageClass" . }}
         storageClassName: {{ . | quote }}
         {{- end }}
         resources:
           requests:
             storage: {{ .Values.storage.size }}
   {{- end }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
-  {{- include "mainstay.metadata" . | nindent 2 }}
+  {{- include "mainstay.metadata" (list .) | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:

@@ -7,7 +7,6 @@
 use std::cmp::Ordering;
 use std::io::Write;
 use std::net::ToSocketAddrs;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,8 +23,6 @@ const PODS_MAX: usize = 9;
 const WAIT_MAX: Duration = Duration::from_secs(240);
 const PAUSE: Duration = Duration::from_secs(1);
 
-const GAVE_UP: &str = "The StatefulSet was not changed, but the members already have the new list. Fix the problem and \
-    repeat the command, or run 'helm rollback' to restore the old list.";
 const OVERRIDE: &str = "If the upgrade or rollback is itself the fix and doesn't change the number of replicas, you can \
     skip this check by adding --no-hooks to the helm command.";
 
@@ -59,17 +56,29 @@ struct Pod {
 }
 
 impl HelmHook {
-    /// Waits until the change is safe, and prints what it is waiting for.
-    pub fn run(&self) -> ExitCode {
+    /// Waits until the change is safe, and prints what it is waiting for. Calls `is_whole` whenever it has looked at
+    /// the pods without finding separate clusters, which is when members may be asked to leave.
+    ///
+    /// # Errors
+    /// After four minutes, or if `is_whole` fails.
+    pub fn wait(&self, is_whole: &mut dyn FnMut() -> Result<(), String>) -> Result<(), String> {
         let say = |text: &str| drop(writeln!(std::io::stdout(), "{text}"));
         let (start, mut last) = (Instant::now(), String::new());
         let list: List = (0..self.replicas)
             .map(|at| (self.name(at), self.url(at)))
             .collect();
-        while let Some(reason) = self.survey().map_or_else(Some, |pods| obstacle(&list, &pods)) {
+        loop {
+            let pods = self.survey();
+            if pods.as_ref().is_ok_and(|pods| split(pods).is_none()) {
+                is_whole()?;
+            }
+            let Some(reason) = pods.map_or_else(Some, |pods| obstacle(&list, &pods)) else {
+                break;
+            };
             if start.elapsed() > WAIT_MAX {
-                say(&format!("Gave up, because {reason}. {GAVE_UP} {OVERRIDE}"));
-                return ExitCode::FAILURE;
+                return Err(format!(
+                    "gave up, because {reason}. Fix the problem and repeat the command. {OVERRIDE}"
+                ));
             }
             if reason != last {
                 say(&format!("Waiting, because {reason}. {OVERRIDE}"));
@@ -78,7 +87,7 @@ impl HelmHook {
             thread::sleep(PAUSE);
         }
         say("The StatefulSet can be changed safely.");
-        ExitCode::SUCCESS
+        Ok(())
     }
 
     fn name(&self, at: usize) -> String {

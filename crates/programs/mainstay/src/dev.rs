@@ -1,6 +1,6 @@
 //! `mainstay dev`, which runs a throwaway cluster on this machine for experiments and tests. Each member is a child
 //! process with its data in a temporary directory. A member that exits is restarted after a delay, so that users can
-//! kill one to watch a failover. With `--journal`, the members share a throwaway PostgreSQL server instead of using Raft.
+//! kill one to watch a failover. The backups go to the same directory. With `--journal`, the members share a throwaway PostgreSQL server instead of using Raft.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -70,6 +70,7 @@ fn serve(members: u16, has_journal: bool) -> io::Result<()> {
         signals.add_signal(SIGHUP)?;
     }
     let dir = tempfile::Builder::new().prefix("mainstay-dev-").tempdir()?;
+    fs::create_dir(dir.path().join("backups"))?;
     let journal = has_journal.then(|| Journal::start(dir.path())).transpose()?;
     let mut cluster = Cluster::start(members, dir.path(), journal)?;
     while !cluster.is_healthy()? {
@@ -80,18 +81,18 @@ fn serve(members: u16, has_journal: bool) -> io::Result<()> {
     }
     let program = std::env::args().next().unwrap_or_default();
     let text = format!(
-        "Mainstay {}: a cluster of {members} member{}\n\n  clients  {}\n  console  {}/console/\n  logs     {}/*.log\n  try      {program} status\n\n\
+        "Mainstay {}: a cluster of {members} member{}\n\n  clients  {}\n  console  {}/console/\n  logs     {dir}/*.log\n  backups  {dir}/backups\n  try      {program} status\n\n\
          {}Ctrl-C ends the cluster and deletes its data.\n",
         env!("CARGO_PKG_VERSION"),
         if members == 1 { "" } else { "s" },
         clients(1..=members),
         client(1),
-        dir.path().display(),
         cluster
             .journal
             .as_ref()
             .map(|journal| journal.advice(&program))
             .unwrap_or_default(),
+        dir = dir.path().display(),
     );
     io::stdout().write_all(text.as_bytes())?;
     for signal in signals.forever() {
@@ -269,12 +270,14 @@ impl Cluster {
                 .arg(format!("--advertise-client-urls={client}"))
                 .arg(format!("--log-outputs={}", log.display()))
                 .arg("--log-format=console")
+                .arg(format!("--backup-target=file://{}/backups", self.dir.display()))
                 .env_clear()
                 .env(MEMBER_VARIABLE, "1")
                 .stdin(Stdio::null());
             match &self.journal {
                 Some(journal) => command.envs(journal.variables.clone()),
                 None => command
+                    .arg("--backup-log-interval=5s")
                     .arg(format!("--listen-peer-urls={peer}"))
                     .arg(format!("--initial-advertise-peer-urls={peer}"))
                     .arg(format!("--initial-cluster={}", urls.join(","))),

@@ -38,7 +38,11 @@ pub(super) fn read(outputs: &[String], has_audit_log: bool, json: &str) -> Resul
         Settings::deserialize(Value::Object(fields.collect()))
     };
     let settings = serde_json::from_str(json).and_then(lower);
-    let settings = settings.map_err(|error| format!("invalid log rotation config: {error}"))?;
+    let advice = match json.trim_start().starts_with('{') {
+        true => "",
+        false => r#"; --log-rotation-config-json takes JSON text such as {"maxsize": 100}, not a file"#,
+    };
+    let settings = settings.map_err(|error| format!("invalid log rotation config: {error}{advice}"))?;
     let positive = |number: i64| u64::try_from(number).unwrap_or(0);
     let megabytes = match settings.maxsize {
         0 => MEGABYTES_DEFAULT,

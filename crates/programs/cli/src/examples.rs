@@ -69,6 +69,7 @@ Contexts are saved in ~/.config/mainstay/contexts.json, without passwords.",
         "lock",
         "  mainstay lock backup                        # holds the lock until Ctrl-C
   mainstay lock backup -- ./backup.sh --all   # holds it while the command runs
+  mainstay lock backup --wait-timeout=5s -- ./backup.sh   # gives up if it is taken
 
 The command gets a fencing token in MAINSTAY_FENCING_TOKEN. If the lock is lost, 'mainstay lock' \
 stops the command and exits with code 75. Otherwise it exits with the command's code.",

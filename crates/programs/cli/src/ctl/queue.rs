@@ -13,7 +13,7 @@ use api::etcdserverpb::{
     request_op::Request,
     watch_request::RequestUnion,
 };
-use api::mvccpb::{Event, event::EventType};
+use api::mvccpb::{Event, KeyValue, event::EventType};
 use bytes::Bytes;
 use prost::Message;
 
@@ -91,6 +91,14 @@ impl QueueEntry {
             key,
             revision,
         })
+    }
+
+    /// The key at the head of the queue, unless that is ours or can't be read.
+    pub(super) async fn holder(&self, connection: &Connection<'_>) -> Option<KeyValue> {
+        let found = range(connection, &first(&self.prefix, SortOrder::Ascend))
+            .await
+            .ok()?;
+        found.kvs.into_iter().find(|kv| kv.key != self.key)
     }
 
     /// Waits until all keys ahead of ours in the queue have been deleted. Returns whether we had to wait for any.

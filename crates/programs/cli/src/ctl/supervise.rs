@@ -25,9 +25,10 @@ use super::process_tree::{POLL_EVERY, Spared};
 use super::queue::{QueueEntry, Session};
 use super::watchdog::{STILL_RUNNING, Watchdog};
 use super::{lease, process_tree};
-use crate::Failure;
 use crate::context::Context;
 use crate::flags::{Flag, Kind, flag};
+use crate::terminal::shown;
+use crate::{EXIT_ERROR, Failure};
 
 pub(crate) const TTL: Flag = flag(
     "ttl",
@@ -35,6 +36,16 @@ pub(crate) const TTL: Flag = flag(
     "10",
     "TTL of the lease. If this process dies, the next in line takes over after this time",
 );
+
+pub(crate) const WAIT_TIMEOUT: Flag = flag(
+    "wait-timeout",
+    Kind::Duration,
+    "0s",
+    "Give up if the lock is still taken after this time. 0 waits for ever",
+);
+
+/// How long we wait in silence.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// The exit code after the lock or the leadership was lost (`EX_TEMPFAIL` in sysexits.h).
 const EXIT_LOST: u8 = 75;
@@ -86,6 +97,12 @@ async fn hold(
     let waited = tokio::select! {
         held = lock::hold(context, &connection, &entry, &mut signal) => Some(held?),
         _ = &mut renewals => None,
+        holder = outwait(context, &connection, &entry) => {
+            drop(renewals);
+            // Otherwise our key would hold up the queue until its lease has ended.
+            drop(crate::context::within(context.timeout(), entry.leave(&connection)).await);
+            return Err(Failure::new(EXIT_ERROR, format!("gave up waiting for {holder}")));
+        }
     };
     let Some((own, revision)) = waited.filter(|(own, _)| !own.kvs.is_empty()) else {
         return Err(Failure::new(
@@ -139,6 +156,28 @@ async fn hold(
         Some(0) | None => Ok(()),
         Some(code) => Err(Failure::new(u8::try_from(code).unwrap_or(u8::MAX), "")),
     }
+}
+
+/// Says whom we are waiting for if that takes a while, and returns the same once `--wait-timeout` has passed.
+async fn outwait(context: &Context, connection: &Connection<'_>, entry: &QueueEntry) -> String {
+    let (began, limit) = (Instant::now(), context.parsed.duration(WAIT_TIMEOUT.name));
+    let holder = async || match timeout(context.timeout(), entry.holder(connection)).await {
+        Ok(Some(kv)) if kv.lease == 0 => format!(
+            "the key {}, which has no lease and so will never go away. Choose a name that no other keys begin with",
+            shown(&kv.key)
+        ),
+        Ok(Some(kv)) => format!("the holder of the key {}", shown(&kv.key)),
+        _ => "our turn".to_owned(),
+    };
+    if limit.is_zero() || limit > EXPLAIN_AFTER {
+        sleep_until(began + EXPLAIN_AFTER).await;
+        note!("Waiting for {}.", holder().await);
+    }
+    if limit.is_zero() {
+        std::future::pending::<()>().await;
+    }
+    sleep_until(began + limit).await;
+    holder().await
 }
 
 /// Tells the command about its lock.

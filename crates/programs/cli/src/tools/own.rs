@@ -16,7 +16,7 @@ pub(crate) static MAINSTAY: LazyLock<Tool> = LazyLock::new(|| {
     let extended = |command: &Command| match command.path {
         ["put"] => command.flags([command.flags, &[PUT_TTL]].concat().leak()),
         ["del"] => command.flags([command.flags, &[DEL_YES]].concat().leak()),
-        ["lock"] => lock::LOCK.flags(&[supervise::TTL]),
+        ["lock"] => lock::LOCK.flags(&[supervise::TTL, supervise::WAIT_TIMEOUT]),
         ["elect"] => Command {
             usage: "<election-name> [proposal] [-- command arg1 arg2 ...]",
             help: "Stands for election and leads until Ctrl-C or while a command runs, or follows an election",

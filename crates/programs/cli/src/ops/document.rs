@@ -9,6 +9,8 @@
 //!     value_base64: "iVBORw0KGgo="
 //! ```
 //!
+//! `import` also reads the output of `get -w json`, which people tend to have as a dump.
+//!
 //! In YAML, every scalar is taken as the text that it spells, so `value: 010` stores three bytes and `value: no` two.
 //!
 //! YAML that is cut off is often still valid. An export therefore begins with a comment that announces another one at its
@@ -19,11 +21,12 @@ use std::io::{self, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 use yaml_rust2::parser::{Event, Parser};
 
 use crate::json::insert_bytes;
-use crate::terminal::shown;
+use crate::terminal::{count, shown};
 
 const HEADER: &str = "# Exported by Mainstay. Keep the last line, which shows that the file is complete.";
 const TRAILER: &str = "# End of export.";
@@ -60,6 +63,51 @@ struct Item {
     value_base64: Option<String>,
 }
 
+/// The output of `get -w json`, which leaves out whatever is empty or zero.
+#[derive(Deserialize)]
+struct Dump {
+    #[serde(rename = "header")]
+    _header: IgnoredAny,
+    #[serde(default)]
+    kvs: Vec<DumpedKey>,
+    #[serde(default)]
+    more: bool,
+}
+
+#[derive(Deserialize)]
+struct DumpedKey {
+    key: String,
+    value: Option<String>,
+    lease: Option<IgnoredAny>,
+}
+
+impl Dump {
+    /// Leaves out the keys with a lease, as `export` does, because they would never expire again.
+    fn into_fields(mut self) -> Result<Fields, String> {
+        if self.more {
+            return Err(
+                "this output of 'get' is incomplete, so repeat that command without --limit".to_owned(),
+            );
+        } else if self.kvs.len() > 1 && self.kvs.iter().all(|kv| kv.value.is_none()) {
+            return Err(
+                "this output of 'get' has no values, so repeat that command without --keys-only".to_owned(),
+            );
+        }
+        let leased = self.kvs.extract_if(.., |kv| kv.lease.is_some()).count();
+        if leased > 0 {
+            note!("Leaving out {} with a lease.", count(leased, "key"));
+        }
+        let item = |kv: DumpedKey| Item {
+            key: None,
+            key_base64: Some(kv.key),
+            value: None,
+            value_base64: Some(kv.value.unwrap_or_default()),
+        };
+        let keys = self.kvs.into_iter().map(item).collect();
+        Ok(Fields { prefix: None, keys })
+    }
+}
+
 impl Document {
     /// Parses JSON if the text begins with a brace, and YAML otherwise. An error says what is wrong and where.
     pub(super) fn parse(bytes: &[u8]) -> Result<Document, String> {
@@ -68,7 +116,10 @@ impl Document {
         let has_end = text.trim_start().starts_with('{') || find_end(text)?;
         let fields: Result<Fields, _> = match text.trim_start().chars().next() {
             None => return Err("the file is empty".to_owned()),
-            Some('{') => serde_json::from_str(text),
+            Some('{') => match serde_json::from_str::<Dump>(text) {
+                Ok(dump) => Ok(dump.into_fields()?),
+                Err(_) => serde_json::from_str(text),
+            },
             Some(_) => serde_json::from_value(parse_yaml(text)?),
         };
         let Fields { prefix, keys } = fields.map_err(|error| {
@@ -315,6 +366,17 @@ mod tests {
     }
 
     #[test]
+    fn the_json_of_get_is_read_without_its_leased_keys() {
+        let kvs = r#"{"key":"YQ==","version":1,"value":"eA=="},{"key":"Yg=="},{"key":"Yw==","value":"eA==","lease":7}"#;
+        let document =
+            Document::parse(format!(r#"{{"header":{{"revision":4}},"kvs":[{kvs}],"count":3}}"#).as_bytes());
+        assert_eq!(
+            document.unwrap().pairs,
+            [("a", "x"), ("b", "")].map(|(key, value)| (key.into(), value.into()))
+        );
+    }
+
+    #[test]
     fn yaml_scalars_are_taken_as_they_are_spelled() {
         for spelled in ["010", "no", "1.50", "null", "~", ""] {
             let document = Document::parse(format!("keys:\n- key: a\n  value: {spelled}\n").as_bytes());
@@ -344,6 +406,14 @@ mod tests {
             ("prefix: b\nkeys: [{key: a, value: x}]", "doesn't begin with"),
             ("prefix: &p a\nkeys: *p", "aliases"),
             ("keys: []\n---\nkeys: []", "one YAML document"),
+            (
+                r#"{"header": {}, "kvs": [{"key": "YQ==", "value": "YQ=="}], "more": true}"#,
+                "without --limit",
+            ),
+            (
+                r#"{"header": {}, "kvs": [{"key": "YQ=="}, {"key": "Yg=="}]}"#,
+                "without --keys-only",
+            ),
             ("PASSWORD=hunter2", "as 'mainstay export' writes it"),
         ] {
             let error = Document::parse(file.as_bytes()).unwrap_err();

@@ -194,7 +194,12 @@ fn secure_only(endpoints: Vec<String>) -> Vec<String> {
 
 /// The user or token from `--user`, `--password` and `--auth-jwt-token`.
 fn identity(parsed: &Parsed) -> Result<Option<Identity>, Failure> {
+    // A password from the environment belongs to the user from the environment. etcdctl never gets here with two users.
+    let is_of_another = parsed.is_on_command_line("user")
+        && !parsed.is_on_command_line("password")
+        && std::env::var("ETCDCTL_USER").is_ok_and(|user| !user.is_empty() && user != parsed.text("user"));
     match (parsed.text("user"), parsed.text("auth-jwt-token")) {
+        (user, "") if is_of_another => password::identity(user, "", "Password: "),
         (user, "") => password::identity(user, parsed.text("password"), "Password: "),
         (_, token) => Ok(Some(Identity::Token(token.to_string()))),
     }

@@ -58,7 +58,10 @@ pub(crate) const RECOVER: Command = command(
         "from",
         "Restore the backup with this ID or name, and ignore later changes in the log archive",
     ),
-    text_flag("snapshot", "Restore this snapshot or data file"),
+    text_flag(
+        "snapshot",
+        "Restore this snapshot or data file, or - for standard input",
+    ),
     switch(
         "no-backup",
         "Ignore the backup target, even though it may have newer data",
@@ -83,7 +86,16 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     }
     let installation = installation::find(&Search::new(context.args(), doctor_host::default_host))
         .map_err(|error| failed(&error).with_tip(error.advice()))?;
-    let options = options(context, &installation)?;
+    let mut options = options(context, &installation)?;
+    let _copy = match &mut options.goal {
+        Goal::Snapshot(path) if path.as_os_str() == "-" => {
+            let mut copy = tempfile::NamedTempFile::new()?;
+            std::io::copy(&mut std::io::stdin(), &mut copy)?;
+            *path = copy.path().into();
+            Some(copy)
+        }
+        _ => None,
+    };
     let dialog = Dialog {
         context,
         installation: &installation,

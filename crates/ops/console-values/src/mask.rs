@@ -1,5 +1,5 @@
 //! Decides which parts of a value are secret. The rules are heuristics, mostly based on field and key names, and they
-//! err on the side of masking too much. docs/guides/console.md lists them.
+//! err on the side of masking too much. docs/guides/console.md outlines them.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 

@@ -104,8 +104,8 @@ pub const MUTANTS: &[Mutant] = &[
     super::mutant(
         "any sender of a read completes the quorum",
         READ_INDEX,
-        "self.reached(|peer| pair.contains(&peer.id).into()) == 1",
-        "pair[0] != pair[1]",
+        "self.is_quorum_with(request.from)",
+        "request.from != self.config.id",
         "raft/tests safety::",
     ),
     mutant(
@@ -189,8 +189,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "a leader without a quorum does not step down",
         ELECTION,
-        "if !active {",
-        "if !active && self.peers.is_empty() {",
+        "if !active ||",
+        "if !active && self.peers.is_empty() ||",
     ),
     mutant(
         "followers vote although they hear from the leader",

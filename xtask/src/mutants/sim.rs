@@ -77,8 +77,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "keep the evidence against a leader that is heard again",
         "crates/core/raft/src/step.rs",
-        "self.vacancy = None;",
-        "",
+        "!self.end_vacancy()",
+        "self.peers.is_empty()",
     ),
     mutant(
         "use an index checkpoint that a compaction has passed",

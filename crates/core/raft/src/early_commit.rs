@@ -17,14 +17,6 @@ use crate::message::{Message, MessageKind};
 use crate::output::{PeerState, ReadState};
 use crate::progress::Progress;
 
-/// How far a follower is behind. We time how long it takes to reach the end of the log, over and over.
-#[derive(Debug, Clone, Hash, Default)]
-pub(crate) struct Lag {
-    goal: LogIndex,
-    ticks: u32,
-    previous_ticks: u32,
-}
-
 impl Raft {
     /// Sets whether this member announces its synced entries while it leads. That is the default with
     /// [`Config::shortcuts`](crate::Config::shortcuts), but isn't worth its messages while commits are very fast.

@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 
 use types::{LogIndex, MemberId};
 
-use crate::early_commit::Lag;
 use crate::output::PeerState;
 
 /// The state of one member. The leader has one for itself, too.
@@ -44,6 +43,14 @@ pub(crate) struct Progress {
     pub(crate) announced: LogIndex,
     /// The newest read request after whose beginning the member had synced nothing beyond the leader's commit index.
     pub(crate) level_ack: u64,
+}
+
+/// How far a follower is behind. We time how long it takes to reach the end of the log, over and over.
+#[derive(Debug, Clone, Hash, Default)]
+pub(crate) struct Lag {
+    pub(crate) goal: LogIndex,
+    pub(crate) ticks: u32,
+    pub(crate) previous_ticks: u32,
 }
 
 impl Progress {

@@ -673,8 +673,10 @@ fn a_development_cluster_leaves_nothing_behind() {
     assert!(written.0, "{written:?}");
     let read = ctl(&["--endpoints=localhost:22379", "get", "a"]);
     assert_eq!(read, (true, "a\n1\n".to_owned()));
-    let backup = conformance::run(&harness.mainstay, &["backup", "now"]);
-    assert!(backup.0, "{backup:?}");
+    eventually("the first backup", || {
+        let (_, backups) = conformance::run(&harness.mainstay, &["backup", "list"]);
+        backups.contains("verified").then_some(())
+    });
     conformance::signal(&cluster, "TERM");
     assert!(cluster.wait().expect("the cluster ends").success());
     assert!(!Path::new(&dir).exists(), "{dir} was not deleted");

@@ -55,7 +55,10 @@ struct Waiting {
 
 impl Waiter for Waiting {
     fn reason(&self) -> String {
-        lock(&self.newcomer).note().to_owned()
+        match lock(&self.newcomer).note() {
+            "" => "it has only just started".to_owned(),
+            note => note.to_owned(),
+        }
     }
 
     fn reply(&self, question: &[u8]) -> Option<HttpResponse> {

@@ -1,5 +1,5 @@
 //! `cargo xtask faults` injects faults into the leader of a Mainstay cluster and of an etcd cluster, and prints the
-//! measurements for docs/concepts/failures.md. Durations depend on the machine, so they are reported but never
+//! measurements for docs/contributing/verification.md. Durations depend on the machine, so they are reported but never
 //! asserted.
 
 #![allow(clippy::print_stdout)] // A command-line tool prints.

@@ -297,7 +297,8 @@ fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
             "the members' target is {url}, but from here it has none of their backups"
         ))
         .with_tip(
-            "run the command on a member's machine, with the backup volume mounted, or give --backup-target",
+            "run the command on a member's machine, with the backup volume mounted, or give --backup-target. A new \
+             cluster needs a few seconds for its first backup",
         ));
     }
     note!("The target comes from the cluster: {url}");

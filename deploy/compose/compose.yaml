@@ -23,7 +23,7 @@ x-member: &member
     # These findings are expected on a laptop. Remove the line before you let other machines connect.
     ETCD_DOCTOR_IGNORE: client-access,peer-access,same-host
   healthcheck:
-    test: [CMD, etcdctl, endpoint, health]
+    test: [CMD, mainstay, endpoint, health]
     interval: 5s
     timeout: 10s
     start_period: 2m
@@ -32,6 +32,7 @@ x-member: &member
   tmpfs: [/tmp] # For the working copies of commands such as `mainstay backup now`.
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  stop_grace_period: 10s # This is Docker's default. Without it, Podman 4.3 kills a member before it can shut down.
   restart: unless-stopped
 
 services:

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""Runs the compose file without a Docker engine, and tests the alerts and the dashboard against that cluster.
+"""Runs the compose file on Podman, and tests the alerts and the dashboard against that cluster.
 
 Usage: deploy/tests/compose.py MAINSTAY_BINARY
 
-It needs root, and docker-compose, prometheus and ip on PATH. `docker-compose config` validates and resolves the file.
-Each member and Prometheus then runs with the resulting command, environment, user, volumes and health check, in its own
-network, mount, UTS and PID namespaces. The members' root file system is our image. Grafana doesn't run, so the test
-sends the dashboard's queries to Prometheus itself.
+It needs root, docker-compose, prometheus, and the Debian packages that .ci/full installs along with Podman. It needs no
+registry, because it builds the images from the binary and from this machine's Prometheus. Grafana doesn't run, so the
+test sends the dashboard's queries to Prometheus itself.
 """
 
 import base64
@@ -14,9 +13,7 @@ import itertools
 import json
 import os
 import re
-import shlex
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -30,11 +27,20 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 MEMBERS = ["m1", "m2", "m3"]
 PATIENCE = 180  # The longest wait for anything, in seconds.
-# The settings of a service that this test either applies or can safely ignore.
-UNDERSTOOD = {
-    *("build", "cap_drop", "command", "entrypoint", "environment", "healthcheck", "hostname", "image", "networks"),
-    *("ports", "read_only", "restart", "security_opt", "tmpfs", "user", "volumes"),
-}
+# These settings let Podman run without systemd, even inside another container.
+PODMAN = """
+containers = { cgroups = "disabled", default_ulimits = [], log_driver = "k8s-file" }
+engine = { runtime = "crun", cgroup_manager = "cgroupfs", events_logger = "file", lock_type = "file" }
+network = { network_backend = "netavark", network_config_dir = "/run/networks" }
+"""
+# Our changes to the compose file. Some alerts use metrics that only exist with an audit log and with limits.
+OVERRIDE = """
+services:
+  grafana: {profiles: [never]}
+  m1:
+    environment: {ETCD_AUDIT_LOG: /tmp/audit.log, ETCD_LIMITS_FILE: /etc/limits}
+    volumes: ["${WORK}/limits:/etc/limits:ro"]
+"""
 STARTED = time.time()
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
@@ -44,7 +50,7 @@ def step(text):
 
 
 def run(*command, **options):
-    done = subprocess.run(command, text=True, capture_output=True, **options)
+    done = subprocess.run(command, input="", text=True, capture_output=True, timeout=PATIENCE, **options)
     assert done.returncode == 0, f"{command} has failed:\n{done.stdout}{done.stderr}"
     return done.stdout
 
@@ -65,144 +71,79 @@ def equal(found, expected):
     assert found == expected, f"found {found}, but expected {expected}"
 
 
-class Image:
-    def __init__(self, root, program, entrypoint, directory, environment, user):
-        self.root, self.entrypoint, self.directory = root, entrypoint, directory
-        self.environment, self.user = environment, user
-        # Unlike the programs in the real images, the ones that we test may be linked dynamically.
+def compose(*arguments):
+    return run("docker-compose", *arguments)
+
+
+def mainstay(member, *arguments):
+    return compose("exec", member, "mainstay", *arguments)
+
+
+def start_podman(work):
+    """Starts an engine of our own, which sees none of this machine's images, volumes and networks."""
+    run("ip", "link", "set", "lo", "up")
+    # The bridge's MAC address changes as containers come and go. Unless it tells them, they lose their DNS server.
+    Path("/proc/sys/net/ipv4/conf/all/arp_notify").write_text("1")
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
+    if os.path.ismount("/sys/fs/cgroup/unified"):
+        run("umount", "/sys/fs/cgroup/unified")  # crun refuses a mixture of cgroup versions.
+    (work / "podman.conf").write_text(PODMAN)
+    (work / "storage.conf").write_text(f'storage = {{ driver = "vfs", graphroot = "{work}/s", runroot = "/run/s" }}')
+    (work / "override.yaml").write_text(OVERRIDE)
+    (work / "limits").write_text("/app/ keys=100000\n")
+    os.environ.update(
+        CONTAINERS_CONF=f"{work}/podman.conf",
+        CONTAINERS_STORAGE_CONF=f"{work}/storage.conf",
+        DOCKER_HOST="unix:///run/podman.sock",
+        COMPOSE_FILE=f"{ROOT}/deploy/compose/compose.yaml:{work}/override.yaml",
+        MAINSTAY_IMAGE="localhost/mainstay",
+        WORK=str(work),
+    )
+    subprocess.Popen(["podman", "system", "service", "--time=0", os.environ["DOCKER_HOST"]], stderr=subprocess.DEVNULL)
+    eventually(lambda: compose("ls"))
+    # Podman leaves it to systemd's timers to start the health checks.
+    checks = "while sleep 5; do podman ps --quiet --filter=name=mainstay-m | xargs -rn1 podman healthcheck run; done"
+    subprocess.Popen(checks, shell=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+
+def build_images(work, binary, prometheus_image):
+    def copy_libraries(program, root):
+        """Unlike the programs in the real images, the ones that we test may be linked dynamically."""
         libraries = subprocess.run(["ldd", program], text=True, capture_output=True).stdout
         for library in re.findall(r"(/\S+) \(0x", libraries):
             run("install", "-D", library, f"{root}{library}")
 
+    (work / "mainstay").symlink_to(binary)
+    script = 'touch "$0"/{LICENSE,THIRD-PARTY}; . packaging/common.sh; . packaging/build.sh; pack_image test "$0"'
+    run("bash", "-euc", script, work, cwd=ROOT, env=os.environ | {"DIST_DIR": str(work)})
+    # Podman copies the whole image for each container, and most of a debug build is debug information.
+    run("strip", work / "image/test/usr/local/bin/mainstay")
+    copy_libraries(binary, work / "image/test")
+    dockerfile = ROOT / "packaging/Dockerfile"
+    run("podman", "build", "--build-arg=TARGETARCH=test", "--file", dockerfile, "--tag=mainstay", work / "image")
 
-def mainstay_image(work, binary):
-    """Packs the image's files with the function that the Dockerfile uses."""
-    files = work / "files"
-    files.mkdir()
-    (files / "mainstay").symlink_to(binary)
-    for name in "LICENSE", "THIRD-PARTY":
-        (files / name).touch()
-    script = '. packaging/common.sh; . packaging/build.sh; pack_image test "$0"'
-    run("bash", "-euc", script, files, cwd=ROOT, env=os.environ | {"DIST_DIR": str(work)})
-    settings = dict(re.findall(r"^(ENV|WORKDIR) (.*)", (ROOT / "Dockerfile").read_text(), re.M))
-    environment = dict(pair.split("=") for pair in settings["ENV"].split())
-    return Image(work / "image/test", binary, [], settings["WORKDIR"], environment, "0:0")
-
-
-def prometheus_image(work):
-    """Lays out this machine's Prometheus like the official image."""
-    root, program = work / "image/prometheus", shutil.which("prometheus")
+    root, program = work / "prometheus", shutil.which("prometheus")
     run("install", "-D", program, root / "bin/prometheus")
-    run("install", "-d", "-o", "65534", root / "prometheus")
-    return Image(root, program, ["/bin/prometheus"], "/prometheus", {}, "65534:65534")
+    copy_libraries(program, root)
+    (root / "Dockerfile").write_text('FROM scratch\nCOPY . /\nENTRYPOINT ["/bin/prometheus"]\n')
+    run("podman", "build", "--tag", prometheus_image, root)
 
 
-class Project:
-    """Does the work of the Docker engine. As in Docker, a name resolves only while its container is running."""
-
-    def __init__(self, work, services, images):
-        self.work, self.services, self.images = work, services, images
-        self.numbers, self.addresses, self.processes = itertools.count(2), {}, {}
-        run("mount", "-t", "tmpfs", "tmpfs", "/run")
-        for command in "link add name hub type bridge", "address add 10.89.0.1/24 dev hub", "link set hub up":
-            run("ip", *command.split())
-
-    def publish_names(self):
-        lines = [f"{address} {name}\n" for name, address in self.addresses.items()]
-        (self.work / "hosts").write_text("127.0.0.1 localhost\n" + "".join(lines))
-
-    def connect(self, name):
-        """Gives a container a network namespace, with an address that it has never had before."""
-        number = next(self.numbers)
-        network, self.addresses[name] = f"net{number}", f"10.89.0.{number}"
-        for command in [
-            f"netns add {network}",
-            f"link add {network} up master hub type veth peer eth0 netns {network}",
-            f"-n {network} address add {self.addresses[name]}/24 dev eth0",
-            f"-n {network} link set eth0 up",
-            f"-n {network} link set lo up",
-        ]:
-            run("ip", *command.split())
-        self.publish_names()
-        return network
-
-    def volume(self, name):
-        return self.work / f"volume-{name}"
-
-    def mount(self, name, root):
-        service, image = self.services[name], self.images[name]
-        run("cp", "--archive", "--link", image.root, root)
-        (root / "proc").mkdir()
-        (root / ".dockerenv").touch()
-        mounts = [(Path("/dev"), "/dev", "rbind"), (self.work / "hosts", "/etc/hosts", "bind")]
-        for volume in service["volumes"]:
-            source = Path(volume["source"]) if volume["type"] == "bind" else self.volume(volume["source"])
-            if not source.exists():
-                # Docker initialises a new volume from the image, including its owner and permissions.
-                run("cp", "--archive", f"{root}{volume['target']}", source)
-            mounts.append((source, volume["target"], "bind,ro" if volume.get("read_only") else "bind"))
-        for source, target, _ in mounts:
-            run("install", *(["-d"] if source.is_dir() else ["-D", "/dev/null"]), f"{root}{target}")
-        for source, target, options in [(root, "", "bind,ro" if service.get("read_only") else "bind"), *mounts]:
-            run("mount", "-o", options, source, f"{root}{target}")
-        for target in service.get("tmpfs", []):
-            run("mount", "-t", "tmpfs", "tmpfs", f"{root}{target}")
-
-    def inside(self, name, tool, *options):
-        """The command line of `unshare` or `nsenter` for a process with the container's user and environment."""
-        service, image = self.services[name], self.images[name]
-        variables = [f"{key}={value}" for key, value in (image.environment | service.get("environment", {})).items()]
-        user, group = service.get("user", image.user).split(":")
-        return ["env", "-i", *variables, shutil.which(tool), f"--setuid={user}", f"--setgid={group}", *options]
-
-    def up(self, *names):
-        for name in names:
-            service, image, network = self.services[name], self.images[name], self.connect(name)
-            root = self.work / f"root-{network}"
-            self.mount(name, root)
-            named = ["unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', service.get("hostname", network)]
-            options = ["--pid", "--fork", "--mount-proc", f"--root={root}", f"--wd={image.directory}"]
-            command = [*self.inside(name, "unshare", *options), *image.entrypoint, *service["command"]]
-            with open(self.work / f"{name}.log", "a") as log:
-                self.processes[name] = subprocess.Popen(["ip", "netns", "exec", network, *named, *command], stderr=log)
-
-    def pid(self, name):
-        if self.processes[name].poll() is not None:
-            raise RuntimeError(f"{name} has exited")
-        return int(run("pgrep", "--parent", str(self.processes[name].pid)))
-
-    def down(self, *names):
-        for name in names:
-            os.kill(self.pid(name), signal.SIGTERM)
-        for name in names:
-            self.processes[name].wait(PATIENCE)
-            del self.addresses[name]
-        self.publish_names()
-
-    def exec(self, name, *command):
-        options = [f"--target={self.pid(name)}", "--mount", "--net", "--uts", "--pid", "--root", "--wd"]
-        return run(*self.inside(name, "nsenter", *options), *command)
-
-    def check_health(self, name):
-        kind, *command = self.services[name]["healthcheck"]["test"]
-        equal(kind, "CMD")  # The image has no shell.
-        self.exec(name, *command)
-
-    def wait(self):
-        for name in MEMBERS:
-            eventually(lambda: self.check_health(name))
-
-    def url(self, name):
-        """The address to which the container's published port leads."""
-        return f"http://{self.addresses[name]}:{self.services[name]['ports'][0]['target']}"
+def follow_guide(heading):
+    """Runs the commands in a section of the guide, and returns their output."""
+    section = (ROOT / "docs/guides/compose.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    script = "".join(re.findall(r"^```sh.*?\n(.*?)^```", section, re.M | re.S))
+    script = script.replace("docker compose", "docker-compose").replace("docker ", "podman ")
+    # On Podman 4.3, Compose would also replace the containers that are already running.
+    return run("bash", "-euc", script.replace(" up ", " up --no-recreate "), cwd=ROOT)
 
 
 class Traffic(threading.Thread):
     """Writes, reads, watches and renews a lease through m1, and remembers which writes were acknowledged."""
 
-    def __init__(self, project):
+    def __init__(self):
         super().__init__(daemon=True)
-        self.url, self.written, self.ended = project.url("m1"), set(), threading.Event()
+        self.written, self.ended = set(), threading.Event()
         self.watch = self.call("watch", create_request={"key": self.encode("/app/"), "range_end": self.encode("/app0")})
         self.lease = json.load(self.call("lease/grant", TTL=600))["ID"]
         self.start()
@@ -212,7 +153,7 @@ class Traffic(threading.Thread):
         return base64.b64encode(text.encode()).decode()
 
     def call(self, path, **body):
-        return HTTP.open(f"{self.url}/v3/{path}", json.dumps(body).encode(), PATIENCE)
+        return HTTP.open(f"http://127.0.0.1:2379/v3/{path}", json.dumps(body).encode(), PATIENCE)
 
     def run(self):
         for number in itertools.count():
@@ -229,6 +170,7 @@ class Traffic(threading.Thread):
                 pass
 
     def stop(self):
+        assert self.is_alive(), "m1 has stopped responding"
         self.ended.set()
         self.join()
         self.watch.close()
@@ -238,8 +180,8 @@ class Traffic(threading.Thread):
 class Monitoring:
     """Asks Prometheus what Grafana would ask."""
 
-    def __init__(self, project):
-        self.url = project.url("prometheus")
+    def __init__(self):
+        self.url = "http://127.0.0.1:9090"
         dashboard = json.loads((ROOT / "deploy/helm/mainstay/files/dashboard.json").read_text())
         self.variables = dashboard["templating"]["list"]
         panels = [panel for top in dashboard["panels"] for panel in [top, *top.get("panels", [])]]
@@ -296,6 +238,8 @@ class Monitoring:
         # This cluster has no journal. The black-box tests check those metrics against the member of a real one.
         queries = [query for query in queries if "mainstay_journal_" not in query]
         selectors = {selector for selector in selectors if "mainstay_journal_" not in selector}
+        # This metric only exists while Kubernetes is filling the store.
+        selectors = {selector for selector in selectors if "mainstay_quota_reserve_refusing" not in selector}
         assert rules and queries and selectors
 
         def has_data(query):
@@ -307,15 +251,10 @@ class Monitoring:
 
 
 def check_files(services):
-    for name, service in services.items():
-        equal(service.keys() - UNDERSTOOD, set())
-        equal(service["entrypoint"], None)
+    for service in services.values():
         equal({port["host_ip"] for port in service["ports"]}, {"127.0.0.1"})
         for volume in service["volumes"]:
             assert volume["type"] == "volume" or Path(volume["source"]).is_file(), volume
-    for name in MEMBERS:
-        differing = {key for key in UNDERSTOOD if services[name].get(key) != services["m1"].get(key)}
-        equal(differing - {"hostname", "ports", "volumes"}, set())
 
     def last_stage(path):
         stage = (ROOT / path).read_text().rpartition("\nFROM ")[2]
@@ -332,102 +271,88 @@ def check_files(services):
         assert re.search(r"runbook_url: docs/\S+\.md", rule), f"{name} has no runbook"
 
 
-def check_cluster(project):
+def check_cluster():
     def check_keys():
         for name in MEMBERS:
-            keys = project.exec(name, "etcdctl", "get", "--prefix", "/app/", "--keys-only").split()
-            equal(traffic.written - set(keys), set())
+            equal(traffic.written - set(mainstay(name, "get", "--prefix", "/app/", "--keys-only").split()), set())
 
     def check_content_type():
         """Prometheus 3, which the compose file names, refuses metrics without it. The version that we run doesn't."""
-        page = HTTP.open(f"http://{project.addresses['m1']}:2381/metrics")
-        equal(page.headers["Content-Type"].split(";")[0], "text/plain")
+        template = "{{.NetworkSettings.Networks.mainstay_default.IPAddress}}"
+        address = run("podman", "inspect", "--format", template, "mainstay-m1-1")
+        equal(HTTP.open(f"http://{address.strip()}:2381/metrics").headers.get_content_type(), "text/plain")
 
     def member_ids():
-        lines = [line.split(", ") for line in project.exec("m1", "etcdctl", "member", "list").splitlines()]
-        return {line[2]: line[0] for line in lines}
+        return {one["name"]: one["ID"] for one in json.loads(mainstay("m1", "member", "list", "-w", "json"))["members"]}
 
     step("two of the three members wait")
-    project.up("prometheus", "m1", "m2")
-    monitoring = Monitoring(project)
+    compose("up", "--detach", "prometheus", "m1", "m2")
+    monitoring = Monitoring()
     eventually(monitoring.choose_variables)
     waiting = ["EtcdMemberWaiting", "EtcdBackupMetricsAbsent", "EtcdMemberDown"]
     monitoring.expect("No leader", "Off", ["Down", "Waiting", "Waiting"], waiting, ["EtcdNoLeader"])
     check_content_type()
-    try:
-        project.check_health("m1")
-    except AssertionError:
-        pass
-    else:
-        raise AssertionError("a waiting member passes the health check")
+    equal(subprocess.run(["podman", "healthcheck", "run", "mainstay-m1-1"], capture_output=True).returncode, 1)
 
-    step("the third member completes the cluster")
-    project.up("m3")
-    project.wait()
+    step("the guide starts the cluster")
+    assert "hello" in follow_guide("Start the cluster")
     check_content_type()
-    traffic = Traffic(project)
+    for port in 2379, 22379, 32379:
+        HTTP.open(f"http://127.0.0.1:{port}/readyz")
+    traffic = Traffic()
     roles = ["Follower", "Follower", "Leader"]
     resolved = [*waiting, "EtcdMemberMissing", "EtcdNoLeader", "EtcdBackupsOff", "EtcdBackupOld", "EtcdMetricsAbsent"]
     monitoring.expect("Complete", "Current", roles, no_alerts=resolved)
 
-    step("the commands in the guide")
-    commands = re.findall(r"^docker compose exec (.*)", (ROOT / "docs/guides/compose.md").read_text(), re.M)
-    assert commands
-    for command in commands:
-        project.exec(*shlex.split(command))
-
-    step("m3 loses its volume")
+    step("m3 stops, and the guide deletes its volume")
     before = member_ids()
-    project.down("m3")
-    shutil.rmtree(project.volume("m3"))
+    compose("stop", "m3")
+    assert run("podman", "wait", "mainstay-m3-1").strip() != "137", "m3 was killed instead of shutting down"
     monitoring.expect("Degraded", "Current", ["Down", "Follower", "Leader"], ["EtcdMemberDown", "EtcdPeerUnreachable"])
-    project.up("m3")
-    project.wait()
+    follow_guide("Lose a disk")
     after = member_ids()
     equal(sorted(after), MEMBERS)
     equal([name for name in MEMBERS if before[name] != after[name]], ["m3"])
 
     step("the backup volume fails")
-    project.volume("backups").chmod(0)
+    backups = Path(run("podman", "volume", "inspect", "--format={{.Mountpoint}}", "mainstay_backups").strip())
+    backups.chmod(0)
     monitoring.expect("Complete", "Failing", roles, ["EtcdBackupFailing"], resolved)
     monitoring.check_queries()
-    project.volume("backups").chmod(0o1777)
+    backups.chmod(0o1777)
     traffic.stop()
     check_keys()
 
-    step("all containers are replaced, and get new addresses")
-    project.down(*MEMBERS)
-    project.up(*MEMBERS)
-    project.wait()
+    # Prometheus keeps running, because it would show series that ended during its restart for another five minutes.
+    step("the members' containers are replaced")
+    compose("rm", "--stop", "--force", *MEMBERS)
+    compose("up", "--detach", "--wait", *MEMBERS)
     equal(member_ids(), after)
     check_keys()
 
     # The second time, the target holds the backups of two clusters, and only the newer one has the last key.
     for key in "/app/first", "/app/second":
         step("all members lose their volumes")
-        project.exec("m1", "etcdctl", "put", key, "value")
+        mainstay("m1", "put", key, "value")
         traffic.written.add(key)
-        project.exec("m1", "mainstay", "backup", "now")
-        project.down(*MEMBERS)
-        for name in MEMBERS:
-            shutil.rmtree(project.volume(name))
-        project.up(*MEMBERS)
-        project.wait()
+        mainstay("m1", "backup", "now")
+        compose("rm", "--stop", "--force", *MEMBERS)
+        run("podman", "volume", "rm", *[f"mainstay_{name}" for name in MEMBERS])
+        compose("up", "--detach", "--wait", *MEMBERS)
         check_keys()
     monitoring.expect("Complete", "Current", roles, no_alerts=resolved)
 
 
 def test(binary, work):
     os.umask(0o022)
-    config = run("docker-compose", "--file", ROOT / "deploy/compose/compose.yaml", "config", "--format=json")
-    services = json.loads(config)["services"]
+    start_podman(work)
+    services = json.loads(compose("--profile=never", "config", "--format=json"))["services"]
     check_files(services)
-    images = dict.fromkeys(MEMBERS, mainstay_image(work, binary)) | {"prometheus": prometheus_image(work)}
+    build_images(work, binary, services["prometheus"]["image"])
     try:
-        check_cluster(Project(work, services, images))
+        check_cluster()
     except BaseException:
-        for log in sorted(work.glob("*.log")):
-            print(f"--- {log.name}", *log.read_text().splitlines()[-25:], sep="\n")
+        print(compose("logs", "--tail=25"))
         raise
     step("passed")
 

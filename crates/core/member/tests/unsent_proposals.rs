@@ -5,7 +5,8 @@ use std::time::Duration;
 use api::error;
 use member::frontend::RaftRequest;
 use member::{Router, ToRaft};
-use types::Revision;
+use prost::Message;
+use types::{Revision, Term};
 
 use crate::driver::requests::put;
 use crate::driver::trio::Trio;
@@ -101,7 +102,7 @@ fn a_follower_that_cannot_apply_stops_taking_entries() {
 #[test]
 fn a_write_that_a_dead_leader_has_received_is_answered_at_once_and_never_sent_again() {
     for is_dead in [true, false] {
-        let mut trio = Trio::start(|_| ());
+        let mut trio = Trio::start(|config| config.notices_silence = false);
         let old = trio.leader();
         introduce(&mut trio, old, true);
         let (follower, started) = ((old + 1) % 3, trio.now);
@@ -122,6 +123,52 @@ fn a_write_that_a_dead_leader_has_received_is_answered_at_once_and_never_sent_ag
         trio.pass(Duration::from_secs(3));
         assert_eq!(revision(&trio, follower), before + 1);
         assert!(!trio.members[follower].answers.contains_key(&id));
+    }
+}
+
+#[test]
+fn a_write_that_reaches_a_former_leader_is_sent_again_by_its_own_member() {
+    let mut trio = Trio::start(|_| ());
+    trio.pass(trio.configs[0].tick * 2);
+    let old = trio.leader();
+    let (follower, to) = ((old + 1) % 3, trio.id((old + 2) % 3));
+    let before = revision(&trio, follower);
+    (trio.members[old].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
+    trio.paused.insert(follower);
+    trio.settle();
+    trio.paused.clear();
+    assert_eq!(write(&mut trio, follower), Ok(()));
+    trio.pass(Duration::from_secs(3));
+    assert_eq!(revision(&trio, follower), before + 1);
+}
+
+#[test]
+fn a_late_write_does_not_take_effect_after_its_term() {
+    for (is_bound, writes) in [(true, 0), (false, 1)] {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        let (follower, to) = ((old + 1) % 3, trio.id((old + 2) % 3));
+        let before = revision(&trio, follower);
+        let mut late = raft::Message::new(
+            raft::MessageKind::Propose,
+            trio.id(old),
+            trio.id(follower),
+            Term::ZERO,
+        );
+        if is_bound {
+            late.log_term = trio.members[old].member.shared.raft_status.term();
+        }
+        let mut request = put("k", "");
+        request.header.get_or_insert_default().id = trio.members[follower].next_id();
+        late.entries = vec![raft::Entry {
+            data: request.encode_to_vec().into(),
+            ..raft::Entry::default()
+        }];
+        (trio.members[old].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
+        trio.settle();
+        trio.members[old].queues.to_raft(ToRaft::Peer(Box::new(late)));
+        trio.pass(Duration::from_secs(3));
+        assert_eq!(revision(&trio, follower), before + writes);
     }
 }
 

@@ -574,6 +574,7 @@ impl Simulation {
     // ---- processes
 
     pub(crate) fn start(&mut self, node_index: usize) {
+        self.nodes[node_index].config.notices_silence = !self.leads_like_etcd(node_index);
         let node = &mut self.nodes[node_index];
         if node.vacant || node.is_up() || node.health.is_lost() {
             return;

@@ -44,8 +44,28 @@ annotations:
 {{- define "mainstay.hookMetadata" -}}
 {{- $annotations := dict "helm.sh/hook" (index . 1) "helm.sh/hook-weight" (index . 2 | toString) }}
 {{- $_ := set $annotations "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{- if eq (index . 2) 0 }}{{ $_ := set $annotations "helm.sh/hook-output-log-policy" "hook-failed" }}{{ end }}
+{{- if ge (index . 2) 0 }}{{ $_ := set $annotations "helm.sh/hook-output-log-policy" "hook-failed" }}{{ end }}
 {{- include "mainstay.metadata" (list (first .) $annotations) }}
+{{- end }}
+
+{{/* The beginning of a Job that runs before upgrades. Takes a list: the context, the end of its name, its weight. */}}
+{{- define "mainstay.upgradeHook" -}}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "mainstay.fullname" (first .) }}-{{ index . 1 }}
+  {{- include "mainstay.hookMetadata" (list (first .) "pre-upgrade,pre-rollback" (last .)) | nindent 2 }}
+spec:
+  backoffLimit: 0
+  activeDeadlineSeconds: 900
+  ttlSecondsAfterFinished: 3600
+  template:
+    metadata:
+      labels:
+        {{- include "mainstay.podLabels" (list (first .) "hook") | nindent 8 }}
+    spec:
+      {{- include "mainstay.pod" (first .) | nindent 6 }}
+      restartPolicy: Never
 {{- end }}
 
 {{/* Takes a list: the context and the component. */}}

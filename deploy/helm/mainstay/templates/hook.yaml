@@ -1,34 +1,12 @@
 {{- /*
-Before an upgrade may change anything, a Job tries the new image and the settings. It then lets surplus members leave,
-and waits until the cluster can spare a member for a restart. Helm doesn't render a chart again for a rollback, so nothing
-here may depend on the current number of members. docs/decisions/helm-chart.md has the reasoning.
+Before an upgrade may change anything, a Job tries the new image and the settings. A second one lets surplus members
+leave, and waits until the cluster can spare a member for a restart. Helm doesn't render a chart again for a rollback, so
+nothing here may depend on the current number of members. docs/decisions/helm-chart.md has the reasoning.
 */}}
 {{- $name := include "mainstay.fullname" . }}
-{{- $events := "pre-upgrade,pre-rollback" }}
-{{- $hasMembers := not .Values.journal.url }}
-{{- if $hasMembers }}
-{{- $rule := dict "resources" (list "configmaps") "resourceNames" (list (printf "%s-member-list" $name)) "verbs" (list "get" "patch") }}
-{{ include "mainstay.account" (list . (printf "%s-check" $name) (include "mainstay.hookMetadata" (list . $events -1)) $rule) }}
-{{- end }}
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ $name }}-check
-  {{- include "mainstay.hookMetadata" (list . $events 0) | nindent 2 }}
-spec:
-  backoffLimit: 0
-  activeDeadlineSeconds: 900
-  ttlSecondsAfterFinished: 3600
-  template:
-    metadata:
-      labels:
-        {{- include "mainstay.podLabels" (list . "hook") | nindent 8 }}
-    spec:
-      {{- include "mainstay.pod" . | nindent 6 }}
-      automountServiceAccountToken: {{ $hasMembers }}
-      restartPolicy: Never
-      {{ $hasMembers | ternary "initContainers" "containers" }}:
+{{ include "mainstay.upgradeHook" (list . "settings" 0) }}
+      automountServiceAccountToken: false
+      containers:
         - name: settings
           {{- include "mainstay.jobContainer" . | nindent 10 }}
           command:
@@ -45,7 +23,13 @@ spec:
             - {{ toJson . }}
             {{- end }}
             {{- end }}
-      {{- if $hasMembers }}
+{{- if not .Values.journal.url }}
+{{- $metadata := include "mainstay.hookMetadata" (list . "pre-upgrade,pre-rollback" -1) }}
+{{- $rule := dict "resources" (list "configmaps") "resourceNames" (list (printf "%s-member-list" $name)) "verbs" (list "get" "patch") }}
+---
+{{ include "mainstay.account" (list . (printf "%s-check" $name) $metadata $rule) }}
+---
+{{ include "mainstay.upgradeHook" (list . "check" 1) }}
       serviceAccountName: {{ $name }}-check
       containers:
         - name: check
@@ -68,4 +52,4 @@ spec:
             # Argo CD also runs this hook before the first installation, when the Secret doesn't exist yet.
             optional: true
             {{- end }}
-      {{- end }}
+{{- end }}

@@ -74,7 +74,7 @@ tls:
     # This can't be changed after the installation.
     enabled: true
     existingSecret: ""
-    # The peer port accepts only certificates with this common name.
+    # The peer port accepts only certificates with this common name, which can't be changed either.
     commonName: mainstay-peer
   certManager:
     # Let cert-manager issue and renew the certificates.

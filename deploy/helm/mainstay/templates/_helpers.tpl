@@ -3,7 +3,7 @@ Names, selector labels, the claim name and the data path are the same as in Bitn
 change them in an existing StatefulSet, so this is what lets a release of that chart be upgraded to this one.
 */}}
 {{- define "mainstay.name" -}}
-{{ .Values.nameOverride | default .Chart.Name }}
+{{ .Values.nameOverride | default .Chart.Name | lower }}
 {{- end }}
 
 {{- define "mainstay.fullname" -}}
@@ -124,6 +124,11 @@ subjects: [{kind: ServiceAccount, name: {{ index . 1 }}, namespace: {{ (first .)
 
 {{- define "mainstay.peerSecret" -}}
 {{ .Values.tls.peer.existingSecret | default (printf "%s-peer-tls" (include "mainstay.fullname" .)) }}
+{{- end }}
+
+{{/* Changes with the chart, and with every value but the number of members. */}}
+{{- define "mainstay.checksum" -}}
+{{ list .Chart.Version (omit .Values "replicas") | toJson | sha256sum | trunc 16 }}
 {{- end }}
 
 {{/* Empty if backups are off. */}}

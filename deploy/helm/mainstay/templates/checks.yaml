@@ -64,6 +64,19 @@
 {{- if and $old $journal.url }}
   {{- fail "An upgrade can't move the data from the volumes into a journal. Import it as docs/guides/journal-migration.md describes, and install a new release on that journal." }}
 {{- end }}
+{{- $running := $old | default (lookup "apps/v1" "Deployment" .Release.Namespace $name) }}
+{{- $root := include "mainstay.rootSecret" . }}
+{{- if and .Values.auth.enabled (not .Values.auth.existingSecret) }}
+  {{- with lookup "v1" "Secret" .Release.Namespace $root }}
+    {{- if not (hasKey .data $.Values.auth.secretKey) }}
+      {{- fail (printf "Set auth.secretKey=%s, which is the key in the Secret %s." (keys .data | first) $root) }}
+    {{- end }}
+  {{- else }}
+    {{- if and (contains (quote $root) (toJson $running)) (dig "status" "readyReplicas" 0 $running) }}
+      {{- fail (printf "The Secret %s is missing, and the members wouldn't accept a new password. Restore it, or set another with 'mainstay user passwd root' in a running pod, and store that." $root) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- with lookup "apps/v1" "Deployment" .Release.Namespace $name }}
   {{- range (first .spec.template.spec.containers).env }}
     {{- if and (eq .name "ETCD_JOURNAL_SCHEMA") (ne .value $journal.schema) }}
@@ -92,10 +105,18 @@
   {{- if ne $hasPeerTls $tls.peer.enabled }}
     {{- fail (printf "Set tls.peer.enabled=%t, as in the running cluster. Members with and without TLS can't reach each other." $hasPeerTls) }}
   {{- end }}
-  {{- if and (contains (printf "\"%s-members\"" $name) (toJson .spec.template.spec.volumes)) (ne (int .spec.replicas) (int $.Values.replicas)) }}
-    {{- fail (printf "Keep replicas=%d for the upgrade from the chart of version 1.1, and scale afterwards." (int .spec.replicas)) }}
+  {{- range $container.env }}
+    {{- if and (eq $container.name "mainstay") (eq .name "ETCD_PEER_CERT_ALLOWED_CN") (ne .value $tls.peer.commonName) }}
+      {{- fail (printf "Set tls.peer.commonName=%s, as in the running cluster. Members with different names refuse each other." .value) }}
+    {{- end }}
   {{- end }}
-  {{- if hasPrefix "etcd-" (dig "metadata" "labels" "helm.sh/chart" "" .) }}
+  {{- /* Members leave before Helm applies the rest, so nothing in that rest may be able to fail. */}}
+  {{- $values := dig "metadata" "annotations" "mainstay/values" "" . }}
+  {{- $change := sub (int $.Values.replicas) (int .spec.replicas) }}
+  {{- if and (eq $container.name "mainstay") (ne $values (include "mainstay.checksum" $)) (or (lt $change 0) (and (gt $change 0) (not $values))) }}
+    {{- fail (printf "Keep replicas=%d while you change the chart or other values, and scale afterwards." (int .spec.replicas)) }}
+  {{- end }}
+  {{- if eq $container.name "etcd" }}
     {{- with regexFind ":3\\.[0-9]+\\.[0-9]+" $container.image | trimPrefix ":" }}
       {{- if semverCompare "<3.5.12" . }}
         {{- fail (printf "The release runs etcd %s. Upgrade it to 3.5.12 or later before you migrate." .) }}

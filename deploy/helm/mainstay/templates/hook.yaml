@@ -7,22 +7,24 @@ nothing here may depend on the current number of members. docs/decisions/helm-ch
 {{ include "mainstay.upgradeHook" (list . "settings" 0) }}
       automountServiceAccountToken: false
       containers:
-        - name: settings
-          {{- include "mainstay.jobContainer" . | nindent 10 }}
+        {{- range $isReplica := gt (int .Values.readReplicas.count) 0 | ternary (list false true) (list false) }}
+        - name: {{ $isReplica | ternary "replica" "member" }}
+          {{- include "mainstay.jobContainer" $ | nindent 10 }}
+          {{- /* We leave out whatever refers to another variable, or to a Secret that this upgrade has yet to create. */}}
           command:
             - /usr/local/bin/mainstay
             - helm-hook
             - settings
             - --
-            {{- include "mainstay.flags" . | nindent 12 }}
+            {{- regexReplaceAll "(?m)^.*\\$\\(.*$" (include "mainstay.flags" $) "" | nindent 12 }}
           env:
-            {{- include "mainstay.serverEnv" (list . false) | nindent 12 }}
-            {{- /* The others may refer to a Secret that this upgrade has yet to create. */}}
-            {{- range .Values.extraEnv }}
+            {{- include "mainstay.serverEnv" (list $ $isReplica) | nindent 12 }}
+            {{- range $.Values.extraEnv }}
             {{- if and (hasKey . "value") (not (contains "$(" (toString .value))) }}
             - {{ toJson . }}
             {{- end }}
             {{- end }}
+        {{- end }}
 {{- if not .Values.journal.url }}
 {{- $metadata := include "mainstay.hookMetadata" (list . "pre-upgrade,pre-rollback" -1) }}
 {{- $rule := dict "resources" (list "configmaps") "resourceNames" (list (printf "%s-member-list" $name)) "verbs" (list "get" "patch") }}

@@ -2,22 +2,25 @@
 {{- $job := include "mainstay.job" . }}
 {{- $metadata := include "mainstay.metadata" (list . dict .Values.monitoring.labels) | fromYaml }}
 {{- if .Values.monitoring.podMonitor }}
+{{- /* Read replicas get a job of their own, so that the alerts don't count them towards the quorum. */}}
+{{- range $suffix := gt (int .Values.readReplicas.count) 0 | ternary (list "" "-replica") (list "") }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ $name }}
+  name: {{ $name }}{{ $suffix }}
   {{- toYaml $metadata | nindent 2 }}
 spec:
   selector:
     matchLabels:
-      {{- include "mainstay.memberSelector" . | nindent 6 }}
+      {{- include "mainstay.selector" (list $ (empty $suffix | ternary "etcd" "replica")) | nindent 6 }}
   podMetricsEndpoints:
     - port: metrics
       relabelings:
-        - {action: replace, targetLabel: job, replacement: {{ quote $job }}}
+        - {action: replace, targetLabel: job, replacement: {{ print $job $suffix | quote }}}
         # A member keeps its name when its pod is replaced, but not its address.
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
 {{- end }}
 {{- if .Values.monitoring.alerts }}
 ---

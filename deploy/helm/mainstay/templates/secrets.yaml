@@ -150,12 +150,12 @@ template:
 ---
 {{ include "mainstay.account" (list . (printf "%s-secrets" $name) (include "mainstay.metadata" (list .)) $rule) }}
 ---
-# A Job can't be changed, so its name changes with its content.
+# A Job can't be changed, so its name changes with its content. It also runs again for each of Helm's revisions.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $short }}-secrets-{{ sha256sum $job | trunc 8 }}
-  {{- include "mainstay.metadata" (list .) | nindent 2 }}
+  name: {{ $short }}-secrets-{{ print $job .Release.Revision | sha256sum | trunc 8 }}
+  {{- include "mainstay.metadata" (list . (dict "argocd.argoproj.io/sync-options" "Force=true,Replace=true")) | nindent 2 }}
 spec:
   {{- $job | nindent 2 }}
 {{- if $certificates }}

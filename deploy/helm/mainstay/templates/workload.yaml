@@ -22,7 +22,7 @@ apiVersion: apps/v1
 kind: {{ if $journal }}Deployment{{ else }}StatefulSet{{ end }}
 metadata:
   name: {{ $workload }}
-  {{- include "mainstay.metadata" (list .) | nindent 2 }}
+  {{- include "mainstay.metadata" (list . (dict "mainstay/values" (include "mainstay.checksum" .))) | nindent 2 }}
 spec:
   replicas: {{ $isReplica | ternary (.Values.maintenance | ternary 0 .Values.readReplicas.count) .Values.replicas }}
   {{- if $journal }}

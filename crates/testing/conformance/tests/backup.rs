@@ -183,7 +183,7 @@ fn no_fault_of_the_target_passes_for_a_success() {
                     "{fault:?}: {error}"
                 );
                 eventually(words, || server.log().contains(words).then_some(()));
-                let findings = tool(&harness, &member, "ctl doctor -w json", 7);
+                let findings = tool(&harness, &member, "ctl doctor -w json --command-timeout=30s", 7);
                 assert!(
                     findings.contains("backup-failing") && findings.contains("backup-old"),
                     "{findings}"

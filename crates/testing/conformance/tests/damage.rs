@@ -36,7 +36,7 @@ fn damage_text(cluster: &Cluster, at: usize, text: &str) {
     let path = cluster.members[at].db();
     let places = eventually("the value is in the data file", || {
         let mut bytes = fs::read(&path).expect("a data file");
-        bytes.truncate(1 << 20);
+        bytes.truncate(4 << 20);
         let places = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())));
         (!places.is_empty()).then_some(places)
     });

@@ -286,10 +286,10 @@ impl RaftStage {
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Down { id } => self.report_down(id),
-            ToRaft::Unsent(message) if self.stop_state == StopState::Running && !message.reject => {
+            ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
                 self.proposals.take_back(*message, self.raft.term(), now);
             }
-            // During shutdown the proposal is not retried, and its client gets an error. A returned one isn't ours.
+            // During shutdown the proposal is not retried, and its client gets an error.
             ToRaft::Unsent(_) => {}
             ToRaft::SnapshotSent { id, arrived } => self.raft.report_snapshot(id, arrived),
             ToRaft::CatchUpEntries(fetched) => self.raft.catch_up_read_done(fetched.wanted, fetched.entries),
@@ -330,21 +330,26 @@ impl RaftStage {
             .filter(|_| from == self.raft.soft_state().leader)
         {
             silence.hear(self.raft.term(), now);
+            silence.note_invitation(&message);
+        }
+        let is_running = self.stop_state == StopState::Running;
+        if forwarded::is_returned(&message) {
+            if is_running {
+                self.proposals.take_returned(message, now);
+            }
+            return;
         }
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
             return;
         }
-        if message.kind == raft::MessageKind::Propose && message.log_term != Term::ZERO {
-            let is_running = self.stop_state == StopState::Running;
-            if message.reject && is_running {
-                return self.proposals.take_returned(message, now);
-            } else if message.reject || from == self.raft.id() {
-                return;
-            } else if !is_running || !self.raft.appends_proposals() || message.log_term != self.raft.term() {
-                // The proposal is bound to a term in which we can't append it. See `forwarded`.
-                (message.from, message.to, message.reject) = (self.raft.id(), from, true);
-                return peer::send(message, router);
+        if message.kind == raft::MessageKind::Propose
+            && message.log_term != Term::ZERO
+            && !(is_running && self.raft.appends_proposals() && message.log_term == self.raft.term())
+        {
+            if from != self.raft.id() {
+                peer::send(forwarded::returned(message), router);
             }
+            return;
         }
         // If we are refusing proposals, drop a forwarded one without a reply. Its client is connected to the member
         // that forwarded it, and the request times out there.
@@ -412,7 +417,7 @@ impl RaftStage {
     fn listen_for_leader(&mut self, now: Instant, router: &dyn Router) {
         let (term, leader) = (self.raft.term(), self.raft.soft_state().leader);
         let silent_for = self.silence.as_mut().and_then(|silence| silence.tick(term, now));
-        let is_replaceable = self.raft.binds_proposals() && leader != MemberId::NONE;
+        let is_replaceable = leader != MemberId::NONE && !self.raft.is_learner();
         if let Some(silent_for) = silent_for.filter(|_| is_replaceable) {
             let line = LogLine::warn("the leader has fallen silent").with_id("leader-id", leader);
             router.log(line.with("silent-for", silent_for));
@@ -630,8 +635,13 @@ impl RaftStage {
         for raft::Outgoing { mut message, after } in output.messages {
             crate::history::mark(&mut message, &self.raft);
             replica_gate::mark(&mut message);
-            // This lets followers bind their proposals to our term, and replace us if we fall silent.
-            message.reject |= message.kind == raft::MessageKind::Heartbeat && self.silence.is_some();
+            if message.kind == raft::MessageKind::Heartbeat {
+                // This lets followers bind their proposals to our term.
+                message.reject = true;
+                if self.silence.is_some() {
+                    silence::invite(&mut message);
+                }
+            }
             if message.kind == raft::MessageKind::Heartbeat
                 && let Some(late) = self.heartbeats.sent(message.to, now)
             {

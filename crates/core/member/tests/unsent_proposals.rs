@@ -122,7 +122,8 @@ fn a_write_that_a_dead_leader_has_received_is_answered_at_once_and_never_sent_ag
         assert_eq!(trio.now - started < trio.configs[0].tick, is_dead);
         trio.pass(Duration::from_secs(3));
         assert_eq!(revision(&trio, follower), before + 1);
-        assert!(!trio.members[follower].answers.contains_key(&id));
+        let answer = trio.members[follower].answers.remove(&id);
+        assert_eq!(answer.map(|answer| answer.is_err()), (!is_dead).then_some(true));
     }
 }
 

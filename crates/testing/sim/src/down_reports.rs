@@ -50,7 +50,7 @@ impl Simulation {
         let heard_at = self.leader_heard_at.get(&at).copied().unwrap_or_default();
         let is_silent = self.now >= heard_at + self.nodes[at].config.tick * 2;
         for message in sent {
-            has_heard |= message.kind == MessageKind::HeartbeatResponse;
+            has_heard |= message.kind == MessageKind::HeartbeatResponse && message.entries.is_empty();
             if message.is_early_pre_vote() && left == 0 && !is_silent {
                 self.fail(format!(
                     "m{at} takes part in an early election, but hears its leader"

@@ -2,24 +2,39 @@
 //!
 //! Once an entry of a later term is committed, a proposal that isn't committed yet has almost certainly died with its
 //! leader. With etcd that isn't certain, because a former leader passes on any proposal that still reaches it. A client
-//! that we had told of the failure could then see that write land after its next one. So we only give up on such a
-//! proposal if the leader's process has ended.
+//! that we had told of the failure could then see that write land after its next one.
 //!
-//! A leader that may be replaced early says so in its heartbeats, and we then *bind* our proposals to its term. It either
-//! appends a bound proposal in that term or returns it to us, so one that we have given up on can never take effect later.
-//! These marks travel in fields that etcd ignores: `reject` in a heartbeat, and `log_term` and `reject` in a proposal.
+//! Our leaders therefore let us *bind* proposals to their term. They either append a bound proposal in that term or return
+//! it to us, so one that we have given up on can never take effect later. We never give up on any other.
+//!
+//! The marks travel in fields that etcd ignores: `reject` in a heartbeat, and `log_term` in a proposal. A proposal returns
+//! as the entries of a heartbeat response of its term, which we would ignore if our binary had been swapped by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::clock::Instant;
+use raft::{Message, MessageKind};
 use types::{MemberId, Term};
 
-/// How long a former leader has to return our proposals, once its successor has committed an entry.
-const RETURN_TICKS: u8 = 2;
+/// How long a former leader that may be alive has to return our proposals, once its successor has committed an entry.
+const RETURN_TICKS: u8 = 5;
+
+/// The message that returns a bound proposal to its sender.
+pub(super) fn returned(proposal: Message) -> Message {
+    let kind = MessageKind::HeartbeatResponse;
+    Message {
+        entries: proposal.entries,
+        ..Message::new(kind, proposal.from, proposal.to, proposal.log_term)
+    }
+}
+
+pub(super) fn is_returned(message: &Message) -> bool {
+    message.kind == MessageKind::HeartbeatResponse && !message.entries.is_empty()
+}
 
 #[derive(Default)]
 pub(super) struct Forwarded {
-    /// The proposals that we haven't seen committed, by request ID.
+    /// The bound proposals that we haven't seen committed, by request ID.
     proposals: BTreeMap<u64, Sent>,
     /// The members that were reported to be down, and have sent nothing since.
     down: BTreeSet<MemberId>,
@@ -33,7 +48,6 @@ pub(super) struct Forwarded {
 pub(super) struct Sent {
     pub(super) leader: MemberId,
     pub(super) term: Term,
-    pub(super) is_bound: bool,
     /// When its client stops waiting.
     pub(super) until: Instant,
 }
@@ -43,7 +57,13 @@ impl Forwarded {
         self.proposals.insert(id, sent);
     }
 
-    pub(super) fn remove(&mut self, id: u64) -> Option<Sent> {
+    pub(super) fn remove(&mut self, id: u64) {
+        self.proposals.remove(&id);
+    }
+
+    /// Removes and returns a proposal, if we are still waiting for the leader of `term` to take it.
+    pub(super) fn take(&mut self, id: u64, term: Term) -> Option<Sent> {
+        self.proposals.get(&id).filter(|sent| sent.term == term)?;
         self.proposals.remove(&id)
     }
 
@@ -74,14 +94,13 @@ impl Forwarded {
         }
     }
 
-    /// Removes and returns the proposals whose leader has been succeeded, and will no longer pass them on.
+    /// Removes and returns the proposals whose leader has been succeeded, and is unlikely to return them.
     pub(super) fn take_orphans(&mut self) -> Vec<u64> {
         let mut orphans = Vec::new();
         if std::mem::take(&mut self.has_news) {
             self.proposals.retain(|id, sent| {
-                let is_final = sent.is_bound && self.committed_ticks >= RETURN_TICKS;
-                let is_orphan =
-                    sent.term < self.committed_term && (is_final || self.down.contains(&sent.leader));
+                let is_gone = self.committed_ticks >= RETURN_TICKS || self.down.contains(&sent.leader);
+                let is_orphan = sent.term < self.committed_term && is_gone;
                 orphans.extend(is_orphan.then_some(*id));
                 !is_orphan
             });
@@ -98,24 +117,15 @@ mod tests {
 
     #[test]
     fn a_proposal_is_only_given_up_once_it_can_no_longer_take_effect() {
-        for (case, is_bound, is_down, committed_term, ticks, is_orphan) in [
-            ("the leader may pass it on", false, false, 3, 9, false),
-            ("the leader's process has ended", false, true, 3, 0, true),
-            ("the successor may still have it", true, true, 2, 9, false),
-            ("it may be on its way back", true, false, 3, 1, false),
-            ("it is bound to a past term", true, false, 3, 2, true),
+        for (case, is_down, committed_term, ticks, is_orphan) in [
+            ("the leader's process has ended", true, 3, 0, true),
+            ("the successor may still have it", true, 2, 9, false),
+            ("it may be on its way back", false, 3, 4, false),
+            ("it hasn't come back", false, 3, 5, true),
         ] {
             let (mut forwarded, leader, term) = (Forwarded::default(), MemberId(1), Term(2));
             let until = Instant::from_start(Duration::from_secs(7));
-            forwarded.insert(
-                7,
-                Sent {
-                    leader,
-                    term,
-                    is_bound,
-                    until,
-                },
-            );
+            forwarded.insert(7, Sent { leader, term, until });
             if is_down {
                 forwarded.note_down(leader);
             }

@@ -110,7 +110,7 @@ impl ProposalQueue {
     pub(super) fn take_returned(&mut self, message: raft::Message, now: Instant) {
         for entry in message.entries {
             let id = state_machine::request_id(&entry.data).unwrap_or_default();
-            if let Some(sent) = self.forwarded.remove(id) {
+            if let Some(sent) = self.forwarded.take(id, message.term) {
                 self.deadlines.insert(id, sent.until);
                 self.push(
                     id,
@@ -130,16 +130,7 @@ impl ProposalQueue {
             let id =
                 state_machine::request_id(&entry.data).filter(|id| !self.shared.fronts_of(*id).is_empty());
             if let Some(id) = id {
-                let is_bound = true;
-                self.forwarded.insert(
-                    id,
-                    Sent {
-                        leader,
-                        term,
-                        is_bound,
-                        until,
-                    },
-                );
+                self.forwarded.insert(id, Sent { leader, term, until });
             }
         }
     }
@@ -211,17 +202,9 @@ impl ProposalQueue {
         }
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
-            if leader != raft.id() && proposal.kind == EntryKind::Normal {
-                let (is_bound, until) = (raft.binds_proposals(), proposal.until);
-                self.forwarded.insert(
-                    proposal.id,
-                    Sent {
-                        leader,
-                        term,
-                        is_bound,
-                        until,
-                    },
-                );
+            if raft.binds_proposals() && proposal.kind == EntryKind::Normal {
+                let until = proposal.until;
+                self.forwarded.insert(proposal.id, Sent { leader, term, until });
             }
             if let Target::Except(..) = proposal.target {
                 self.deadlines.insert(proposal.id, proposal.until);

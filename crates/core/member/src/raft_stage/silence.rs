@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use api::clock::Instant;
+use raft::{Message, MessageKind};
 use types::Term;
 
 /// A silence is suspicious once it has lasted this many times as long as any that we remember.
@@ -16,7 +17,14 @@ const LEARNING_TIMEOUTS: u32 = 5;
 /// A pause is remembered for between one and two times this many election timeouts.
 const MEMORY_TIMEOUTS: u32 = 900;
 
+/// Marks a heartbeat to say that followers may replace us if we fall silent. Its `log_term` means nothing else to a voter.
+pub(super) fn invite(heartbeat: &mut Message) {
+    heartbeat.log_term = heartbeat.term;
+}
+
 pub(super) struct Silence {
+    /// The last term whose leader has invited us to watch it.
+    invited: Term,
     election_timeout: Duration,
     /// When we last heard the leader of a term.
     heard: Option<(Term, Instant)>,
@@ -31,11 +39,18 @@ impl Silence {
     pub(super) fn new(election_timeout: Duration) -> Silence {
         Silence {
             election_timeout,
+            invited: Term::ZERO,
             heard: None,
             ticked: None,
             learned_at: None,
             longest: [Duration::ZERO; 2],
             period_ends: Instant::default(),
+        }
+    }
+
+    pub(super) fn note_invitation(&mut self, message: &Message) {
+        if message.kind == MessageKind::Heartbeat {
+            self.invited = message.log_term;
         }
     }
 
@@ -61,7 +76,9 @@ impl Silence {
         // If our own ticks are late, the leader's messages may be waiting for us, and its machine may be as busy as ours.
         let before = self.ticked.replace(now)?;
         self.remember(now - before);
-        let (_, heard) = self.heard.filter(|(heard, _)| *heard == term)?;
+        let (_, heard) = self
+            .heard
+            .filter(|(heard, _)| *heard == term && self.invited == term)?;
         let usual = self.longest[0]
             .max(self.longest[1])
             .max(self.election_timeout / 10);
@@ -87,6 +104,7 @@ mod tests {
     /// Ticks and heartbeats come every 100 ms, except during `deaf` and `frozen`. Returns the times of the alarms.
     fn alarms(deaf: &[Range<u64>], frozen: &Range<u64>) -> Vec<u64> {
         let mut silence = Silence::new(Duration::from_secs(1));
+        silence.invited = Term(2);
         let end = deaf.last().unwrap().end;
         let mut steps = Vec::from_iter((0..end).step_by(100).filter(|ms| !frozen.contains(ms)));
         steps.retain(|ms| {

@@ -41,9 +41,11 @@ impl Simulation {
         self.after(CUT, Event::EndFault(Fault::Partition));
         if self.leads_like_etcd(leader) {
             // At worst, the leader passes one more quorum check and fails the next. We leave out the last ticks, since
-            // the followers' timers have been running since the last heartbeat.
-            let config = &self.nodes[leader].config;
-            self.renew_without_quorum(config.tick * (2 * config.election_ticks - 3));
+            // the followers' timers have been running since the last heartbeat. etcd relies on all members having the same
+            // election timeout, so we use the shortest.
+            let spans =
+                (self.nodes.iter()).map(|node| node.config.tick * (2 * node.config.election_ticks - 3));
+            self.renew_without_quorum(spans.min().unwrap_or_default());
         }
     }
 }

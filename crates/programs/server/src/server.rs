@@ -904,7 +904,8 @@ fn check_directory(config: &Config, disk: &dyn Disk) -> Result<(), StartError> {
     let is_placeholder = matches!(disk.metadata(&dir.join("member")), Ok(Some(found)) if !found.is_dir);
     if has(recovery::RESTORE_STAGING) && !has("member/snap") || is_placeholder {
         return Err(Settings(format!(
-            "{} is not a directory, which means that 'snapshot restore' has not finished; run it again",
+            "{} is not a directory, which means that 'snapshot restore' has not finished; run it again, or if the \
+             other members are running, run 'mainstay recover --dry-run' to see how to join them",
             dir.join("member").display()
         )));
     }

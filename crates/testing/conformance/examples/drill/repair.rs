@@ -17,6 +17,9 @@ const PATIENCE: usize = 6;
 /// How often in a row the operator waits although there is no advice left to take.
 const IDLE_MAX: usize = 4;
 
+/// The checks that affect no client, but stand between the operator and a complete cluster.
+const FOLLOW_UPS: [&str; 2] = ["learner-ready", "peer-url"];
+
 /// The one piece of advice that is a setting instead of a command.
 const AUTO_RESTORE: &str = "set --auto-restore";
 
@@ -130,10 +133,9 @@ impl Operator<'_> {
         let mut advice = Vec::new();
         for finding in list(&report["findings"]) {
             let mut first = "";
-            for step in list(&finding["steps"])
-                .iter()
-                .filter(|_| finding["impact"] != "none" || finding["check"] == "learner-ready")
-            {
+            for step in list(&finding["steps"]).iter().filter(|_| {
+                finding["impact"] != "none" || FOLLOW_UPS.iter().any(|check| finding["check"] == *check)
+            }) {
                 let (command, words) = (text(&step["command"]), text(&step["text"]));
                 let named = words
                     .split([' ', ',', '.'])

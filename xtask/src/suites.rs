@@ -32,6 +32,8 @@ const MARK: &str = "EXPECT_SUITES_MARK";
 /// The tests of this scope need a build with failpoints.
 const FAILPOINTS_SCOPE: &str = "gofail";
 
+const ROBUSTNESS_SCOPE: &str = "robustness";
+
 /// The tests that `--journal` leaves out, and why.
 const SKIPPED_ON_A_JOURNAL: &str = include_str!("../../interop/suites/skipped-on-a-journal");
 
@@ -254,6 +256,20 @@ fn finish(site: &Site, results: &[Finished], options: &Options, took: Duration) 
     Err(format!("failed: {}; logs in {}", bad.join(" "), logs.display()))
 }
 
+/// Writes a script that runs `program` through `interop/suites/without-failpoints`, and returns the script's path.
+fn without_failpoints(program: &Path, script: PathBuf) -> Result<PathBuf, String> {
+    let wrapper = root().join("interop/suites/without-failpoints");
+    let text = format!(
+        "#!/bin/sh\nexec '{}' '{}' \"$@\"\n",
+        wrapper.display(),
+        program.display()
+    );
+    fs::write(&script, text)
+        .and_then(|()| fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)))
+        .map_err(|error| format!("{}: {error}", script.display()))?;
+    Ok(script)
+}
+
 /// Builds the programs, and creates the directory `target/suites`.
 fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
     let peers = peers::build(&["3.6", peers::CURRENT_LINE])?;
@@ -274,8 +290,17 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
     for folder in [&bin, &work.join("logs")] {
         fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     }
+    let wrap = |name: &str, program: PathBuf| match options.scope == ROBUSTNESS_SCOPE {
+        true => without_failpoints(&program, bin.join(name)),
+        false => Ok(program),
+    };
+    let last_release = match &options.last_release {
+        Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
+        None => peers.join(if options.journal { "none" } else { "3.6/etcd" }),
+    };
+    let last_release = wrap("last-release", last_release)?;
     for (name, program) in [
-        ("etcd", server.program.clone()),
+        ("etcd", wrap("server", server.program.clone())?),
         ("etcdctl", peers.join("3.7/etcdctl")),
         ("etcdutl", peers.join("3.7/etcdutl")),
     ] {
@@ -301,10 +326,7 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
         etcd: module_folder(&module, "go.etcd.io/etcd/v3")?,
         bin,
         _server: server,
-        last_release: match &options.last_release {
-            Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
-            None => peers.join(if options.journal { "none" } else { "3.6/etcd" }),
-        },
+        last_release,
         work,
         isolation,
         mark: format!("{}", std::process::id()),

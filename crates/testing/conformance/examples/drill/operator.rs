@@ -16,7 +16,8 @@ pub const SNAPSHOT: &str = "$TMPDIR/snapshot.db";
 const COMMANDS_MAX: usize = 8;
 
 /// How the commands that we run begin. Others, such as `rm` or `sysctl`, could affect the real machine.
-const PROGRAMS: [&str; 5] = [
+const PROGRAMS: [&str; 6] = [
+    "mkdir -p ",
     "systemctl ",
     "mainstay ",
     "etcdctl ",

@@ -33,9 +33,8 @@ pub(super) const NO_GOOD_COPY: Check = Check {
         let has_other_source = cluster.has_journal
             || (cluster.members.iter()).any(|member| member.metric(super::backup::INTERVAL).is_some());
         let is_hopeless = !has_other_source && cluster.voters().all(|voter| voter.has_gauge(DAMAGED_GAUGE));
-        let leader = cluster
-            .leader()
-            .filter(|leader| leader.metric(DAMAGED_GAUGE).is_some());
+        let is_known = cluster.voters().any(|it| it.metric(DAMAGED_GAUGE).is_some());
+        let leader = cluster.leader().filter(|_| is_known);
         each(leader.into_iter(), |member| {
             let text = "Every voter has a damaged data file, and there are no backups. Only a WAL that reaches back to the \
                         start of the cluster can still repair one, and until then no member can join.";

@@ -6,7 +6,7 @@
 //! stop for good, since every prefix of a run is checked too. A run ends once a new leader has committed an entry, unless a
 //! read is still to come.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::ops::Deref;
 use std::rc::Rc;
@@ -293,7 +293,7 @@ impl Node {
 
 /// Visits every state of a scenario, and checks that `goal` holds in at least one.
 fn explore(events: &[Step], goal: fn(&World) -> bool) {
-    let (mut seen, mut path, mut is_reached) = (HashSet::new(), Vec::new(), false);
+    let (mut seen, mut path, mut is_reached) = (BTreeSet::new(), Vec::new(), false);
     let start = World::new(events);
     let mut stack = vec![(start.steps(), start)];
     while let Some((steps, world)) = stack.last_mut() {

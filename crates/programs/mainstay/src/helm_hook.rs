@@ -15,7 +15,7 @@ use serde_json::json;
 use kubernetes::Object;
 
 /// Runs the command. `args` start with its name.
-pub fn run(args: &[String]) -> ExitCode {
+pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
     let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help).required(true);
     let matches = Command::new("helm-hook")
         .about("Waits until the Helm chart's StatefulSet can be changed without losing the quorum")
@@ -46,9 +46,10 @@ pub fn run(args: &[String]) -> ExitCode {
         ])
         .get_matches_from(args);
     let result = match matches.subcommand() {
-        Some(("settings", matches)) => check_settings(&Vec::from_iter(
-            matches.get_many("flags").into_iter().flatten().cloned(),
-        )),
+        Some(("settings", matches)) => {
+            let flags = matches.get_many("flags").into_iter().flatten().cloned();
+            check_settings(&Vec::from_iter(flags), env)
+        }
         Some((_, matches)) => serde_json::from_str(matches.get_one("wanted").map_or("", String::as_str))
             .map_err(|error| format!("invalid --wanted: {error}"))
             .and_then(|wanted: secrets::Wanted| wanted.provide(matches.get_flag("create"))),
@@ -62,14 +63,12 @@ pub fn run(args: &[String]) -> ExitCode {
 }
 
 /// Reads the settings as the server would. The members' files aren't mounted here, so we make up their list.
-fn check_settings(args: &[String]) -> Result<(), String> {
-    let env =
-        std::env::vars_os().map(|(name, value)| (name.display().to_string(), value.display().to_string()));
+fn check_settings(args: &[String], env: &[(String, String)]) -> Result<(), String> {
     let name = std::env::var("ETCD_NAME").unwrap_or_default();
     let scheme = std::env::var("ETCD_PEER_CERT_FILE").map_or("http", |_| "https");
     let sources = Sources {
         args,
-        env: &Vec::from_iter(env),
+        env,
         read_file: &|_| Ok(format!("{name}={scheme}://{name}:2380")),
         default_host: &|| None,
     };

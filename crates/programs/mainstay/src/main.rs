@@ -153,7 +153,7 @@ fn main() -> ExitCode {
         (_, Some(cli::LAUNCH)) => cli::launch(&rest[1..]),
         (_, Some("utl")) => cli::utl("mainstay utl", &rest[1..]),
         (_, Some("certs")) => cli::certs(&rest[1..]),
-        (_, Some("helm-hook")) => helm_hook::run(rest),
+        (_, Some("helm-hook")) => helm_hook::run(rest, &environment()),
         (_, Some("server")) => {
             dev::end_with_parent();
             serve(program, &rest[1..])
@@ -188,11 +188,15 @@ fn serve(program: &str, args: &[String]) -> ExitCode {
         Some("grpc-proxy") => return proxy::grpc::run(program, args),
         _ => {}
     }
+    server::run(program, args, &environment())
+}
+
+/// The environment variables, with U+FFFD in place of invalid Unicode.
+fn environment() -> Vec<(String, String)> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    let env: Vec<(String, String)> = std::env::vars_os()
+    std::env::vars_os()
         .map(|(name, value)| (text(name), text(value)))
-        .collect();
-    server::run(program, args, &env)
+        .collect()
 }
 
 /// Builds the command tree of the whole binary, for help and shell completion.

@@ -347,8 +347,12 @@ impl WalStage {
         failpoint!("raftAfterSaveSnap");
         // Persist the hard state too, because it has the new commit index. A restart ignores a snapshot record that is
         // beyond the commit index. The entries after the snapshot would then seem to follow a gap, and the member would
-        // refuse to start.
-        wal.append(hard_state, &[])?;
+        // refuse to start. Nor would it start with a commit index that covers entries which we have yet to write.
+        let hard_state = hard_state.map(|state| wal::HardState {
+            commit: state.commit.min(snapshot.index),
+            ..*state
+        });
+        wal.append(hard_state.as_ref(), &[])?;
         wal.sync()
     }
 
@@ -730,17 +734,19 @@ mod tests {
             let own = vec![entry(1), entry(2)];
             persist.handle(&mut vec![batch(2, own, None)], Instant::default(), &router);
             disk.stop_at(disk.steps() + step);
-            let mut inputs = vec![
-                batch(297, Vec::new(), received(297)),
-                batch(300, (298..=300).map(large).collect(), None),
-            ];
+            let entries = (298..=300).map(large).collect();
+            let mut inputs = match seed % 2 {
+                0 => vec![batch(297, Vec::new(), received(297)), batch(300, entries, None)],
+                _ => vec![batch(300, entries, received(297))],
+            };
             persist.handle(&mut inputs, Instant::default(), &router);
             let left = disk.crash(seed, disk::mem::CrashMode::Any);
             let (marks, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
             let mark = marks.into_iter().next_back().unwrap_or_default();
             let opened = Wal::open(&left.shared(), Path::new(WAL), &mark);
-            let found = opened.map(|(_, found)| found.entries.len());
-            assert!(found.is_ok(), "step {step}, seed {seed}: {found:?}");
+            let (_, found) = opened.unwrap_or_else(|error| panic!("step {step}, seed {seed}: {error}"));
+            let last = found.entries.last().map_or(mark.index, |entry| entry.index);
+            assert!(found.hard_state.commit <= last, "step {step}, seed {seed}");
         }
     }
 

@@ -70,6 +70,7 @@ mod journal_state;
 mod journal_transfer;
 pub mod lessor;
 mod limits_file;
+mod marks;
 mod measure;
 mod message;
 mod open;

@@ -40,9 +40,9 @@ use crate::message::{
     CommittedBatch, FrontendEvent, FullDisk, Leadership, RaftRequest, SaveBatch, ToApply, ToFront, ToRaft,
     ToWal,
 };
-use crate::peer;
 use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
+use crate::{marks, peer};
 
 use gathering::{Gathering, LeaderLog};
 use leadership_transfer::{DiskFullTransfer, Removal};
@@ -333,7 +333,7 @@ impl RaftStage {
             silence.note_invitation(&message);
         }
         let is_running = self.stop_state == StopState::Running;
-        if forwarded::is_returned(&message) {
+        if marks::is_returned(&message) {
             if is_running {
                 self.proposals.take_returned(message, now);
             }
@@ -347,7 +347,7 @@ impl RaftStage {
             && !(is_running && self.raft.appends_proposals() && message.log_term == self.raft.term())
         {
             if from != self.raft.id() {
-                peer::send(forwarded::returned(message), router);
+                peer::send(marks::returned(message), router);
             }
             return;
         }
@@ -633,15 +633,7 @@ impl RaftStage {
         let mut waiting = Vec::new();
         self.history.observe(&output);
         for raft::Outgoing { mut message, after } in output.messages {
-            crate::history::mark(&mut message, &self.raft);
-            replica_gate::mark(&mut message);
-            if message.kind == raft::MessageKind::Heartbeat {
-                // This lets followers bind their proposals to our term.
-                message.reject = true;
-                if self.silence.is_some() {
-                    silence::invite(&mut message);
-                }
-            }
+            marks::set(&mut message, &self.raft, self.silence.is_some());
             if message.kind == raft::MessageKind::Heartbeat
                 && let Some(late) = self.heartbeats.sent(message.to, now)
             {

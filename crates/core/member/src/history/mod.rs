@@ -28,6 +28,7 @@ use types::{LogIndex, MemberId, Term};
 
 use crate::config::Config;
 use crate::ids::RequestIds;
+use crate::marks;
 use crate::message::{SaveBatch, ToPeer, ToWal};
 use crate::router::Router;
 
@@ -50,10 +51,6 @@ const SHUNNED_TIMEOUTS: u32 = 10;
 /// We probe a new leader's history with read index requests. This prefix in a request's context marks it as such a
 /// probe.
 const PROBE: &[u8] = b"history";
-
-/// Sent in `reject_hint` to say that the sender's log starts at entry 1, so its cluster was never restored from a
-/// snapshot. Heartbeats and vote requests have no other use for the field, and etcd ignores it there.
-const NEVER_RESTORED: LogIndex = LogIndex(1);
 
 /// The marker file that tells `mainstay recover` that the running cluster lacks this member's data. `recover` can't
 /// always work that out itself, because the cluster's raft log may be longer than this member's even though it has a
@@ -144,18 +141,6 @@ impl Evidence {
             Evidence::OtherSnapshot => "its snapshot contradicts the keys of this member".to_owned(),
             Evidence::NotRestored => "this member was restored from a snapshot, and the leader was not".to_owned(),
         }
-    }
-}
-
-/// Marks an outgoing heartbeat or vote request with `NEVER_RESTORED` if our log starts at entry 1. A member that was
-/// restored from a snapshot can then tell that we were not part of that restore.
-pub(crate) fn mark(message: &mut Message, raft: &Raft) {
-    let is_claim = matches!(
-        message.kind,
-        MessageKind::Heartbeat | MessageKind::Vote | MessageKind::PreVote
-    );
-    if is_claim && raft.first_index() == LogIndex(1) {
-        message.reject_hint = NEVER_RESTORED;
     }
 }
 
@@ -303,7 +288,7 @@ impl Guard {
                     matches!(trial.standing, Standing::Shunned(_))
                         && now < trial.heard + SHUNNED_TIMEOUTS * self.election_timeout
                 });
-                is_shunned || (self.is_restored(raft) && message.reject_hint == NEVER_RESTORED)
+                is_shunned || (self.is_restored(raft) && marks::is_never_restored(message))
             }
             _ => false,
         };
@@ -421,7 +406,7 @@ impl Guard {
             return None;
         }
         if message.kind == MessageKind::Heartbeat {
-            if self.is_restored(raft) && message.reject_hint == NEVER_RESTORED {
+            if self.is_restored(raft) && marks::is_never_restored(message) {
                 return Some(Evidence::NotRestored);
             }
             // The commit index in a heartbeat never exceeds the index that we have acknowledged to this leader. So if

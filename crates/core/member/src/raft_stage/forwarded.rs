@@ -6,31 +6,14 @@
 //!
 //! Our leaders therefore let us *bind* proposals to their term. They either append a bound proposal in that term or return
 //! it to us, so one that we have given up on can never take effect later. We never give up on any other.
-//!
-//! The marks travel in fields that etcd ignores: `reject` in a heartbeat, and `log_term` in a proposal. A proposal returns
-//! as the entries of a heartbeat response of its term, which we would ignore if our binary had been swapped by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::clock::Instant;
-use raft::{Message, MessageKind};
 use types::{MemberId, Term};
 
 /// How long a former leader that may be alive has to return our proposals, once its successor has committed an entry.
 const RETURN_TICKS: u8 = 5;
-
-/// The message that returns a bound proposal to its sender.
-pub(super) fn returned(proposal: Message) -> Message {
-    let kind = MessageKind::HeartbeatResponse;
-    Message {
-        entries: proposal.entries,
-        ..Message::new(kind, proposal.from, proposal.to, proposal.log_term)
-    }
-}
-
-pub(super) fn is_returned(message: &Message) -> bool {
-    message.kind == MessageKind::HeartbeatResponse && !message.entries.is_empty()
-}
 
 #[derive(Default)]
 pub(super) struct Forwarded {

@@ -9,12 +9,7 @@ use gocompat::log::{Log, LogLine};
 use raft::{Message, MessageKind};
 use types::{MemberId, Term};
 
-/// Marks a heartbeat to a read replica by repeating its term in `log_term`, which heartbeats have no other use for.
-pub(super) fn mark(message: &mut Message) {
-    if message.kind == MessageKind::Heartbeat && message.to.is_replica() {
-        message.log_term = message.term;
-    }
-}
+use crate::marks;
 
 /// Filters the messages that a read replica receives.
 #[derive(Default)]
@@ -32,7 +27,7 @@ impl ReplicaGate {
         let sender = Some((message.from, message.term));
         match message.kind {
             MessageKind::Vote | MessageKind::PreVote => return false,
-            MessageKind::Heartbeat if message.log_term == message.term => self.followed = sender,
+            MessageKind::Heartbeat if marks::repeats_term(message) => self.followed = sender,
             MessageKind::Heartbeat if self.warned < message.term => {
                 self.warned = message.term;
                 log.log(
@@ -77,7 +72,7 @@ mod tests {
         ] {
             let mut message = Message::new(kind, MemberId(2).to_replica(), MemberId(1), Term(term));
             if knows_replicas {
-                mark(&mut message);
+                message.log_term = message.term;
             }
             assert_eq!(
                 gate.admits(&message, &Silent),

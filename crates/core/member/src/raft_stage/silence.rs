@@ -10,17 +10,14 @@ use api::clock::Instant;
 use raft::{Message, MessageKind};
 use types::Term;
 
+use crate::marks;
+
 /// A silence is suspicious once it has lasted this many times as long as any that we remember.
 const MARGIN: u32 = 3;
 /// We only suspect a leader after we have listened for this many election timeouts.
 const LEARNING_TIMEOUTS: u32 = 5;
 /// A pause is remembered for between one and two times this many election timeouts.
 const MEMORY_TIMEOUTS: u32 = 900;
-
-/// Marks a heartbeat to say that followers may replace us if we fall silent. Its `log_term` means nothing else to a voter.
-pub(super) fn invite(heartbeat: &mut Message) {
-    heartbeat.log_term = heartbeat.term;
-}
 
 pub(super) struct Silence {
     /// The last term whose leader has invited us to watch it.
@@ -49,8 +46,8 @@ impl Silence {
     }
 
     pub(super) fn note_invitation(&mut self, message: &Message) {
-        if message.kind == MessageKind::Heartbeat {
-            self.invited = message.log_term;
+        if message.kind == MessageKind::Heartbeat && marks::repeats_term(message) {
+            self.invited = message.term;
         }
     }
 

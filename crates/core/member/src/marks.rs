@@ -1,0 +1,56 @@
+//! What members tell each other in fields of Raft messages that etcd leaves empty and ignores.
+//!
+//! | Message | Field | Meaning |
+//! |---|---|---|
+//! | heartbeat, vote request | `reject_hint` is 1 | The sender's log starts at entry 1, so it was never restored. |
+//! | heartbeat | `reject` | Followers may bind their proposals to this term. |
+//! | heartbeat to a voter | `log_term` repeats the term | Followers may replace the leader early if it falls silent. |
+//! | heartbeat to a replica | `log_term` repeats the term | The leader knows that replicas don't vote. |
+//! | proposal | `log_term` | The term to which the proposal is bound. |
+//! | heartbeat response | `entries` | These bound proposals are returned to their sender. |
+//!
+//! The `raft` crate uses further fields of heartbeats and their responses for the early commit.
+
+use raft::{Message, MessageKind, Raft};
+use types::LogIndex;
+
+const NEVER_RESTORED: LogIndex = LogIndex(1);
+
+/// Marks a message that `raft` is about to send.
+pub(crate) fn set(message: &mut Message, raft: &Raft, allows_early_elections: bool) {
+    let is_heartbeat = message.kind == MessageKind::Heartbeat;
+    let is_claim = is_heartbeat || matches!(message.kind, MessageKind::Vote | MessageKind::PreVote);
+    if is_claim && raft.first_index() == LogIndex(1) {
+        message.reject_hint = NEVER_RESTORED;
+    }
+    if is_heartbeat {
+        message.reject = true;
+        if allows_early_elections || message.to.is_replica() {
+            message.log_term = message.term;
+        }
+    }
+}
+
+/// Whether a heartbeat or vote request comes from a cluster that was never restored from a snapshot.
+pub(crate) fn is_never_restored(message: &Message) -> bool {
+    message.reject_hint == NEVER_RESTORED
+}
+
+/// Whether a heartbeat invites a voter to an early election, or tells a replica that the leader knows replicas.
+pub(crate) fn repeats_term(heartbeat: &Message) -> bool {
+    heartbeat.log_term == heartbeat.term
+}
+
+/// The message that returns a bound proposal to its sender. It has the proposal's term, so the sender ignores it if its
+/// binary has been swapped since.
+pub(crate) fn returned(proposal: Message) -> Message {
+    let kind = MessageKind::HeartbeatResponse;
+    Message {
+        entries: proposal.entries,
+        ..Message::new(kind, proposal.from, proposal.to, proposal.log_term)
+    }
+}
+
+pub(crate) fn is_returned(message: &Message) -> bool {
+    message.kind == MessageKind::HeartbeatResponse && !message.entries.is_empty()
+}

@@ -154,6 +154,21 @@ pub(crate) fn reverts_release_change(sim: &mut Simulation, node_index: usize, re
     true
 }
 
+/// An upgrade doesn't wait for a read replica that is away. If such a replica has stopped or refused to start because of
+/// that, restarts it on the cluster's release line, as the server does, and returns `true`.
+pub(crate) fn catches_up_with_release(sim: &mut Simulation, node_index: usize, reason: &str) -> bool {
+    let is_replica = (sim.node_of_member.iter()).any(|(id, at)| *at == node_index && id.is_replica());
+    let known = ["invalid downgrade", "written by a newer release"];
+    let line = line_to_join(sim).filter(|line| *line > sim.nodes[node_index].config.line);
+    let Some(line) = line.filter(|_| is_replica && known.iter().any(|text| reason.contains(text))) else {
+        return false;
+    };
+    sim.crash(node_index, None);
+    sim.nodes[node_index].config.line = line;
+    sim.after(Duration::from_millis(500), Event::Start(node_index));
+    true
+}
+
 /// The cluster version, as the most advanced process knows it.
 pub(crate) fn cluster_version(sim: &Simulation) -> Option<Version> {
     let cluster_info = sim.most_advanced()?.member.shared.cluster_info();

@@ -645,6 +645,7 @@ impl Simulation {
             return self.after(delay, Event::Start(node_index));
         }
         if crate::corruption_scenario::explains_failure(self, node_index, &reason)
+            || crate::restart::catches_up_with_release(self, node_index, &reason)
             || crate::restart::reverts_release_change(self, node_index, &reason)
         {
             return;
@@ -1049,7 +1050,9 @@ impl Simulation {
             return self.crash_within_write(node_index);
         }
         if !self.may_fail(node_index) {
-            if crate::corruption_scenario::explains_failure(self, node_index, reason) {
+            if crate::corruption_scenario::explains_failure(self, node_index, reason)
+                || crate::restart::catches_up_with_release(self, node_index, reason)
+            {
                 return;
             }
             return self.fail(format!("m{node_index} exits with an error: {reason}"));

@@ -88,9 +88,11 @@ impl Dump {
             return Err(
                 "this output of 'get' is incomplete, so repeat that command without --limit".to_owned(),
             );
-        } else if self.kvs.len() > 1 && self.kvs.iter().all(|kv| kv.value.is_none()) {
+        } else if !self.kvs.is_empty() && self.kvs.iter().all(|kv| kv.value.is_none()) {
             return Err(
-                "this output of 'get' has no values, so repeat that command without --keys-only".to_owned(),
+                "this output of 'get' has no values, so repeat that command without --keys-only, or use 'export' if \
+                 the values really are empty"
+                    .to_owned(),
             );
         }
         let leased = self.kvs.extract_if(.., |kv| kv.lease.is_some()).count();
@@ -411,7 +413,7 @@ mod tests {
                 "without --limit",
             ),
             (
-                r#"{"header": {}, "kvs": [{"key": "YQ=="}, {"key": "Yg=="}]}"#,
+                r#"{"header": {}, "kvs": [{"key": "YQ=="}]}"#,
                 "without --keys-only",
             ),
             ("PASSWORD=hunter2", "as 'mainstay export' writes it"),

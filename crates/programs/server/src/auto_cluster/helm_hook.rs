@@ -56,12 +56,12 @@ struct Pod {
 }
 
 impl HelmHook {
-    /// Waits until the change is safe, and prints what it is waiting for. Calls `is_whole` whenever it has looked at
+    /// Waits until the change is safe, and prints what it is waiting for. Calls `shrink` whenever it has looked at
     /// the pods without finding separate clusters, which is when members may be asked to leave.
     ///
     /// # Errors
-    /// After four minutes, or if `is_whole` fails.
-    pub fn wait(&self, is_whole: &mut dyn FnMut() -> Result<(), String>) -> Result<(), String> {
+    /// After four minutes, or if `shrink` fails.
+    pub fn wait(&self, shrink: &mut dyn FnMut() -> Result<(), String>) -> Result<(), String> {
         let say = |text: &str| drop(writeln!(std::io::stdout(), "{text}"));
         let (start, mut last) = (Instant::now(), String::new());
         let list: List = (0..self.replicas)
@@ -70,7 +70,7 @@ impl HelmHook {
         loop {
             let pods = self.survey();
             if pods.as_ref().is_ok_and(|pods| split(pods).is_none()) {
-                is_whole()?;
+                shrink()?;
             }
             let Some(reason) = pods.map_or_else(Some, |pods| obstacle(&list, &pods)) else {
                 break;

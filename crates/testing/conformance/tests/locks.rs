@@ -396,3 +396,25 @@ fn the_command_under_a_lock_is_stopped_when_the_lease_ends() {
     assert!(!text.contains("still working"), "{text}");
     server.stop(Stop::Term);
 }
+
+#[test]
+fn a_lock_that_is_taken_is_given_up_after_the_wait_timeout() {
+    let harness = Harness::find();
+    let member = Member::new("taken-lock");
+    let server = member.start(&harness, Program::Mainstay("3.7"), &[]);
+    let endpoints = format!("--endpoints={}", member.endpoint());
+    let program = harness.mainstay.to_string_lossy();
+    let script = format!(
+        "{program} lock t --wait-timeout=1s -- echo ran twice; {program} get t/ --prefix --count-only -w fields"
+    );
+    let (done, text) = run(
+        &harness.mainstay,
+        &["lock", &endpoints, "t", "--", "sh", "-c", &script],
+    );
+    assert!(done && text.contains("the holder of the key t/"), "{text}");
+    assert!(
+        !text.contains("ran twice") && text.contains(r#""Count" : 1"#),
+        "{text}"
+    );
+    server.stop(Stop::Term);
+}

@@ -155,11 +155,16 @@ pub(crate) fn reverts_release_change(sim: &mut Simulation, node_index: usize, re
 }
 
 /// An upgrade doesn't wait for a read replica that is away. If such a replica has stopped or refused to start because of
-/// that, restarts it on the cluster's release line, as the server does, and returns `true`.
+/// that, restarts it on the next release line, as the server does, and returns `true`.
 pub(crate) fn catches_up_with_release(sim: &mut Simulation, node_index: usize, reason: &str) -> bool {
     let is_replica = (sim.node_of_member.iter()).any(|(id, at)| *at == node_index && id.is_replica());
-    let known = ["invalid downgrade", "written by a newer release"];
-    let line = line_to_join(sim).filter(|line| *line > sim.nodes[node_index].config.line);
+    let known = [
+        "lower than determined cluster version",
+        "written by a newer release",
+    ];
+    let line = LINES
+        .into_iter()
+        .find(|line| *line > sim.nodes[node_index].config.line);
     let Some(line) = line.filter(|_| is_replica && known.iter().any(|text| reason.contains(text))) else {
         return false;
     };

@@ -60,7 +60,8 @@ impl Location {
     /// so a target may hold a whole line of clusters, of which this returns the last one, even if it lacks a backup.
     ///
     /// `here` has the peer URLs of the members that want to restore, if they are known. A copy only supersedes its
-    /// original for the copy's own members, and only if the original hasn't run since. In case of doubt, both are returned.
+    /// original for the copy's own members, and only if the original hasn't run since. An original that has run since
+    /// rules its copy out, unless the copy has outlived it. In case of doubt, both are returned.
     pub fn latest_clusters(&self, here: Option<&BTreeSet<String>>) -> Result<Vec<u64>, Error> {
         let archive = |cluster_id| self.archive(cluster_id);
         // The times of each cluster's first backup and of its newest state.
@@ -104,9 +105,16 @@ impl Location {
                     || decisions.iter().any(|it| it.replaced == id && it.by != id);
                 let is_for_original =
                     copy.original_urls.iter().any(is_here) && !copy.listed_urls.iter().any(is_here);
-                if here == Some(&copy.listed_urls) {
+                // The copy may have gained or lost members since it was made.
+                let is_for_copy = here.is_some_and(|here| {
+                    *here == copy.listed_urls
+                        || !here.is_disjoint(&copy.listed_urls) && here.is_disjoint(&copy.original_urls)
+                });
+                let end = |id| lives.get(&id).map(|(_, end)| *end);
+                let is_outlived = end(other.cluster_id) > end(id);
+                if is_for_copy {
                     excluded.extend((!has_run && lives.contains_key(&other.cluster_id)).then_some(id));
-                } else if has_run || is_for_original || copy.listed_urls.is_empty() {
+                } else if has_run && !is_outlived || is_for_original || copy.listed_urls.is_empty() {
                     excluded.insert(other.cluster_id);
                     excluded.extend(
                         archive(other.cluster_id)

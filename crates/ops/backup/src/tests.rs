@@ -420,13 +420,15 @@ fn backups_of_a_cluster_that_lost_its_data_do_not_replace_the_last_good_one() {
 fn a_restore_follows_replacements_and_never_adopts_a_drill() {
     // The cluster 8 at the URL `b` was made from the cluster 7 at `a`, which may have gone on running afterwards.
     #[rustfmt::skip]
-    let table: [(_, _, _, &[u64]); 15] = [
+    let table: [(_, _, _, &[u64]); 20] = [
         ("copy", false, "a", &[7]), ("copy", false, "b", &[8]), ("copy", false, "ab", &[7, 8]),
         ("copy", true, "a", &[7]), ("copy", true, "b", &[7, 8]), ("copy", true, "ab", &[7]),
         ("of 1.1.0", false, "a", &[7, 8]), ("of 1.1.0", false, "b", &[8]), ("of 1.1.0", true, "b", &[7, 8]),
         ("replacement", false, "a", &[8]), ("replacement", true, "b", &[8]),
         ("reversed", false, "b", &[7]), ("unsaved", false, "b", &[8]),
         ("drill", false, "b", &[7]), ("copy", false, "c", &[7, 8]),
+        ("copy", false, "bc", &[8]), ("copy", true, "bc", &[7, 8]), ("copy", true, "c", &[7]),
+        ("lasting copy", true, "c", &[7, 8]), ("lasting copy", true, "a", &[7]),
     ];
     for (kind, goes_on, here, wanted) in table {
         let mut fixture = Fixture::new(&["a=1"]);
@@ -435,9 +437,9 @@ fn a_restore_follows_replacements_and_never_adopts_a_drill() {
             fixture.archive.location.archive(8),
         );
         fixture.back_up(DAY, &[]);
-        let copy = ["copy", "drill"].contains(&kind).then(|| CopyOf {
+        let copy = ["copy", "lasting copy", "drill"].contains(&kind).then(|| CopyOf {
             original_urls: ["a".to_owned()].into(),
-            listed_urls: (kind == "copy").then(|| "b".to_owned()).into_iter().collect(),
+            listed_urls: (kind != "drill").then(|| "b".to_owned()).into_iter().collect(),
             last_active: old.last_active().unwrap(),
         });
         old.add_successor(&Successor {
@@ -453,7 +455,7 @@ fn a_restore_follows_replacements_and_never_adopts_a_drill() {
         }
         fixture.archive.cluster_id = 8;
         if kind != "unsaved" {
-            fixture.back_up(2 * DAY, &[]);
+            fixture.back_up(if kind == "lasting copy" { 4 * DAY } else { 2 * DAY }, &[]);
         }
         let is_replaced = ["replacement", "unsaved"].contains(&kind);
         if is_replaced || kind == "reversed" {

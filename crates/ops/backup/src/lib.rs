@@ -87,7 +87,7 @@ pub use moment::{Moment, parse_time};
 pub use name::{BackupId, check_name, format_time, now};
 pub use point::Point;
 pub use rate_limit::RateLimit;
-pub use replayer::{Refusals, Replayer, Rules};
+pub use replayer::{Doubts, Replayer, Rules};
 pub use restore::{Restored, Restorer};
 pub use retention::{Policy, Reason};
 pub use schedule::{Schedule, parse_seconds};

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use api::error;
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
 use disk::{Disk, Open, RealDisk};
 use mvcc::{CompactionNext, EventBatch, Store, schema};
 use serde::{Deserialize, Serialize};
 use state_machine::author::{Origin, Proposal};
-use state_machine::{Committed, Machine};
+use state_machine::{Committed, Machine, OpKind};
 use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind};
 
@@ -41,12 +42,13 @@ impl Default for Rules {
     }
 }
 
-/// The first entry of each kind that a replay has refused, although the cluster may once have accepted it.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Refusals {
-    /// For lack of a permission. etcd's checks have become stricter over time.
-    pub denied: Option<LogIndex>,
-    /// Because of [`Rules::learners_max`].
+/// The entries that may have had another outcome in the cluster than in a replay.
+#[derive(Clone, Debug, Default)]
+pub struct Doubts {
+    /// The first entry at each revision on which releases of etcd, or the members of one release, can disagree. That is a
+    /// request without a permission, or a transaction that reads an unavailable revision or lacks space.
+    pub requests: BTreeMap<Revision, LogIndex>,
+    /// The first learner that was refused because of [`Rules::learners_max`].
     pub learner: Option<LogIndex>,
 }
 
@@ -55,7 +57,8 @@ pub struct Refusals {
 pub struct Replayer {
     machine: Machine,
     file: Arc<dyn disk::File>,
-    refusals: Refusals,
+    /// Only collected once somebody has set this, because it takes the work of answering each request.
+    pub doubts: Option<Doubts>,
     /// The origin of each new revision, once somebody has asked for that.
     pub(crate) origins: Option<BTreeMap<Revision, Origin>>,
 }
@@ -95,7 +98,7 @@ impl Replayer {
         Ok(Replayer {
             machine,
             file,
-            refusals: Refusals::default(),
+            doubts: None,
             origins: None,
         })
     }
@@ -157,7 +160,7 @@ impl Replayer {
             },
         };
         let before = self.machine.store().revision();
-        let refused = self.machine.apply(&committed, |_| false)?.refused;
+        let applied = self.machine.apply(&committed, |_| self.doubts.is_some())?;
         if let Some(origins) = self
             .origins
             .as_mut()
@@ -165,18 +168,16 @@ impl Replayer {
         {
             origins.insert(before + 1, Proposal::of(&committed).origin());
         }
-        let first = match refused {
-            Some(status) if status == api::error::PERMISSION_DENIED => &mut self.refusals.denied,
-            Some(status) if status == api::error::TOO_MANY_LEARNERS => &mut self.refusals.learner,
-            _ => return Ok(()),
+        let (Some(doubts), Some(status)) = (&mut self.doubts, applied.refused) else {
+            return Ok(());
         };
-        first.get_or_insert(entry.index);
+        let fails_txn = [error::COMPACTED, error::FUTURE_REV, error::NO_SPACE].contains(&status);
+        if status == error::PERMISSION_DENIED || fails_txn && applied.op == Some(OpKind::Txn) {
+            doubts.requests.entry(before).or_insert(entry.index);
+        } else if status == error::TOO_MANY_LEARNERS {
+            doubts.learner.get_or_insert(entry.index);
+        }
         Ok(())
-    }
-
-    /// The refusals since the previous call.
-    pub fn take_refusals(&mut self) -> Refusals {
-        std::mem::take(&mut self.refusals)
     }
 
     /// Changes the rules for the following entries.
@@ -207,7 +208,7 @@ impl Replayer {
     }
 
     /// Writes all changes without syncing the file, and returns a read-only snapshot of it.
-    pub(crate) fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
+    pub fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
         // During a downgrade, members lower the storage version in their data file without writing a log entry. A
         // replay has to do the same, because an older etcd would refuse a file with a higher version.
         let stored = schema::stored_version(&self.machine.store().db().snapshot())?;

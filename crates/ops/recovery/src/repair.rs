@@ -3,7 +3,7 @@
 //! The member keeps its WAL, and with it its ID, its vote and every entry that it has acknowledged. All it needs is a
 //! good copy of any state that this WAL continues, or else of a later state, which it treats like a snapshot from the
 //! leader. A copy from somebody else only counts if a *witness*, an entry that both sides have committed, proves that it
-//! has our history. An older copy must lead to the revision that the damaged file has. That file is then set aside.
+//! has our history. An older copy must lead to what is left of the damaged file. That file is then set aside.
 //!
 //! [`Repair`] has no sockets and no clock. The server and the simulator supply the other members and the backups as
 //! [`Sources`]. docs/decisions/damage.md explains the design.
@@ -26,7 +26,7 @@ use crate::error::Error;
 use crate::exchange::Directories;
 use crate::local::{self, OTHER_HISTORY};
 use crate::members::{Members, label};
-use crate::replay::{self, Expected, Log};
+use crate::replay::{self, Log};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// How many empty entries, which prove nothing, we skip in search of a witness. Each election adds one.
@@ -107,7 +107,10 @@ pub struct Repair<'a> {
     committed: (LogIndex, Term),
     /// The last entry in the WAL. An entry may have been committed, and even archived, before the WAL records that.
     last: (LogIndex, Term),
-    expected: Expected,
+    /// The last entry in the damaged file.
+    applied: Option<LogIndex>,
+    /// That file, if the running member has it locked.
+    live: Option<bbolt::Snapshot>,
     log: Log,
 }
 
@@ -230,10 +233,10 @@ impl<'a> Repair<'a> {
 
     fn read(dirs: &'a Directories, member_id: MemberId, cluster_id: u64) -> Result<Repair<'a>, Error> {
         let log = Log::read(dirs)?;
-        let (mut members, mut expected) = (Members::default(), Expected::default());
+        let (mut members, mut applied) = (Members::default(), None);
         if let Ok(Some(db)) = local::open(dirs, &dirs.data_file()) {
             drop(members.add_file(&db.snapshot()));
-            expected = Expected::of(&db.snapshot());
+            applied = replay::applied_in(&db.snapshot());
         }
         dirs.add_members_in_snapshot_file(&mut members)?;
         dirs.add_members_in_wal(&mut members)?;
@@ -247,7 +250,8 @@ impl<'a> Repair<'a> {
             others,
             committed: log.last_up_to(log.commit),
             last: log.last_up_to(LogIndex(u64::MAX)),
-            expected,
+            applied,
+            live: None,
             log,
         })
     }
@@ -256,7 +260,7 @@ impl<'a> Repair<'a> {
     /// which must be no newer than this value. Changes nothing. A running member must not stop without this, because it
     /// may not be able to start again.
     pub fn check_source(mut self, sources: &mut dyn Sources, rows: &bbolt::Snapshot) -> Result<(), Obstacle> {
-        self.expected = Expected::of(rows);
+        self.live = Some(rows.clone());
         let answers = Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)));
         if answers.iter().any(Result::is_ok) {
             return Ok(());
@@ -280,7 +284,7 @@ impl<'a> Repair<'a> {
                 Tail::Torn(_)
             ))
         };
-        let applied = self.expected.applied;
+        let applied = self.applied;
         if applied.is_none() && self.dirs.exists(&self.dirs.data_file())? && is_torn()? {
             return Err(Obstacle::Lasting(
                 "the WAL breaks off too, and may have lost writes".to_owned(),
@@ -312,7 +316,7 @@ impl<'a> Repair<'a> {
         };
         // A replay changes the file, so we leave an older one to `recover`.
         if let Some(path) = self.dirs.received_base()?
-            && Some(self.end_of(&path)?.0) >= self.expected.applied
+            && Some(self.end_of(&path)?.0) >= self.applied
         {
             return Ok((path.display().to_string(), path));
         }
@@ -408,7 +412,9 @@ impl<'a> Repair<'a> {
     }
 
     fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
-        let obstacle = match replay::catch_up(self.dirs, &self.log, &self.expected, copy, end) {
+        let opened = || Some(local::open(self.dirs, &self.dirs.data_file()).ok()??.snapshot());
+        let damaged = self.live.clone().or_else(opened);
+        let obstacle = match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end) {
             Ok(None) => return Ok(()),
             Ok(Some(index)) => Obstacle::Lasting(format!("nothing shows whether entry {index} was refused")),
             Err(error) => error.into(),

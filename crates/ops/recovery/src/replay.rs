@@ -1,15 +1,17 @@
 //! Brings the replacement for a damaged data file up to date, and checks the result against that file.
 //!
-//! A log doesn't always give the same result twice. Older releases of etcd accepted some requests that today's
-//! permission checks refuse, `--max-learners` may have changed, and `--force-new-cluster` can raise the revision without
-//! an entry. So we replay the WAL before we touch the damaged file, instead of leaving that to the next start.
+//! A log doesn't always give the same result twice. Releases of etcd disagree on a few kinds of request, `--max-learners`
+//! may have changed, and `--force-new-cluster` can raise the revision without an entry. So we replay the WAL before we
+//! touch the damaged file, instead of leaving that to the next start, and compare the result with all that is left of it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
 
 use api::raftpb::ConfChange;
-use backup::{Replayer, Rules};
-use mvcc::schema;
+use backup::{Doubts, Replayer, Rules};
+use bbolt::{Snapshot, Wait};
+use mvcc::{RevKey, schema};
 use prost::Message;
 use types::{LogIndex, MemberId, Revision, Term};
 use wal::{CommittedReader, Entry, EntryKind, SnapshotRecord};
@@ -21,17 +23,22 @@ const BATCH_BYTES: usize = 4 << 20;
 
 /// What a damaged data file says about the result of its log. A field is `None` if its page can't be read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Expected {
+struct Expected {
     /// The last entry in the file.
-    pub applied: Option<LogIndex>,
+    applied: Option<LogIndex>,
     revision: Option<Revision>,
     /// Every member that the cluster has ever accepted.
     accepted: Option<BTreeSet<MemberId>>,
 }
 
+/// The last entry in a damaged data file, if that can be read.
+pub(crate) fn applied_in(rows: &Snapshot) -> Option<LogIndex> {
+    schema::consistent_index(rows).ok().map(|(index, _)| index)
+}
+
 impl Expected {
-    pub fn of(rows: &bbolt::Snapshot) -> Expected {
-        let Ok((applied, _)) = schema::consistent_index(rows) else {
+    fn of(rows: &Snapshot) -> Expected {
+        let Some(applied) = applied_in(rows) else {
             return Expected::default();
         };
         let members = schema::members(rows).ok().zip(schema::removed_members(rows).ok());
@@ -89,25 +96,24 @@ impl Log {
 /// Applies the entries that the damaged file had to the copy at `path`, which ends with the entry `end`. For an `end` of
 /// zero, the file must not exist yet. The copy must have the WAL's history, and is synced afterwards.
 ///
-/// Returns an entry that we have refused, if the cluster may have accepted it and the damaged file can't tell.
+/// Returns an entry that may have had another outcome in the cluster, if the damaged file can't tell.
 ///
 /// # Errors
-/// [`Error::Replay`] if the WAL lacks an entry, or gives another result than `expected`. Discard the copy after any error.
+/// [`Error::Replay`] if the WAL lacks an entry, or gives another result than `damaged`. Discard the copy after any error.
 pub(crate) fn catch_up(
     dirs: &Directories,
     log: &Log,
-    expected: &Expected,
+    damaged: Option<&Snapshot>,
     path: &Path,
     end: LogIndex,
 ) -> Result<Option<LogIndex>, Error> {
+    let expected = damaged.map(Expected::of).unwrap_or_default();
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
     if end >= last.0 && end > LogIndex::ZERO {
         return Ok(None);
     }
     let failed = |text: String| Error::Replay(backup::Error::Replay(text));
-    // The member applies its own minimum TTL when it starts.
     let rules = |learners_max| Rules {
-        min_ttl: 0,
         learners_max,
         ..Rules::default()
     };
@@ -118,14 +124,15 @@ pub(crate) fn catch_up(
     };
     let entries = entries.ok_or_else(|| failed(format!("the WAL doesn't continue after entry {end}")))?;
     let (mut batch, mut bytes) = (Vec::new(), 0);
-    let (mut doubtful_request, mut doubtful_member) = (None, None);
+    let mut doubtful_member = None;
+    replayer.doubts = Some(Doubts::default());
     for entry in entries {
         let entry = entry?;
         let (index, is_change) = (entry.index, entry.kind == EntryKind::ConfChange);
         let is_accepted = is_change.then(|| expected.has_accepted(&entry)).flatten();
         bytes += entry.data.len() + size_of::<Entry>();
         batch.push(entry);
-        if !is_change && bytes < BATCH_BYTES && index < last.0 && Some(index) != expected.applied {
+        if !is_change && bytes < BATCH_BYTES && index < last.0 {
             continue;
         }
         replayer.set_rules(rules(
@@ -135,62 +142,164 @@ pub(crate) fn catch_up(
             .apply(&std::mem::take(&mut batch))
             .map_err(Error::Replay)?;
         bytes = 0;
-        let refusals = replayer.take_refusals();
-        doubtful_request = doubtful_request.or(refusals.denied);
-        doubtful_member = doubtful_member.or(refusals.learner.filter(|_| is_accepted.is_none()));
-        if let Some(wanted) = expected.revision.filter(|_| Some(index) == expected.applied) {
-            let (_, _, revision) = replayer.position();
-            if revision != wanted {
-                let text = format!("it leads to revision {revision}, but the damaged file has {wanted}");
-                return Err(failed(text));
-            }
-            doubtful_request = None;
+        let learner = replayer.doubts.as_mut().and_then(|doubts| doubts.learner.take());
+        doubtful_member = doubtful_member.or(learner.filter(|_| is_accepted.is_none()));
+    }
+    let mut doubts = replayer.doubts.take().unwrap_or_default().requests;
+    if let Some(damaged) = damaged.filter(|_| expected.applied == Some(last.0)) {
+        let (_, _, revision) = replayer.position();
+        if let Some(wanted) = expected.revision.filter(|wanted| *wanted != revision) {
+            let text = format!("it leads to revision {revision}, but the damaged file has {wanted}");
+            return Err(failed(text));
+        }
+        // Without checksums, a row that differs is more likely to be damaged itself.
+        if damaged.is_protected() || !doubts.is_empty() {
+            let unreadable = compare(&replayer.flush().map_err(Error::Replay)?, damaged)?;
+            doubts.retain(|revision, _| unreadable.iter().any(|range| range.contains(revision)));
         }
     }
     replayer.finish().map_err(Error::Replay)?;
-    Ok(doubtful_request.or(doubtful_member))
+    Ok(doubts.into_values().next().or(doubtful_member))
+}
+
+/// Checks that the replayed keys equal those that can still be read in the damaged file. Returns the revisions for which
+/// that file doesn't show which write came next.
+fn compare(replayed: &Snapshot, damaged: &Snapshot) -> Result<Vec<Range<Revision>>, Error> {
+    let cursor = |rows: &Snapshot| rows.cursor(schema::KEY.as_bytes(), Wait::Block);
+    let compactions = schema::compactions(damaged)?;
+    let is_compacting = compactions.finished < compactions.scheduled;
+    let is_compacted = |key: RevKey| Some(key.rev.main) <= compactions.scheduled;
+    let (mut ours, mut theirs) = (cursor(replayed)?, cursor(damaged).ok());
+    let (mut row, mut from) = (ours.first()?, Vec::new());
+    let (mut unreadable, mut confirmed, mut has_skipped) = (Vec::new(), Revision::ZERO, false);
+    loop {
+        // Each step is a new search, because a cursor can't go on after a damaged page.
+        let found = theirs.as_mut().and_then(|cursor| cursor.seek(&from).ok());
+        let Some(found) = found.filter(|found| found.as_ref().is_none_or(|(key, _)| *key >= from)) else {
+            has_skipped = true;
+            match &row {
+                Some((key, _)) if from < *key => from = key.to_vec(),
+                Some((key, _)) => (from, row) = ([&key[..], &[0]].concat(), ours.next()?),
+                None => break,
+            }
+            continue;
+        };
+        let Some((name, _)) = row.iter().chain(&found).min().cloned() else {
+            break;
+        };
+        let (key, is_ours) = (
+            RevKey::decode(&name)?,
+            row.as_ref().is_some_and(|(key, _)| *key == name),
+        );
+        // Releases differ in which tombstones a compaction keeps.
+        let is_left_over = is_compacted(key) && (key.tombstone || is_compacting && !is_ours);
+        if row == found {
+            unreadable.extend(std::mem::take(&mut has_skipped).then_some(confirmed..key.rev.main));
+            confirmed = key.rev.main;
+        } else if !is_left_over {
+            let text = format!("it differs from the damaged file at revision {}", key.rev.main);
+            return Err(Error::Replay(backup::Error::Replay(text)));
+        }
+        from = [&name[..], &[0]].concat();
+        if is_ours {
+            row = ours.next()?;
+        }
+    }
+    unreadable.extend(has_skipped.then_some(confirmed..Revision::MAX));
+    Ok(unreadable)
 }
 
 #[cfg(test)]
 mod tests {
-    use api::etcdserverpb as pb;
+    use api::etcdserverpb::{self as pb, request_op::Request};
 
     use super::*;
 
-    #[test]
-    fn a_replay_must_lead_to_the_revision_of_the_damaged_file() {
+    /// Writes a WAL and its data file. A capital letter is a put of a value that fills a page, and a small one is the same
+    /// put in a transaction that reads a future revision.
+    fn member(writes: &str) -> Directories {
         let dirs = Directories {
             disk: disk::mem::MemDisk::new().shared(),
             data: "/data".into(),
             wal: None,
         };
         dirs.create(&disk::parent(&dirs.data_file())).unwrap();
-        let put = pb::InternalRaftRequest {
-            id: 1,
-            put: Some(pb::PutRequest {
-                key: "a".into(),
+        let entries = Vec::from_iter((1..).zip(writes.bytes()).map(|(index, letter)| {
+            let put = pb::PutRequest {
+                key: "key".into(),
+                value: vec![letter; 3000].into(),
                 ..Default::default()
-            }),
-            ..Default::default()
-        };
-        let entries = [1, 2].map(|index| Entry {
-            index: LogIndex(index),
-            term: Term(2),
-            kind: EntryKind::Normal,
-            data: put.encode_to_vec().into(),
-        });
-        let mut wal = wal::Wal::create(&dirs.disk, &dirs.wal_dir(), &[]).unwrap();
-        wal.append(None, &entries).unwrap();
-        wal.sync().unwrap();
-        for revision in [2, 3, 4] {
-            let expected = Expected {
-                applied: Some(LogIndex(2)),
-                revision: Some(Revision(revision)),
-                accepted: None,
             };
-            let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join(revision.to_string()));
-            let replayed = catch_up(&dirs, &log, &expected, &path, LogIndex::ZERO);
-            assert_eq!(replayed.is_ok(), revision == 3, "{replayed:?}");
+            let read = pb::RangeRequest {
+                revision: 1000,
+                ..Default::default()
+            };
+            let mut request = pb::InternalRaftRequest::default();
+            if letter.is_ascii_uppercase() {
+                request.put = Some(put);
+            } else {
+                let ops = [Request::RequestPut(put), Request::RequestRange(read)];
+                request.txn.get_or_insert_default().success =
+                    ops.map(|op| pb::RequestOp { request: Some(op) }).into();
+            }
+            request.id = index;
+            Entry {
+                index: LogIndex(index),
+                term: Term(2),
+                kind: EntryKind::Normal,
+                data: request.encode_to_vec().into(),
+            }
+        }));
+        let mut wal = wal::Wal::create(&dirs.disk, &dirs.wal_dir(), &[]).unwrap();
+        wal.save(None, &entries).unwrap();
+        let mut replayer = Replayer::open_on(&dirs.disk, &dirs.data_file(), Rules::default()).unwrap();
+        replayer.apply(&entries).unwrap();
+        replayer.finish().unwrap();
+        dirs
+    }
+
+    #[test]
+    fn a_replay_must_agree_with_all_that_is_left_of_the_damaged_file() {
+        // Each row has the writes in the WAL, those in the data file, the damaged one, and the outcome.
+        for (logged, stored, damaged, expected) in [
+            ("ABCDEFGHIJKL", "ABCDEFGHIJKL", b'F', "Ok(None)"),
+            ("ABCDEFGHIJKL", "ABCDEFGHIJKL", b'L', "Ok(None)"),
+            (
+                "ABCDEFGHIJKL",
+                "ABCDEFGHIJKX",
+                b'A',
+                "differs from the damaged file at revision 13",
+            ),
+            (
+                "ABCDEFGHIJKL",
+                "AXCDEFGHIJKL",
+                b'L',
+                "differs from the damaged file at revision 3",
+            ),
+            ("AbCDEFGHIJKL", "ABCDEFGHIJKL", b'G', "leads to revision 12"),
+            (
+                "AbCDEFGHIJKL",
+                "ABCDEFGHIJKL",
+                b'L',
+                "differs from the damaged file at revision 3",
+            ),
+            ("AbCDEFGHIJKL", "AbCDEFGHIJKL", b'L', "Ok(None)"),
+            ("ABCDEfGHIJKL", "ABCDEFgHIJKL", b'F', "Ok(Some(LogIndex(6)))"),
+            ("ABCDEFGHIJKl", "ABCDEFGHIJKL", b'L', "Ok(Some(LogIndex(12)))"),
+        ] {
+            let (dirs, other) = (member(logged), member(stored));
+            let file = other.disk.open(&other.data_file(), disk::Open::Write).unwrap();
+            let mut bytes = vec![0; file.len().unwrap() as usize];
+            file.read_at(&mut bytes, 0).unwrap();
+            let at = bytes.windows(100).position(|it| it == [damaged; 100]).unwrap();
+            file.write_at(b"?", at as u64).unwrap();
+            let rows = crate::local::open(&other, &other.data_file())
+                .unwrap()
+                .unwrap()
+                .snapshot();
+            let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
+            let outcome = format!("{:?}", catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO));
+            assert!(outcome.contains(expected), "{logged} {stored}: {outcome}");
         }
     }
 }

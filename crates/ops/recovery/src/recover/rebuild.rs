@@ -10,7 +10,7 @@ use super::{Recovery, staging};
 use crate::error::Error;
 use crate::local::Files;
 use crate::refusal::Refusal;
-use crate::replay::{self, Expected, Log};
+use crate::replay::{self, Log};
 
 /// A plan to rebuild the data file.
 #[derive(Debug)]
@@ -152,10 +152,11 @@ impl Recovery<'_> {
         };
         // A WAL that has lost its end can't lead to the damaged file's revision, and the operator has accepted that.
         let rows = self.seen.local.db.as_ref().filter(|_| plan.lost.is_none());
-        let expected = rows.map(|db| Expected::of(&db.snapshot())).unwrap_or_default();
-        if let Some(index) = replay::catch_up(&self.dirs, &Log::read(&self.dirs)?, &expected, &staged, end)? {
-            let text =
-                format!("Entry {index} is refused, although the cluster may have accepted it at the time.");
+        let (log, rows) = (Log::read(&self.dirs)?, rows.map(bbolt::Db::snapshot));
+        let doubtful = replay::catch_up(&self.dirs, &log, rows.as_ref(), &staged, end)?;
+        drop(rows);
+        if let Some(index) = doubtful {
+            let text = format!("Entry {index} may have had another outcome in the cluster than it has now.");
             self.show("Note", text);
         }
         self.set_owner(&staged)?;

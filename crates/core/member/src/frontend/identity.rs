@@ -96,17 +96,17 @@ impl Frontend {
             return Ok(Identity::Known(Caller::default()));
         }
         let view = self.views.load();
-        self.identify_in(&view, context, waited)
+        self.identify_in(&view, context.credentials.as_deref(), waited)
     }
 
     /// Like `identify`, but uses the users and roles in `view`.
     pub(super) fn identify_in(
         &mut self,
         view: &View,
-        context: &Context,
+        credentials: Option<&Credentials>,
         waited: bool,
     ) -> Result<Identity, Status> {
-        let Some(credentials) = &context.credentials else {
+        let Some(credentials) = credentials else {
             return Ok(Identity::Known(Caller::default()));
         };
         let auth = auth_of(view)?;

@@ -24,7 +24,7 @@ use state_machine::Caller;
 use types::{LogIndex, Revision};
 
 use super::encode::Header;
-use super::identity::auth_of;
+use super::identity::{Identity, auth_of};
 use super::pieces::{Delivery, Recipient, piece_bytes};
 use super::read::{Failure, Response};
 use super::read_queue::{Permit, refusal_time};
@@ -64,7 +64,8 @@ impl Read {
     fn pending(self, context: &Context) -> WaitFor {
         let (memory, delivery) = (context.memory.clone(), context.delivery);
         let recipient = Recipient { memory, delivery };
-        WaitFor::Read(self, context.caller.clone(), recipient, context.deadline)
+        let (caller, credentials) = (context.caller.clone(), context.credentials.clone());
+        WaitFor::Read(self, caller, credentials, recipient, context.deadline)
     }
 
     /// Reads the keys of a range or transaction. Returns `None` for other requests.
@@ -326,17 +327,39 @@ impl Frontend {
                 self.granted.push(id);
                 continue;
             }
-            if let Served::Done(result) = self.serve(id, view, None) {
+            if let Err(status) = self.identify_again(id, view) {
+                self.finish(id, Err(status));
+            } else if let Served::Done(result) = self.serve(id, view, None) {
                 self.finish(id, result);
             }
         }
+    }
+
+    /// Identifies the user of a read once more if users or roles have changed while it was waiting. etcd only does so after
+    /// the wait, so such a change doesn't fail the read.
+    fn identify_again(&mut self, id: u64, view: &View) -> Result<(), Status> {
+        let credentials = match self.waiting.get(&id).map(|waiting| &waiting.what) {
+            Some(WaitFor::Read(Read::Range(_) | Read::Txn(..), caller, Some(credentials), ..))
+                if caller.revision != auth_of(view)?.revision() =>
+            {
+                credentials.clone()
+            }
+            _ => return Ok(()),
+        };
+        if let Identity::Known(known) = self.identify_in(view, Some(&credentials), true)?
+            && let Some(WaitFor::Read(_, caller, ..)) =
+                self.waiting.get_mut(&id).map(|waiting| &mut waiting.what)
+        {
+            *caller = known;
+        }
+        Ok(())
     }
 
     /// Serves a pending read. If [`Frontend::inline`] has already found that the read needs a job, `job` is the kind of
     /// job.
     fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
         let Some(PendingRequest {
-            what: WaitFor::Read(read, user, recipient, _),
+            what: WaitFor::Read(read, user, _, recipient, _),
             caller,
             ..
         }) = self.waiting.get_mut(&id)

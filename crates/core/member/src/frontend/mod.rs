@@ -307,7 +307,13 @@ enum WaitFor {
     NoSpaceAlarm,
     /// The progress of a read: either its read index being applied, or its background job finishing. The last field is
     /// the client's deadline.
-    Read(linearizable::Read, Caller, pieces::Recipient, Option<Instant>),
+    Read(
+        linearizable::Read,
+        Caller,
+        Option<Arc<Credentials>>,
+        pieces::Recipient,
+        Option<Instant>,
+    ),
     /// A [`FrontendEvent::Lease`]. If the client has asked for the lease's keys, `keys_for` holds its user, who must
     /// have permission to read them.
     Lease {

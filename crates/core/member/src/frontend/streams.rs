@@ -525,7 +525,7 @@ impl Frontend {
             let (context, known) = (stream.context.clone(), stream.caller.clone());
             // Identify the user again, since authentication may have been off when the stream began. If the token has
             // expired in the meantime, fall back to the stream's last known user.
-            let caller = match self.identify_in(&view, &context, true) {
+            let caller = match self.identify_in(&view, context.credentials.as_deref(), true) {
                 Ok(Identity::Known(caller)) if !caller.user.is_empty() => caller,
                 _ => known,
             };

@@ -408,6 +408,31 @@ fn a_pending_read_is_checked_by_the_view_that_it_reads() {
     assert_eq!(rig.reply(3), Some(Err(error::USER_EMPTY)));
 }
 
+#[test]
+fn a_pending_read_outlasts_a_change_of_roles_that_leaves_its_permission() {
+    for expected in [Ok(()), Err(error::PERMISSION_DENIED)] {
+        let (mut rig, mut users) = locked();
+        rig.shared.raft_status.set_read_gate(false);
+        let linearizable = pb::RangeRequest {
+            serializable: false,
+            ..range("a", "")
+        };
+        let outcome = rig.call_with(3, Method::Range, &linearizable, with_token("x.0"));
+        assert_eq!(outcome, Outcome::Pending);
+        let [RaftRequest::ReadIndex { id }] = rig.decided()[..] else {
+            panic!("no read index is requested");
+        };
+        let index = rig.index + 1;
+        rig.front.handle(FrontendEvent::ReadIndex { id, index }, rig.now);
+        match expected {
+            Ok(()) => users.permit("x", "y"),
+            Err(_) => users.forbid("a", "c"),
+        }
+        rig.set_auth(&users);
+        assert_eq!(rig.reply(3).map(|result| result.map(drop)), Some(expected));
+    }
+}
+
 /// A read from the disk can take long enough for its user to lose permission in the meantime.
 #[test]
 fn a_long_read_is_refused_if_users_change_during_it() {

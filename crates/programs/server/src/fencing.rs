@@ -19,7 +19,7 @@ use types::{Lookup, MemberId};
 /// How long a starting member keeps its clients waiting for its first look at the backup target and at its peers.
 pub const FIRST_LOOK_MAX: Duration = Duration::from_millis(2500);
 
-/// The header of the peer endpoint `/version` through which a leader learns what its followers have read in the target.
+/// The header of the peer endpoint `/version` through which a leader and its followers share what they have read in the target.
 pub const STANDING_HEADER: &str = "x-mainstay-standing";
 
 pub struct Fencing {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use conformance::cluster::Cluster;
-use conformance::{Harness, Stop, eventually};
+use conformance::{Harness, Program, Stop, eventually};
 
 use crate::auto_cluster::{configure, get, lose_disk, wait_for_reason, wait_for_voters};
 
@@ -198,16 +198,12 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     cluster.flags.clear();
     cluster.spawn(3, &["--replica", &format!("--join={}", cluster.endpoint(0))]);
     cluster.ctl_until_success(3, &["get", "kept", "--consistency=s"]);
-    assert!(
-        !cluster
-            .try_ctl(3, &["put", "refused", "x", "--command-timeout=1s"], "")
-            .0
-    );
-
-    assert!(!cluster.try_ctl(3, &["get", "kept", "--command-timeout=1s"], "").0);
+    assert_fenced(&cluster, 3);
+    assert!(!cluster.try_ctl(3, &["get", "kept"], "").0);
 
     cluster.ctl(0, &["recover", "--keep"]);
     assert_eq!(get(&cluster, 0, "refused")["count"], serde_json::Value::Null);
+    cluster.put(3, "kept through the replica");
     assert_fenced(&cluster, 2);
 
     // Once the only voter is gone, the replica has the last copy.
@@ -247,4 +243,44 @@ fn keeping_a_moved_cluster_fences_its_old_disks_through_the_target() {
     start(&mut cluster, 0);
     assert_fenced(&cluster, 0);
     cluster.ctl(1, &["put", "new", "x"]);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_fenced_voter_takes_the_leadership_from_etcd() {
+    let harness = Harness::find();
+    let programs = [
+        Program::Mainstay("3.7"),
+        Program::Etcd("3.7"),
+        Program::Etcd("3.7"),
+    ];
+    let mut cluster = Cluster::start(&harness, "split-etcd", &programs, &[]);
+    cluster.put(0, "old");
+    let id = get(&cluster, 0, "old")["header"]["cluster_id"]
+        .as_u64()
+        .expect("a cluster ID");
+    cluster.make_leader(1);
+    cluster.stop(0, Stop::Term);
+    let target = cluster.members[0].dir.join("backups");
+    fs::create_dir_all(target.join("decisions")).expect("the test's own files");
+    fs::write(
+        target.join(format!("decisions/{:016x}-replaces-{id:016x}.1", 7)),
+        "",
+    )
+    .expect("written");
+    cluster.spawn(0, &[&format!("--backup-target={}", target.display())]);
+    assert_fenced(&cluster, 0);
+    eventually("the fenced member leads", || {
+        (cluster.leader() == 0).then_some(())
+    });
+    for args in [["put", "refused", "x"], ["get", "old", "--keys-only"]] {
+        assert!(
+            !cluster
+                .try_ctl(1, &[&args[..], &["--command-timeout=1s"]].concat(), "")
+                .0
+        );
+    }
+    let keep = ["recover", "--keep", "--endpoints", &cluster.endpoint(0)];
+    assert!(conformance::run(&harness.mainstay, &keep).0);
+    cluster.put(1, "kept");
 }

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use api::url::Url;
 use api::version::Version;
+use fence::Reason;
 use gocompat::quote;
 use logging::Log;
-use member::{Router, ToApply};
+use member::{RaftRequest, Router, ToApply, ToRaft};
 use mutex::lock;
 use rafthttp::{Call, HttpResponse, TransportTask};
 use serde_json::Value;
@@ -70,17 +71,37 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
     })
 }
 
+/// Asks a member for its version. The request and the response both say what their sender knows of other clusters.
+fn version_call(fencing: &Fencing) -> Call {
+    Call {
+        headers: vec![(STANDING_HEADER.to_owned(), fencing.header())],
+        ..Call::get("/version", REQUEST_TIMEOUT)
+    }
+}
+
 /// Tells the leader what a fenced follower knows. The leader's own polls miss a follower whose name now leads elsewhere.
-fn warn_leader(driver: &Driver, peers: &Peers, leader: MemberId) {
+///
+/// etcd and Mainstay 1.1.0 know no fences, and would go on serving their clients. We take the leadership from them.
+fn warn_leader(driver: &Arc<Driver>, peers: &Peers, leader: MemberId) {
     let Some(transport) = driver.transport() else {
         return;
     };
     for url in transport.urls_of(leader) {
-        let call = Call {
-            headers: vec![(STANDING_HEADER.to_owned(), peers.options.fencing.header())],
-            ..Call::get("/version", REQUEST_TIMEOUT)
-        };
-        transport.call(url, call, drop);
+        let (driver, fencing) = (Arc::downgrade(driver), peers.options.fencing.clone());
+        let to = peers.options.shared.member_id;
+        transport.call(url, version_call(&fencing), move |response| {
+            let is_unaware =
+                response.is_ok_and(|it| version_of(&it).is_some() && it.header(STANDING_HEADER).is_none());
+            // A member that merely can't read its backup target knows nothing against the cluster.
+            let is_certain = matches!(
+                fencing.current().reason(),
+                Some(Reason::Replaced(_) | Reason::Split)
+            );
+            if let Some(driver) = driver.upgrade().filter(|_| is_unaware && is_certain) {
+                driver.to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
+                driver.run_stages();
+            }
+        });
     }
 }
 
@@ -152,8 +173,7 @@ impl VersionRequest {
             return done(None);
         };
         let address = format!("{url}/version");
-        let call = Call::get("/version", REQUEST_TIMEOUT);
-        transport.call(url, call, move |response| {
+        transport.call(url, version_call(&self.fencing), move |response| {
             let (text, error) = match response {
                 Ok(response) => match version_of(&response) {
                     Some(version) => {

@@ -4,8 +4,8 @@
 # "helm upgrade", not with "kubectl scale". With a journal, any number works, and two members survive one failure.
 replicas: 3
 
-# Members that serve clients but don't vote, behind the Service NAME-replica. They keep their copy of the data on the
-# node's disk, and download it again when their pod is replaced.
+# Members that serve clients but don't vote, behind the Service NAME-replica. Each has a volume like the voters',
+# because it may one day hold the last copy of the data.
 readReplicas:
   count: 0
   # Defaults to the resources of the other members.

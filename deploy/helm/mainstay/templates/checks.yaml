@@ -12,6 +12,17 @@
     {{- fail (printf "Remove settings.%s, because the chart controls this flag. 'helm show values' lists what you can set instead." $flag) }}
   {{- end }}
 {{- end }}
+{{- $writable := list "/dev" "/tmp" "/var/lib/etcd" }}
+{{- range .Values.extraVolumeMounts }}{{ if not .readOnly }}{{ $writable = append $writable .mountPath }}{{ end }}{{ end }}
+{{- range $flag := list "audit-log" "log-outputs" }}
+  {{- range $path := get $.Values.settings $flag | default "" | toString | splitList "," | compact }}
+    {{- $isWritable := regexMatch "^(-|stdout|stderr|default)$" $path }}
+    {{- range $writable }}{{ if hasPrefix (printf "%s/" (clean .)) (printf "%s/" (clean $path)) }}{{ $isWritable = true }}{{ end }}{{ end }}
+    {{- if not $isWritable }}
+      {{- fail (printf "settings.%s names %s, but the image is read-only. Use stdout, a file in /var/lib/etcd, or a volume from extraVolumeMounts." $flag $path) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
 {{- if $journal.url }}
   {{- if not (regexMatch "^postgres(ql)?://" $journal.url) }}
     {{- fail "journal.url must begin with postgres://." }}

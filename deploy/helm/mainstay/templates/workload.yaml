@@ -24,7 +24,7 @@ metadata:
   name: {{ $workload }}
   {{- include "mainstay.metadata" (list . (dict "mainstay/values" (include "mainstay.checksum" .))) | nindent 2 }}
 spec:
-  replicas: {{ $isReplica | ternary (.Values.maintenance | ternary 0 .Values.readReplicas.count) .Values.replicas }}
+  replicas: {{ $isReplica | ternary .Values.readReplicas.count .Values.replicas }}
   {{- if $journal }}
   {{- /* If each member needs a node of its own, there may be no room for a new one until an old one has stopped. */}}
   strategy:
@@ -192,12 +192,12 @@ spec:
       volumes:
         - name: tmp
           emptyDir: {}
-        {{- if or $journal $isReplica }}
-        # Only a cache. A new pod loads the data from the journal or from the voters.
+        {{- if $journal }}
+        # Only a cache. A new pod loads the data from the journal.
         - name: data
           emptyDir: {}
         {{- include "mainstay.journalVolumes" . | trim | nindent 8 }}
-        {{- else }}
+        {{- else if not $isReplica }}
         - name: members
           configMap:
             name: {{ $name }}-member-list
@@ -234,7 +234,7 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- tpl (toYaml .) $ | nindent 8 }}
         {{- end }}
-  {{- if not (or $journal $isReplica) }}
+  {{- if not $journal }}
   volumeClaimTemplates:
     - metadata:
         name: data

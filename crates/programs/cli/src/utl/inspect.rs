@@ -34,6 +34,8 @@ pub(super) fn inspect(parsed: &Parsed) -> Result<(), Failure> {
     let work = tempfile::tempdir()?;
     let (facts, db) = recovery::inspect::inspect(&path, parsed.path("wal-dir"), work.path())?;
     match format {
+        // The snapshot may be going to the standard output.
+        _ if output.as_ref().is_some_and(Output::is_stream) => {}
         "json" => say!("{}", json::line(&facts.into())),
         _ => facts.iter().for_each(|(name, value)| match value.as_str() {
             Some(text) => say!("{name}: {text}"),

@@ -284,8 +284,8 @@ mod tests {
                 "differs from the damaged file at revision 3",
             ),
             ("AbCDEFGHIJKL", "AbCDEFGHIJKL", b'L', "Ok(None)"),
-            ("ABCDEfGHIJKL", "ABCDEFgHIJKL", b'F', "Ok(Some(LogIndex(6)))"),
-            ("ABCDEFGHIJKl", "ABCDEFGHIJKL", b'L', "Ok(Some(LogIndex(12)))"),
+            ("ABCDEfGHIJKL", "ABCDEFgHIJKL", b'F', "Ok(Some(6))"),
+            ("ABCDEFGHIJKl", "ABCDEFGHIJKL", b'L', "Ok(Some(12))"),
         ] {
             let (dirs, other) = (member(logged), member(stored));
             let file = other.disk.open(&other.data_file(), disk::Open::Write).unwrap();

@@ -464,7 +464,14 @@ impl Recovery<'_> {
     }
 
     pub(super) fn steps_after_rebuild(&self) -> Vec<String> {
-        let then = "It replays its WAL as it starts. If its cluster has lost the quorum for good, run this command again afterwards.";
+        let then = match crate::check::has_met_other_history(&self.dirs.data) {
+            true => {
+                "It replays its WAL, and stops when it meets the other history. Then run this command again."
+            }
+            false => {
+                "It replays its WAL as it starts. If its cluster has lost the quorum for good, run this command again afterwards."
+            }
+        };
         vec![self.start_step(), then.to_owned()]
     }
 

@@ -40,6 +40,10 @@ impl Dialog<'_> {
             Action::Rebuild(plan) => {
                 self.show(format!("\nThe plan is to rebuild the data file from {}.", plan.source));
                 match &plan.lost {
+                    None if recovery::check::has_met_other_history(&self.installation.config.data_dir) => self.show(
+                        "That loses no write, but it is only the first step. The other members have another history, so this \
+                         one may have the only copy of your data. Afterwards, stop all members and run this command again.",
+                    ),
                     None => self.show("No write is lost, and the member stays in its cluster."),
                     Some(lost) => self.show(format!(
                         "The writes in the entries {} to {} would be lost. To accept that, add --confirm={:x}",

@@ -127,7 +127,14 @@ impl Simulation {
         // again.
         let is_confirmed = matches!(
             pending.op,
-            Op::Compact(_) | Op::Members(..) | Op::Alarm(_) | Op::Users(..)
+            Op::Compact(_)
+                | Op::Members(..)
+                | Op::Alarm(_)
+                | Op::Users(..)
+                | Op::Read(pb::RangeRequest {
+                    serializable: false,
+                    ..
+                })
         );
         let last = match is_confirmed || self.waits_for_token(origin) {
             true => self.applied(origin.node_index),

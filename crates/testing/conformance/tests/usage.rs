@@ -117,10 +117,9 @@ fn traffic_adds_up_the_clients_of_all_members() {
             row["count"]["writes"] == writes && row["client"] == first["client"]
         });
     }
-    // The last write was sent to another member. This member only learns the user name from the raft log, and knows
-    // nothing else about that client.
+    // The last write was sent to another member. This member learns its author from the raft log.
     row(&root, "space", json!({}), |row| {
-        row["last_write"]["by"] == "alice"
+        row["last_write"]["by"] == "alice (127.0.0.1)"
     });
     let page = cluster.members[0].metrics();
     assert!(page.contains("mainstay_usage_stage_") && !page.contains("alice") && !page.contains("/app/"));
@@ -169,7 +168,7 @@ fn space_counts_as_etcdctl_does_and_shows_only_readable_prefixes() {
 
     let root = signed_in(&cluster.members[0], "root");
     let (_, space) = row(&root, "space", json!({}), |row| {
-        row["last_write"]["by"] == "lease revoked"
+        row["name"] == "/locks/" && row["last_write"]["by"] == "127.0.0.1"
     });
     let first = &space["rows"][0];
     assert_eq!(

@@ -137,7 +137,8 @@ fn act(world: &mut World, verb: &str, at: usize) {
         // Without the member's flags, the result is a cluster of one.
         "restore-alone" => drop(world.run(at, &format!("{restore} {SNAPSHOT}"))),
         "interrupt-restore" => {
-            let input = format!("(head -c 9000 {SNAPSHOT}; sleep 1.1)");
+            // These are the two meta pages. A fragment with values would pass for a copy of them.
+            let input = format!("(head -c 8192 {SNAPSHOT}; sleep 1.1)");
             world.run(
                 at,
                 &format!(

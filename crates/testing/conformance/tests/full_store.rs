@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use conformance::cluster::Cluster;
@@ -180,11 +181,9 @@ struct Outcome {
 fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     const REPORTS: &str = "/apis/example.com/v1/namespaces/default/reports";
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
-    let (duration, quota) = if harness.is_long {
-        (600, 96 << 20)
-    } else {
-        (60, 32 << 20)
-    };
+    // However slow the machine is, we go on until the reports would have filled the quota with room to spare.
+    const REPORTS_MIN: u64 = 1200;
+    let (duration, quota) = (if harness.is_long { 600 } else { 60 }, 96 << 20);
     let cluster = Cluster::start(
         harness,
         "run-away",
@@ -221,9 +220,10 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     api.write("POST", "/api/v1/namespaces/default/configmaps", &large(0));
 
     let (end, mut outcome) = (Instant::now() + Duration::from_secs(duration), Outcome::default());
+    let attempts = AtomicU64::new(0);
     let repeat = |pause_ms: u64, step: &mut dyn FnMut(u64) -> bool| {
         let mut counts = [0; 2];
-        while Instant::now() < end {
+        while Instant::now() < end || attempts.load(Ordering::SeqCst) < REPORTS_MIN {
             counts = [counts[0] + 1, counts[1] + u64::from(!step(counts[0] + 1))];
             std::thread::sleep(Duration::from_millis(pause_ms));
         }
@@ -232,7 +232,12 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     let pod =
         json!({"metadata": {"generateName": "pod-"}, "spec": {"containers": [{"name": "a", "image": "a"}]}});
     std::thread::scope(|scope| {
-        scope.spawn(|| outcome.reports = repeat(20, &mut |_| is_stored(api.send("POST", REPORTS, &report))));
+        scope.spawn(|| {
+            outcome.reports = repeat(20, &mut |step| {
+                attempts.store(step, Ordering::SeqCst);
+                is_stored(api.send("POST", REPORTS, &report))
+            })
+        });
         scope.spawn(|| {
             repeat(400, &mut |step| {
                 is_stored(api.send("PUT", "/api/v1/namespaces/default/configmaps/large", &large(step)))

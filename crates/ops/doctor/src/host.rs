@@ -165,7 +165,7 @@ pub enum JournalHalt {
     LostWrites {
         /// The name of the member with the lost writes. Empty if it is unknown.
         name: String,
-        /// A client URL of that member. Empty unless that member is the one that reports the halt.
+        /// A client URL of that member. Empty unless that member is the one that reports the halt, and is undamaged.
         url: String,
     },
     /// An export has sealed the journal.

@@ -121,8 +121,8 @@ fn rescue(finding: Finding, cluster: &Cluster, name: &str, url: &String) -> Find
     }
     finding
         .advise(
-            "The process that had the lost writes hasn't responded. If its data directory is gone for good, all \
-             that you can do is to give up those writes, and continue with what the journal has:",
+            "The process that had the lost writes hasn't responded, or its data file is damaged. If that file is lost \
+             for good, all that you can do is to give up those writes, and continue with what the journal has:",
         )
         .run("mainstay journal snapshot journal.db", WITH_SETTINGS)
         .run(format!("{import} --discard-writes journal.db"), format!("{WITH_SETTINGS}. {then}"))

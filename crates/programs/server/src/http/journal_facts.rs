@@ -27,11 +27,14 @@ pub fn collect(common: &Common) -> Option<Journal> {
         applied: row.applied,
         is_up: row.id == shared.member_id || shared.active_since(row.id).is_some(),
     });
-    let best = Halt::member_with_most_data(&status.members);
-    // The address of a member that has gone may now belong to one that has started without its data.
-    let url = best
-        .filter(|best| best.id == shared.member_id)
-        .and_then(|best| best.profile.client_urls.first());
+    // The address of a member that has gone may now belong to one that has started without its data, and a damaged file
+    // can't be saved. So each member only offers its own URL, if it has as much as any other.
+    let most = Halt::member_with_most_data(&status.members);
+    let own = status.members.iter().find(|row| {
+        row.id == shared.member_id && row.has_lost_rows && Some(row.applied) == most.map(|most| most.applied)
+    });
+    let own = own.filter(|_| common.views.load().db.damage().is_none());
+    let (best, url) = (own.or(most), own.and_then(|own| own.profile.client_urls.first()));
     Some(Journal {
         url: settings.shown_url(),
         schema: settings.schema.clone(),

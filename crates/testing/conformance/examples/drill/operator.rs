@@ -85,7 +85,10 @@ pub fn complaints(world: &World, at: usize) -> String {
 pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     world.machines[at].kill();
     let (is_done, output) = paste(world, at, &confirmed(world, at, line));
-    if is_done && let Some((_, rest)) = output.split_once("ETCD_JOIN=") {
+    let join = output
+        .split_once("ETCD_JOIN=")
+        .or(output.split_once("change --join to "));
+    if is_done && let Some((_, rest)) = join {
         world.machines[at].join = rest.split([' ', '\n', '\'', '"', '\\']).next().map(str::to_owned);
     }
     if let Some((_, steps)) = output

@@ -4,6 +4,13 @@ use super::{Mutant, mutant};
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "self-repair: leave the replay unsynced",
+        "crates/ops/recovery/src/replay.rs",
+        "    replayer.finish().map_err(Error::Replay)?;",
+        "",
+        "recovery/lib replay",
+    ),
+    mutant(
         "build the data file of a restored member from its WAL",
         "crates/storage/wal/src/inspect.rs",
         "record.term == Term(1)",

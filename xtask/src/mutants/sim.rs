@@ -21,12 +21,6 @@ pub const MUTANTS: &[Mutant] = &[
         "if true {",
     ),
     mutant(
-        "self-repair: leave the replay unsynced",
-        "crates/ops/recovery/src/replay.rs",
-        "    replayer.finish().map_err(Error::Replay)?;",
-        "",
-    ),
-    mutant(
         "self-repair: mark records as synced too early",
         "crates/storage/wal/src/wal.rs",
         "!self.no_sync && !self.dirty",

@@ -212,14 +212,15 @@ fn compare(replayed: &Snapshot, damaged: &Snapshot) -> Result<Vec<Range<Revision
 #[cfg(test)]
 mod tests {
     use api::etcdserverpb::{self as pb, request_op::Request};
+    use disk::mem::{CrashMode, MemDisk};
 
     use super::*;
 
     /// Writes a WAL and its data file. A capital letter is a put of a value that fills a page, and a small one is the same
     /// put in a transaction that reads a future revision.
-    fn member(writes: &str) -> Directories {
+    fn member(disk: &MemDisk, writes: &str) -> Directories {
         let dirs = Directories {
-            disk: disk::mem::MemDisk::new().shared(),
+            disk: disk.shared(),
             data: "/data".into(),
             wal: None,
         };
@@ -287,7 +288,7 @@ mod tests {
             ("ABCDEfGHIJKL", "ABCDEFgHIJKL", b'F', "Ok(Some(6))"),
             ("ABCDEFGHIJKl", "ABCDEFGHIJKL", b'L', "Ok(Some(12))"),
         ] {
-            let (dirs, other) = (member(logged), member(stored));
+            let (dirs, other) = (member(&MemDisk::new(), logged), member(&MemDisk::new(), stored));
             let file = other.disk.open(&other.data_file(), disk::Open::Write).unwrap();
             let mut bytes = vec![0; file.len().unwrap() as usize];
             file.read_at(&mut bytes, 0).unwrap();
@@ -301,5 +302,20 @@ mod tests {
             let outcome = format!("{:?}", catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO));
             assert!(outcome.contains(expected), "{logged} {stored}: {outcome}");
         }
+    }
+
+    #[test]
+    fn a_replayed_copy_survives_a_power_failure() {
+        let disk = MemDisk::new();
+        let mut dirs = member(&disk, "ABC");
+        let rows = crate::local::open(&dirs, &dirs.data_file())
+            .unwrap()
+            .unwrap()
+            .snapshot();
+        let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
+        catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO).unwrap();
+        disk::sync_parent(&*dirs.disk, &path).unwrap();
+        dirs.disk = disk.crash(0, CrashMode::LoseUnsynced).shared();
+        assert_eq!(dirs.end_if_intact(&path), Some((LogIndex(3), Term(2))));
     }
 }

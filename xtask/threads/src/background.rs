@@ -119,7 +119,7 @@ pub fn usage() {
         views: crate::real_member::empty_views(),
         front,
     };
-    let usage = Arc::new(Usage::new(Box::new(host), timeline.clone()));
+    let usage = Arc::new(Usage::new(Box::new(host)));
     let (of_front, of_readers) = (usage.clone(), usage.clone());
     thread::spawn(move || {
         let mut recorder = Recorder::new(timeline, 1, Duration::from_secs(1));

@@ -1,4 +1,5 @@
-//! What members tell each other in fields of Raft messages that etcd leaves empty and ignores.
+//! Mainstay members pass extra information in Raft messages. They use fields that etcd leaves empty and ignores, so these
+//! *marks* are safe in a mixed cluster.
 //!
 //! | Message | Field | Meaning |
 //! |---|---|---|
@@ -36,7 +37,7 @@ pub(crate) fn is_never_restored(message: &Message) -> bool {
     message.reject_hint == NEVER_RESTORED
 }
 
-/// Whether a heartbeat invites a voter to an early election, or tells a replica that the leader knows replicas.
+/// Whether a heartbeat repeats its term in `log_term`. The table above says what that means to a voter and to a replica.
 pub(crate) fn repeats_term(heartbeat: &Message) -> bool {
     heartbeat.log_term == heartbeat.term
 }

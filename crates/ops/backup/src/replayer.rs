@@ -42,7 +42,7 @@ impl Default for Rules {
     }
 }
 
-/// The entries that may have had another outcome in the cluster than in a replay.
+/// The entries that a replay may apply differently from the cluster that first applied them.
 #[derive(Clone, Debug, Default)]
 pub struct Doubts {
     /// The first entry at each revision on which releases of etcd, or the members of one release, can disagree. That is a

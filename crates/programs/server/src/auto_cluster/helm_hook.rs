@@ -56,8 +56,8 @@ struct Pod {
 }
 
 impl HelmHook {
-    /// Waits until the change is safe, and prints what it is waiting for. Calls `shrink` whenever it has looked at
-    /// the pods without finding separate clusters, which is when members may be asked to leave.
+    /// Waits until the change is safe, and prints what it is waiting for. `shrink` asks surplus members to leave.
+    /// It is called after each look at the pods, unless they have formed separate clusters.
     ///
     /// # Errors
     /// After four minutes, or if `shrink` fails.

@@ -81,12 +81,17 @@ const DAMAGES: &[Damage] = &[
         "a byte in the middle of the WAL is changed",
         |data| {
             change(&segments(data)[0], |bytes| {
-                let at = used(bytes) / 2;
-                bytes[at] ^= 0x01;
+                // The last byte of a record's data, because no checksum covers the padding that follows it.
+                let middle = used(bytes) / 2;
+                let (mut end, mut next) = (0, 0);
+                while next < middle {
+                    let length = u32::from_le_bytes(bytes[next..next + 4].try_into().expect("four bytes"));
+                    end = next + 8 + length as usize;
+                    next = end.next_multiple_of(8);
+                }
+                bytes[end - 1] ^= 0x01;
             });
         },
-        // Only require the error to name the WAL directory, because the exact error varies. If the flipped bit is in a
-        // record's length, for example, the WAL just appears to end early.
         &["member/wal"],
     ),
     (

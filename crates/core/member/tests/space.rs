@@ -87,11 +87,13 @@ fn defragmentation_succeeds_only_once_the_compacted_value_is_gone() {
     let mut driver = start(&disk, 0);
     let reader = hold_a_compacted_value(&mut driver, false);
     let refused = driver.ask(|id| ApplyRequest::Defragment { id });
-    driver.advance(Duration::from_secs(65));
+    driver.advance(Duration::from_secs(1));
+    driver.now = driver.now + Duration::from_secs(3600);
+    driver.advance(Duration::from_secs(1));
     assert!(driver.answers[&refused].is_err());
 
     let waiting = driver.ask(|id| ApplyRequest::Defragment { id });
-    driver.advance(Duration::from_secs(5));
+    driver.advance(Duration::from_secs(70));
     drop(reader);
     assert!(driver.advance_until(|driver| driver.answers.contains_key(&waiting)));
     assert!(driver.answers[&waiting].is_ok());

@@ -36,9 +36,14 @@ const BACKGROUND_FREE_BYTES_MIN: u64 = 64 << 20;
 /// constant retries.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(600);
 
-/// How long a step waits for readers of the data file before the defragmentation fails.
-const READER_PATIENCE: Duration = Duration::from_secs(60);
-/// How often a blocked step checks whether the readers have finished.
+/// How long a step waits for readers of the data file before the defragmentation fails. That is long enough for a backup
+/// of a large store, and nothing else has to wait meanwhile.
+const READER_PATIENCE: Duration = Duration::from_secs(3600);
+/// The same for a background defragmentation, which is tried again later anyway.
+const BACKGROUND_READER_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a step waits for readers before the log says so.
+const READER_NOTICE_AFTER: Duration = Duration::from_secs(5);
+/// How often a blocked step checks at first whether the readers have finished. The pauses grow as the wait goes on.
 const READER_PAUSE: Duration = Duration::from_millis(10);
 
 const READER_REMAINS: Status = Status::new(
@@ -59,6 +64,8 @@ pub(super) struct Defrag {
     paused: Option<(Instant, Box<Shrink>)>,
     /// The time at which the next step began waiting for readers of the data file, if it is waiting.
     blocked_since: Option<Instant>,
+    /// Whether the log mentions that wait.
+    has_logged_wait: bool,
     /// A requested defragmentation first waits for compactions up to this revision, so that it frees their space too.
     after_compaction: Option<Revision>,
     /// The earliest time at which the next background defragmentation may begin.
@@ -192,8 +199,20 @@ impl ApplyStage {
             self.release_old_pages(router);
         }
         if shrink.is_blocked() {
-            if self.now < *self.defrag.blocked_since.get_or_insert(self.now) + READER_PATIENCE {
-                self.defrag.paused = Some((self.now + READER_PAUSE, shrink));
+            let waited = self.now - *self.defrag.blocked_since.get_or_insert(self.now);
+            let is_long = waited >= READER_NOTICE_AFTER;
+            if is_long && !self.defrag.has_logged_wait {
+                router.log(LogLine::info(
+                    "the defragmentation is waiting for a snapshot, backup, hash or large read to end",
+                ));
+            }
+            self.defrag.has_logged_wait = is_long;
+            let patience = match self.defrag.in_background {
+                true => BACKGROUND_READER_PATIENCE,
+                false => READER_PATIENCE,
+            };
+            if waited < patience {
+                self.defrag.paused = Some((self.now + READER_PAUSE.max(waited / 100), shrink));
             } else {
                 router.log(
                     LogLine::warn("failed to defragment").with("error", READER_REMAINS.message.to_string()),

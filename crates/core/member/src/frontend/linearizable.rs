@@ -29,8 +29,8 @@ use super::pieces::{Delivery, Recipient, piece_bytes};
 use super::read::{Failure, Response};
 use super::read_queue::{Permit, refusal_time};
 use super::{
-    Context, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, PendingRequest, RaftRequest, StreamedResponse,
-    Token, WaitFor, read,
+    Context, Credentials, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, PendingRequest, RaftRequest,
+    StreamedResponse, Token, WaitFor, read,
 };
 use crate::ids::IdMap;
 use crate::router::JobKind;
@@ -41,7 +41,18 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A read that visits more keys than this runs on a pool thread, so that it does not delay other requests.
 const INLINE_KEYS_MAX: usize = 2_000;
 
-/// A pending read.
+/// A read that is waiting, and what we know about its client.
+#[derive(Debug)]
+pub(super) struct PendingRead {
+    read: Read,
+    caller: Caller,
+    credentials: Option<Arc<Credentials>>,
+    recipient: Recipient,
+    /// The client's deadline.
+    deadline: Option<Instant>,
+}
+
+/// What a read asks for.
 #[derive(Debug)]
 pub(super) enum Read {
     Range(Box<RangeRequest>),
@@ -63,9 +74,13 @@ pub(super) enum Read {
 impl Read {
     fn pending(self, context: &Context) -> WaitFor {
         let (memory, delivery) = (context.memory.clone(), context.delivery);
-        let recipient = Recipient { memory, delivery };
-        let (caller, credentials) = (context.caller.clone(), context.credentials.clone());
-        WaitFor::Read(self, caller, credentials, recipient, context.deadline)
+        WaitFor::Read(PendingRead {
+            read: self,
+            caller: context.caller.clone(),
+            credentials: context.credentials.clone(),
+            recipient: Recipient { memory, delivery },
+            deadline: context.deadline,
+        })
     }
 
     /// Reads the keys of a range or transaction. Returns `None` for other requests.
@@ -247,7 +262,7 @@ impl Frontend {
     /// result (etcd: v3_server.go, doSerialize).
     fn check_unchanged(&self, id: u64) -> Result<(), Status> {
         let checked_at = match self.waiting.get(&id).map(|waiting| &waiting.what) {
-            Some(WaitFor::Read(_, caller, ..)) if caller.revision != 0 => caller.revision,
+            Some(WaitFor::Read(PendingRead { caller, .. })) if caller.revision != 0 => caller.revision,
             _ => return Ok(()),
         };
         match auth_of(&self.views.peek())?.revision() == checked_at {
@@ -339,15 +354,16 @@ impl Frontend {
     /// the wait, so such a change doesn't fail the read.
     fn identify_again(&mut self, id: u64, view: &View) -> Result<(), Status> {
         let credentials = match self.waiting.get(&id).map(|waiting| &waiting.what) {
-            Some(WaitFor::Read(Read::Range(_) | Read::Txn(..), caller, Some(credentials), ..))
-                if caller.revision != auth_of(view)?.revision() =>
-            {
-                credentials.clone()
-            }
+            Some(WaitFor::Read(PendingRead {
+                read: Read::Range(_) | Read::Txn(..),
+                caller,
+                credentials: Some(credentials),
+                ..
+            })) if caller.revision != auth_of(view)?.revision() => credentials.clone(),
             _ => return Ok(()),
         };
         if let Identity::Known(known) = self.identify_in(view, Some(&credentials), true)?
-            && let Some(WaitFor::Read(_, caller, ..)) =
+            && let Some(WaitFor::Read(PendingRead { caller, .. })) =
                 self.waiting.get_mut(&id).map(|waiting| &mut waiting.what)
         {
             *caller = known;
@@ -359,7 +375,13 @@ impl Frontend {
     /// job.
     fn serve(&mut self, id: u64, view: &Arc<View>, job: Option<JobKind>) -> Served {
         let Some(PendingRequest {
-            what: WaitFor::Read(read, user, _, recipient, _),
+            what:
+                WaitFor::Read(PendingRead {
+                    read,
+                    caller: user,
+                    recipient,
+                    ..
+                }),
             caller,
             ..
         }) = self.waiting.get_mut(&id)
@@ -408,7 +430,7 @@ impl Frontend {
 
     fn read_in_job(&mut self, id: u64, kind: JobKind, read: QueuedRead) -> Served {
         let Some(PendingRequest {
-            what: WaitFor::Read(.., deadline),
+            what: WaitFor::Read(PendingRead { deadline, .. }),
             queued_read,
             ..
         }) = self.waiting.get_mut(&id)
@@ -431,7 +453,9 @@ impl Frontend {
     /// Starts as many queued large reads as there are free permits.
     pub(super) fn start_large_reads(&mut self) {
         while let Some((id, permit)) = self.large_reads.pop() {
-            if let Some(&WaitFor::Read(.., deadline)) = self.waiting.get(&id).map(|waiting| &waiting.what) {
+            if let Some(&WaitFor::Read(PendingRead { deadline, .. })) =
+                self.waiting.get(&id).map(|waiting| &waiting.what)
+            {
                 // From here on only the client's deadline applies. As in etcd, the member's own timeout covers just the
                 // wait for the read index (v3_server.go, Range).
                 self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));

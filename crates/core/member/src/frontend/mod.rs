@@ -305,15 +305,8 @@ enum WaitFor {
     Compacted { given_up: Option<(Instant, Status)> },
     /// The proposal of a NOSPACE alarm. The write that triggered it is refused once the alarm has been raised.
     NoSpaceAlarm,
-    /// The progress of a read: either its read index being applied, or its background job finishing. The last field is
-    /// the client's deadline.
-    Read(
-        linearizable::Read,
-        Caller,
-        Option<Arc<Credentials>>,
-        pieces::Recipient,
-        Option<Instant>,
-    ),
+    /// The progress of a read: either its read index being applied, or its background job finishing.
+    Read(linearizable::PendingRead),
     /// A [`FrontendEvent::Lease`]. If the client has asked for the lease's keys, `keys_for` holds its user, who must
     /// have permission to read them.
     Lease {

@@ -55,3 +55,52 @@ pub(crate) fn returned(proposal: Message) -> Message {
 pub(crate) fn is_returned(message: &Message) -> bool {
     message.kind == MessageKind::HeartbeatResponse && !message.entries.is_empty()
 }
+
+#[cfg(test)]
+mod tests {
+    use raft::{ConfState, Config, HardState, Restored};
+    use types::{MemberId, Term};
+
+    use super::*;
+
+    #[test]
+    fn marks_say_what_is_true_of_the_sender() {
+        use MessageKind::{Append, Heartbeat, PreVote, Vote};
+        // Each row has the sender's snapshot index and whether it allows early elections, and then the marks: never
+        // restored, binding allowed and term repeated.
+        for (kind, index, allows, expected) in [
+            (Heartbeat, 0, true, (true, true, true)),
+            (Heartbeat, 3, false, (false, true, false)),
+            (Vote, 0, true, (true, false, false)),
+            (PreVote, 0, true, (true, false, false)),
+            (Vote, 3, true, (false, false, false)),
+            (Append, 0, true, (false, false, false)),
+        ] {
+            let (id, index, term) = (MemberId(1), LogIndex(index), Term(index.min(1)));
+            let restored = Restored {
+                hard_state: HardState {
+                    term,
+                    commit: index,
+                    ..HardState::default()
+                },
+                conf_state: ConfState {
+                    voters: [id].into(),
+                    ..ConfState::default()
+                },
+                snapshot_index: index,
+                snapshot_term: term,
+                applied: index,
+                ..Restored::default()
+            };
+            let raft = Raft::new(Config::new(id, 0), restored).unwrap();
+            let mut message = Message::new(kind, id, MemberId(2), Term(2));
+            set(&mut message, &raft, allows);
+            let found = (
+                is_never_restored(&message),
+                message.reject,
+                repeats_term(&message),
+            );
+            assert_eq!(found, expected, "{kind:?} after {index}");
+        }
+    }
+}

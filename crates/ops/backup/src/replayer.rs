@@ -57,8 +57,7 @@ pub struct Doubts {
 pub struct Replayer {
     machine: Machine,
     file: Arc<dyn disk::File>,
-    /// Only collected once somebody has set this, because it takes the work of answering each request.
-    pub doubts: Option<Doubts>,
+    doubts: Option<Doubts>,
     /// The origin of each new revision, once somebody has asked for that.
     pub(crate) origins: Option<BTreeMap<Revision, Origin>>,
 }
@@ -178,6 +177,12 @@ impl Replayer {
             doubts.learner.get_or_insert(entry.index);
         }
         Ok(())
+    }
+
+    /// Returns the doubts about the entries since the previous call. The first call starts the collection, which is off
+    /// by default because it takes the work of answering each request.
+    pub fn collect_doubts(&mut self) -> Doubts {
+        self.doubts.replace(Doubts::default()).unwrap_or_default()
     }
 
     /// Changes the rules for the following entries.

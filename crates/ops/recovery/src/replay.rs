@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use api::raftpb::ConfChange;
-use backup::{Doubts, Replayer, Rules};
+use backup::{Replayer, Rules};
 use bbolt::{Snapshot, Wait};
 use mvcc::{RevKey, schema};
 use prost::Message;
@@ -125,7 +125,7 @@ pub(crate) fn catch_up(
     let entries = entries.ok_or_else(|| failed(format!("the WAL doesn't continue after entry {end}")))?;
     let (mut batch, mut bytes) = (Vec::new(), 0);
     let mut doubtful_member = None;
-    replayer.doubts = Some(Doubts::default());
+    let mut doubts = replayer.collect_doubts().requests;
     for entry in entries {
         let entry = entry?;
         let (index, is_change) = (entry.index, entry.kind == EntryKind::ConfChange);
@@ -142,10 +142,12 @@ pub(crate) fn catch_up(
             .apply(&std::mem::take(&mut batch))
             .map_err(Error::Replay)?;
         bytes = 0;
-        let learner = replayer.doubts.as_mut().and_then(|doubts| doubts.learner.take());
-        doubtful_member = doubtful_member.or(learner.filter(|_| is_accepted.is_none()));
+        let found = replayer.collect_doubts();
+        doubtful_member = doubtful_member.or(found.learner.filter(|_| is_accepted.is_none()));
+        for (revision, index) in found.requests {
+            doubts.entry(revision).or_insert(index);
+        }
     }
-    let mut doubts = replayer.doubts.take().unwrap_or_default().requests;
     if let Some(damaged) = damaged.filter(|_| expected.applied == Some(last.0)) {
         let (_, _, revision) = replayer.position();
         if let Some(wanted) = expected.revision.filter(|wanted| *wanted != revision) {

@@ -13,6 +13,7 @@
   {{- end }}
 {{- end }}
 {{- $writable := list "/dev" "/tmp" "/var/lib/etcd" }}
+{{- if $backup.existingClaim }}{{ $writable = append $writable "/backups" }}{{ end }}
 {{- range .Values.extraVolumeMounts }}{{ if not .readOnly }}{{ $writable = append $writable .mountPath }}{{ end }}{{ end }}
 {{- range $flag := list "audit-log" "log-outputs" }}
   {{- range $path := get $.Values.settings $flag | default "" | toString | splitList "," | compact }}

@@ -1,8 +1,9 @@
 //! Reads committed entries from a WAL while the member is still writing to it.
 //!
-//! The WAL is append-only, so it also contains entries that a later leader has replaced. To avoid returning those, a
-//! read makes two passes: the first works out which term each index has in the committed raft log, and the second
-//! returns the entries with matching terms. The reader takes no lock, so it never delays the writer.
+//! The WAL is append-only, so it also contains entries that have been replaced. Their terms don't give them away, because
+//! etcd's `--force-new-cluster` replaces entries with others of the same term. A read therefore makes two passes: the
+//! first works out which records make up the committed raft log, and the second returns those. The reader takes no lock,
+//! so it never delays the writer.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,9 +22,14 @@ pub struct CommittedReader {
     bookmark: Option<(LogIndex, Position)>,
 }
 
-/// Maps indexes to terms. It holds one pair for each term, in ascending order: the index of the term's first entry, and
-/// the term.
-type Terms = Vec<(LogIndex, Term)>;
+/// A stretch of the raft log whose entries have the same term, and were written one after the other.
+#[derive(Clone, Copy)]
+struct Run {
+    first: LogIndex,
+    term: Term,
+    /// How many entries the scan had passed before this one.
+    number: u64,
+}
 
 impl CommittedReader {
     /// Creates a reader for the WAL in `dir`. No file is opened until the first read.
@@ -52,18 +58,20 @@ impl CommittedReader {
             Err(Error::NoSegment { .. }) => return Ok(None),
             records => records?,
         };
-        let Some((start, terms)) = find_terms(records, first, last)? else {
+        let Some((start, runs)) = find_runs(records, first, last)? else {
             return Ok(None);
         };
         let mut records = Records::open_at(disk, &dir, &start)?;
         self.bookmark = Some((first, start));
+        let mut next = number_of(&runs, first);
         Ok(Some(first.through(last.0).map(move |index| {
             while let Some(located) = records.next()? {
-                if let Record::Entry(entry) = located.record()?
-                    && entry.index == index
-                    && Some(entry.term) == term_of(&terms, index)
-                {
-                    return Ok(entry);
+                if let Record::Entry(entry) = located.record()? {
+                    let is_wanted = next == number_of(&runs, index);
+                    next = next.map(|number| number + 1);
+                    if is_wanted && entry.index == index {
+                        return Ok(entry);
+                    }
                 }
             }
             Err(Error::NoSegment {
@@ -74,43 +82,53 @@ impl CommittedReader {
     }
 }
 
-/// Scans the records up to the entry `last`, allowing for entries that a later leader replaced. Returns where the entry
-/// `first` is stored in the WAL, and which term each index had in the raft log at the time that `last` was written.
-fn find_terms(
+/// Scans the records until the entry `last` can't be replaced any more. Returns where the entry `first` is stored in the
+/// WAL, and the raft log at the time that `last` was written.
+fn find_runs(
     mut records: Records,
     first: LogIndex,
     last: (LogIndex, Term),
-) -> Result<Option<(Position, Terms)>, Error> {
-    let (mut start, mut terms, mut end, mut received) = (None, Terms::new(), LogIndex::ZERO, None);
+) -> Result<Option<(Position, Vec<Run>)>, Error> {
+    let (mut start, mut runs, mut end, mut received) = (None, Vec::<Run>::new(), LogIndex::ZERO, None);
+    let (mut number, mut found) = (0, None);
     loop {
         let crc = records.crc();
-        let Some(located) = records.next()? else {
-            return Ok(None);
+        let next = records.next().and_then(|located| {
+            let with_place = located.map(|it| Ok((it.record()?, it.path, it.offset)));
+            with_place.transpose()
+        });
+        let (record, path, offset) = match next {
+            Ok(Some(next)) => next,
+            Err(error) if found.is_none() => return Err(error),
+            // What comes after `last` may be half written.
+            Ok(None) | Err(_) => return Ok(found.flatten()),
         };
-        match located.record()? {
+        match record {
+            Record::State(state) if state.commit >= last.0 && found.is_some() => return Ok(found.flatten()),
             // If a snapshot record doesn't match the term in our log, a leader must have sent us that snapshot. The
             // entries written before such a record may never have been committed, so we can't return them.
-            Record::Snapshot(at) if at.index >= first && term_of(&terms, at.index) != Some(at.term) => {
+            Record::Snapshot(at)
+                if at.index >= first && run_of(&runs, at.index).is_none_or(|run| run.term != at.term) =>
+            {
                 received = Some(at.index);
             }
             Record::Entry(entry) => {
                 let follows_snapshot = received.take().is_some_and(|index| entry.index > index);
                 if entry.index == first {
-                    start = Some(Position {
-                        path: located.path,
-                        offset: located.offset,
-                        crc,
-                    });
+                    start = Some(Position { path, offset, crc });
                 } else if entry.index < first || entry.index > end.saturating_add(1) || follows_snapshot {
                     start = None;
                 }
-                terms.truncate(terms.partition_point(|(index, _)| *index < entry.index));
-                if terms.last().is_none_or(|(_, term)| *term != entry.term) {
-                    terms.push((entry.index, entry.term));
+                runs.truncate(runs.partition_point(|run| run.first < entry.index));
+                if entry.index != end.saturating_add(1)
+                    || runs.last().is_none_or(|run| run.term != entry.term)
+                {
+                    let (first, term) = (entry.index, entry.term);
+                    runs.push(Run { first, term, number });
                 }
-                end = entry.index;
+                (end, number) = (entry.index, number + 1);
                 if (entry.index, entry.term) == last {
-                    return Ok(start.map(|start| (start, terms)));
+                    found = Some(start.clone().map(|start| (start, runs.clone())));
                 }
             }
             _ => {}
@@ -118,9 +136,12 @@ fn find_terms(
     }
 }
 
-fn term_of(terms: &Terms, index: LogIndex) -> Option<Term> {
-    let runs = terms.partition_point(|(first, _)| *first <= index);
-    Some(terms[runs.checked_sub(1)?].1)
+fn run_of(runs: &[Run], index: LogIndex) -> Option<Run> {
+    Some(runs[runs.partition_point(|run| run.first <= index).checked_sub(1)?])
+}
+
+fn number_of(runs: &[Run], index: LogIndex) -> Option<u64> {
+    run_of(runs, index).map(|run| run.number + index.since(run.first))
 }
 
 #[cfg(test)]
@@ -137,22 +158,23 @@ mod tests {
             let (disk, dir) = (disk::mem::MemDisk::new().shared(), PathBuf::from("/wal"));
             let mut wal = Wal::create(&disk, &dir, b"").unwrap();
             let mut reader = CommittedReader::new(disk, dir);
-            // `log` models the raft log: `log[index]` is the term of that entry.
-            let (mut log, mut term, mut commit, mut received) = (vec![Term(0)], Term(1), 0, 0);
-            for _ in 0..60 {
+            // `log` models the raft log: `log[index]` is the term of that entry, and the round in which it was written.
+            let (mut log, mut term, mut commit, mut received) = (vec![(Term(0), 0)], Term(1), 0, 0);
+            for round in 0..60_u8 {
                 let step = random.u8(..16);
                 if step < 4 {
-                    term += 1;
+                    // Step 3 keeps the term, as etcd's `--force-new-cluster` does.
+                    term += u64::from(step != 3);
                     log.truncate(random.usize(commit..log.len()) + 1);
                 }
                 if step == 0 {
-                    log.resize(log.len() + random.usize(1..3), term);
+                    log.resize(log.len() + random.usize(1..3), (term, round));
                     (commit, received) = (log.len() - 1, log.len() - 1);
                 }
                 if step == 0 || step == 4 {
                     let record = SnapshotRecord {
                         index: LogIndex(commit as u64),
-                        term: log[commit],
+                        term: log[commit].0,
                         conf_state: Some(Default::default()),
                     };
                     wal.save_snapshot_record(&record).unwrap();
@@ -165,19 +187,20 @@ mod tests {
                         kind: EntryKind::Normal,
                         term,
                         index: LogIndex(log.len() as u64),
-                        data: "x".into(),
+                        data: vec![round].into(),
                     };
                     wal.save(None, &[entry]).unwrap();
-                    log.push(term);
+                    log.push((term, round));
                 }
                 commit = random.usize(commit.max(1)..log.len());
                 let first = random.usize(commit.saturating_sub(8).max(1)..=commit);
                 let read = reader
-                    .read(LogIndex(first as u64), (LogIndex(commit as u64), log[commit]))
+                    .read(LogIndex(first as u64), (LogIndex(commit as u64), log[commit].0))
                     .unwrap();
-                let terms: Option<Vec<Term>> = read.map(|all| all.map(|entry| entry.unwrap().term).collect());
+                let found =
+                    read.map(|all| Vec::from_iter(all.map(Result::unwrap).map(|it| (it.term, it.data[0]))));
                 assert_eq!(
-                    terms.as_deref(),
+                    found.as_deref(),
                     (first > received).then(|| &log[first..=commit]),
                     "seed {seed}"
                 );

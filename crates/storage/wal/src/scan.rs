@@ -102,6 +102,7 @@ pub enum Tail {
 }
 
 /// A place from which a scan can resume: the start of a record and the running checksum up to that point.
+#[derive(Clone)]
 pub(crate) struct Position {
     pub(crate) path: Arc<Path>,
     pub(crate) offset: u64,

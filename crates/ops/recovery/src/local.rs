@@ -86,15 +86,9 @@ impl Survivor {
     }
 
     /// Whether the last committed request came from a process that started after the Unix time `seconds`.
-    ///
-    /// We can tell from the request ID. Its bits 8 to 47 are initialized with the process's start time in milliseconds
-    /// (etcd: pkg/idutil/id.go).
     pub(crate) fn has_request_after(&self, seconds: i64) -> bool {
-        let time = (seconds as u64).wrapping_mul(1000) << 8;
-        // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap
-        // around at 48 bits, as the rest of the ID does.
         self.last_request_id
-            .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
+            .is_some_and(|id| is_issued_after(id, seconds))
     }
 
     /// Whether the member has the entry with this index and term, which must be a committed entry. If so, Raft's log
@@ -355,6 +349,15 @@ impl Local {
             met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY))?,
         }))
     }
+}
+
+/// Whether the request with this ID came from a process that started after the Unix time `seconds`. Bits 8 to 47 of the
+/// ID are initialized with the process's start time in milliseconds (etcd: pkg/idutil/id.go).
+pub(crate) fn is_issued_after(id: u64, seconds: i64) -> bool {
+    let time = (seconds as u64).wrapping_mul(1000) << 8;
+    // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap around at
+    // 48 bits, as the rest of the ID does.
+    (id.wrapping_sub(time) << 16) as i64 > 0
 }
 
 fn is_marked_as_damaged(dirs: &Directories, db: &Db) -> Result<bool, Error> {

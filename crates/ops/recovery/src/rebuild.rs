@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use bbolt::Db;
 use mvcc::schema;
 use types::{LogIndex, MemberId, Term};
-use wal::{EntryKind, Record, Salvaged};
+use wal::{EntryKind, Record, Salvaged, Tail};
 
 use crate::error::Error;
 use crate::exchange::Directories;
@@ -33,9 +33,7 @@ impl Directories {
     /// end of the WAL, and so lose these entries. `applied` is the last entry in the member's data file.
     pub fn hidden_entries(&self, applied: LogIndex) -> Result<Option<RangeInclusive<LogIndex>>, Error> {
         let (disk, dir, mut end) = (&*self.disk, self.wal_dir(), LogIndex::ZERO);
-        let summary = wal::check(disk, &dir)?;
-        let snapshots = summary.snapshot_records.iter().map(|record| record.index);
-        let readable = snapshots.fold(summary.last_index, LogIndex::max);
+        let readable = readable_end(&wal::check(disk, &dir)?);
         wal::salvage(disk, &dir, &mut |found| {
             if let Salvaged::Record(Record::Entry(entry)) = found {
                 end = entry.index;
@@ -43,6 +41,25 @@ impl Directories {
         })?;
         let end = end.max(applied);
         Ok((end > readable).then(|| readable + 1..=end))
+    }
+
+    /// Finds the entries that the WAL may have lost, and that replacing the damaged data file would give up for good.
+    ///
+    /// `applied` is the last entry in that file. If it can't be read, we have to take a torn WAL for one that has lost its
+    /// end, and `archived` is called for the last entry that anything else proves the WAL to have had.
+    pub(crate) fn lost_entries<E: From<Error>>(
+        &self,
+        applied: Option<LogIndex>,
+        archived: impl FnOnce() -> Result<LogIndex, E>,
+    ) -> Result<Option<RangeInclusive<LogIndex>>, E> {
+        if let Some(applied) = applied {
+            return Ok(self.hidden_entries(applied)?);
+        }
+        let summary = wal::check(&*self.disk, &self.wal_dir()).map_err(Error::from)?;
+        // An interrupted repair has made this check before it took the data file away.
+        let is_resumed = !self.exists(&self.data_file())? && self.received_base()?.is_some();
+        let is_torn = matches!(summary.tail, Tail::Torn(_)) && !is_resumed;
+        Ok(self.hidden_entries(archived()?.max(readable_end(&summary) + u64::from(is_torn)))?)
     }
 
     /// Adds the members that any readable WAL record mentions. Use this when the data file can't be read.
@@ -152,4 +169,9 @@ impl Directories {
         self.rename(base, &file)?;
         Ok(kept)
     }
+}
+
+fn readable_end(summary: &wal::Summary) -> LogIndex {
+    let snapshots = summary.snapshot_records.iter().map(|record| record.index);
+    snapshots.fold(summary.last_index, LogIndex::max)
 }

@@ -108,6 +108,10 @@ pub enum Refusal {
     ImpossibleRevision(Revision),
     #[error("the loss is not confirmed")]
     LossUnconfirmed,
+    #[error(
+        "nothing shows whether entry {0} was refused, so the rebuilt data may differ from what clients have seen"
+    )]
+    DoubtfulReplay(LogIndex),
 
     // The cluster to rejoin.
     #[error("no other member is known")]

@@ -10,6 +10,7 @@ use wal::{Entry, EntryKind, Record, Salvaged};
 
 use crate::error::Error;
 use crate::exchange::Directories;
+use crate::local::is_issued_after;
 
 /// The entries of a damaged WAL that can safely be applied to an intact copy of the data, such as a backup.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -32,6 +33,20 @@ pub struct Remains {
     pub(crate) commit: LogIndex,
     /// The last request that is included in the copy of the data, if the WAL still has its entry.
     pub(crate) last_request: Option<Entry>,
+}
+
+impl Remains {
+    /// Whether the WAL has another history than a backup with the same index and term. Both numbers start again after a
+    /// restore, which may keep the cluster ID.
+    pub(crate) fn contradicts(&self, backup: &backup::Restored) -> bool {
+        self.last_request.as_ref().is_some_and(|entry| {
+            if entry.index == backup.snapshot.content.index && backup.fingerprint != 0 {
+                return backup::fingerprint(entry) != backup.fingerprint;
+            }
+            // No backup can include a request from a process that started after it was taken.
+            state_machine::request_id(&entry.data).is_some_and(|id| is_issued_after(id, backup.time + 1))
+        })
+    }
 }
 
 impl Directories {

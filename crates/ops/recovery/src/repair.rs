@@ -20,7 +20,7 @@ use mvcc::schema;
 use serde::{Deserialize, Serialize};
 use state_machine::Member;
 use types::{LogIndex, MemberId, Term};
-use wal::{CommittedReader, SnapshotRecord, Tail, Wal, snapfile};
+use wal::{CommittedReader, SnapshotRecord, Wal, snapfile};
 
 use crate::error::Error;
 use crate::exchange::Directories;
@@ -81,8 +81,10 @@ pub trait Sources {
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle>;
     /// Gets a copy of that member's data file.
     fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle>;
-    /// Restores the newest state in the backups, provided that `accept` agrees to its last entry.
-    fn restore(&mut self, accept: &dyn Fn(Witness) -> Result<(), Obstacle>) -> Result<PathBuf, Obstacle>;
+    /// The last entry in the backups, or `None` if there are none.
+    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle>;
+    /// Restores the newest state that is intact in the backups, and returns it with its last entry.
+    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle>;
 }
 
 /// A repair that has succeeded.
@@ -277,25 +279,18 @@ impl<'a> Repair<'a> {
     /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
     /// received earlier, another member, or the backups. It is safe to crash at any point, and to try again.
     pub fn run(&self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
-        // Only the data file could show that the end of the WAL has been lost, rather than never written.
-        let is_torn = || {
-            Ok::<_, Error>(matches!(
-                wal::check(&*self.dirs.disk, &self.dirs.wal_dir())?.tail,
-                Tail::Torn(_)
-            ))
+        // The backups of a larger cluster may well be ahead of this member.
+        let is_only_voter = self.others.iter().all(|member| member.is_learner);
+        let archived = || {
+            let newest = is_only_voter.then(|| sources.newest_backup()).transpose();
+            let newest = newest.map_err(|obstacle| obstacle.of("backups"))?.flatten();
+            Ok::<_, Obstacle>(newest.map_or(LogIndex::ZERO, |end| end.index))
         };
-        let applied = self.applied;
-        if applied.is_none() && self.dirs.exists(&self.dirs.data_file())? && is_torn()? {
-            return Err(Obstacle::Lasting(
-                "the WAL breaks off too, and may have lost writes".to_owned(),
-            ));
-        }
-        if let Some(lost) = self.dirs.hidden_entries(applied.unwrap_or_default())? {
-            let text = format!(
-                "the WAL is damaged too: it breaks off before entry {}",
+        if let Some(lost) = self.dirs.lost_entries(self.applied, archived)? {
+            return Err(Obstacle::Lasting(format!(
+                "the WAL breaks off too, before entry {}, and may have lost writes",
                 lost.start()
-            );
-            return Err(Obstacle::Lasting(text));
+            )));
         }
         let (source, copy) = self.find_base(sources)?;
         // Under this name, a start after a crash finds the copy, and knows that the data file is missing on purpose.
@@ -360,11 +355,19 @@ impl<'a> Repair<'a> {
     }
 
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        let copy = sources.restore(&|witness| match self.confirm(witness) {
+        let accept = |witness| match self.confirm(witness) {
             Err(Obstacle::Passing(_)) => Err(Obstacle::Lasting("the WAL doesn't continue them".to_owned())),
             confirmed => confirmed,
-        });
-        (copy.and_then(|copy| self.prepare(&copy, false))).map_err(|obstacle| obstacle.of("backups"))
+        };
+        let mut restore = || {
+            let newest = sources.newest_backup()?;
+            accept(newest.ok_or_else(|| Obstacle::Lasting("there are none".to_owned()))?)?;
+            // If that state is damaged, we get an older one, which may be from another history.
+            let (copy, end) = sources.restore()?;
+            accept(end).inspect_err(|_| drop(self.dirs.disk.remove_file(&copy)))?;
+            self.prepare(&copy, false)
+        };
+        restore().map_err(|obstacle| obstacle.of("backups"))
     }
 
     fn ask(&self, member: &Member, sources: &mut dyn Sources) -> Result<(), Obstacle> {
@@ -414,7 +417,7 @@ impl<'a> Repair<'a> {
     fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
         let opened = || Some(local::open(self.dirs, &self.dirs.data_file()).ok()??.snapshot());
         let damaged = self.live.clone().or_else(opened);
-        let obstacle = match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end) {
+        let obstacle = match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, 1) {
             Ok(None) => return Ok(()),
             Ok(Some(index)) => Obstacle::Lasting(format!("nothing shows whether entry {index} was refused")),
             Err(error) => error.into(),

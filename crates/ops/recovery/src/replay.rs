@@ -95,6 +95,7 @@ impl Log {
 
 /// Applies the entries that the damaged file had to the copy at `path`, which ends with the entry `end`. For an `end` of
 /// zero, the file must not exist yet. The copy must have the WAL's history, and is synced afterwards.
+/// `learners_max` only applies if the damaged file doesn't say which learners were accepted.
 ///
 /// Returns an entry that may have had another outcome in the cluster, if the damaged file can't tell.
 ///
@@ -106,6 +107,7 @@ pub(crate) fn catch_up(
     damaged: Option<&Snapshot>,
     path: &Path,
     end: LogIndex,
+    learners_max: usize,
 ) -> Result<Option<LogIndex>, Error> {
     let expected = damaged.map(Expected::of).unwrap_or_default();
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
@@ -136,7 +138,7 @@ pub(crate) fn catch_up(
             continue;
         }
         replayer.set_rules(rules(
-            is_accepted.map_or(1, |yes| if yes { usize::MAX } else { 0 }),
+            is_accepted.map_or(learners_max, |yes| if yes { usize::MAX } else { 0 }),
         ));
         replayer
             .apply(&std::mem::take(&mut batch))
@@ -156,12 +158,32 @@ pub(crate) fn catch_up(
         }
         // Without checksums, a row that differs is more likely to be damaged itself.
         if damaged.is_protected() || !doubts.is_empty() {
-            let unreadable = compare(&replayer.flush().map_err(Error::Replay)?, damaged)?;
+            let replayed = replayer.flush().map_err(Error::Replay)?;
+            let mut buckets = [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE].into_iter();
+            if let Some(bucket) = buckets.find(|bucket| {
+                names(damaged, bucket).is_some_and(|theirs| names(&replayed, bucket) != Some(theirs))
+            }) {
+                return Err(failed(format!(
+                    "it differs from the damaged file in the bucket {bucket}"
+                )));
+            }
+            let unreadable = compare(&replayed, damaged)?;
             doubts.retain(|revision, _| unreadable.iter().any(|range| range.contains(revision)));
         }
     }
     replayer.finish().map_err(Error::Replay)?;
     Ok(doubts.into_values().next().or(doubtful_member))
+}
+
+/// The names of a bucket's rows, if they can be read. Releases differ in how they encode the values.
+fn names(rows: &Snapshot, bucket: &str) -> Option<Vec<Vec<u8>>> {
+    let mut cursor = rows.cursor(bucket.as_bytes(), Wait::Block).ok()?;
+    let (mut names, mut row) = (Vec::new(), cursor.first().ok()?);
+    while let Some((name, _)) = row {
+        names.push(name.to_vec());
+        row = cursor.next().ok()?;
+    }
+    Some(names)
 }
 
 /// Checks that the replayed keys equal those that can still be read in the damaged file. Returns the revisions for which
@@ -301,8 +323,25 @@ mod tests {
                 .unwrap()
                 .snapshot();
             let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
-            let outcome = format!("{:?}", catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO));
+            let outcome = format!(
+                "{:?}",
+                catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, 1)
+            );
             assert!(outcome.contains(expected), "{logged} {stored}: {outcome}");
+        }
+    }
+
+    #[test]
+    fn a_replay_must_have_the_same_users_roles_and_leases() {
+        for bucket in [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE] {
+            let dirs = member(&MemDisk::new(), "ABC");
+            let db = bbolt::Db::open(&dirs.disk, &dirs.data_file(), Default::default()).unwrap();
+            let mut batch = bbolt::Batch::new();
+            batch.put(bucket.as_bytes(), "name".into(), "".into());
+            db.commit(&batch).unwrap();
+            let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
+            let outcome = catch_up(&dirs, &log, Some(&db.snapshot()), &path, LogIndex::ZERO, 1);
+            assert!(outcome.unwrap_err().to_string().contains(bucket));
         }
     }
 
@@ -315,7 +354,7 @@ mod tests {
             .unwrap()
             .snapshot();
         let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
-        catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO).unwrap();
+        catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, 1).unwrap();
         disk::sync_parent(&*dirs.disk, &path).unwrap();
         dirs.disk = disk.crash(0, CrashMode::LoseUnsynced).shared();
         assert_eq!(dirs.end_if_intact(&path), Some((LogIndex(3), Term(2))));

@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use backup::{Moment, Restorer};
+use backup::{Archive, Inventory, Moment, Restorer};
 use client::page::REPAIRING;
 use disk::{Lock, Open};
 use gocompat::log::LogLine;
@@ -271,6 +271,15 @@ impl<'a> Others<'a> {
         }
     }
 
+    fn inventory(&self, backups: &Backups) -> Result<(Archive, Inventory), Obstacle> {
+        let archive = backups.settings.location.archive(self.ids.0);
+        let mut inventory = archive.inventory().map_err(failed)?;
+        // A backup that a client has taken doesn't record its last entry, so nothing proves that it has our history.
+        let has_witness = |entry: &backup::Entry| entry.manifest().is_some_and(|it| it.point.is_some());
+        inventory.catalog.entries.retain(has_witness);
+        Ok((archive, inventory))
+    }
+
     fn call(&mut self, member: &Member, index: Option<LogIndex>) -> Result<Witness, Obstacle> {
         let (cluster_id, member_id) = self.ids;
         let body = serde_json::json!(Request {
@@ -334,36 +343,25 @@ impl Sources for Others<'_> {
         }
     }
 
-    fn restore(&mut self, accept: &dyn Fn(Witness) -> Result<(), Obstacle>) -> Result<PathBuf, Obstacle> {
+    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
+        let inventory = self.backups.map(|backups| self.inventory(backups)).transpose()?;
+        let end = inventory.and_then(|(_, inventory)| inventory.newest());
+        Ok(end.map(|end| witness(end.index, end.fingerprint)))
+    }
+
+    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
         if let Some((_, obstacle)) = self.trial.as_ref().filter(|(at, _)| at.elapsed() < TRIAL_PAUSE) {
             return Err(obstacle.clone());
         }
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
-        let failed = |error: backup::Error| match error.is_damage() {
-            true => Obstacle::Lasting(error.to_string()),
-            false => Obstacle::Passing(error.to_string()),
-        };
-        let Backups {
-            settings: backups,
-            auto_cluster,
-        } = self.backups.ok_or_else(|| lasting("there are none"))?;
+        let all = self.backups.ok_or_else(|| lasting("there are none"))?;
+        let (backups, auto_cluster) = (&all.settings, &all.auto_cluster);
         let identities = match auto_cluster {
             Some(settings) => auto_cluster::identities(backups, settings).ok(),
             None => backups.options.recipients.is_empty().then(Vec::new),
         };
         let identities = identities.ok_or_else(|| lasting("this member can't decrypt them"))?;
-        let archive = backups.location.archive(self.ids.0);
-        let mut inventory = archive.inventory().map_err(failed)?;
-        // A backup that a client has taken doesn't record its last entry, so nothing proves that it has our history.
-        let has_witness = |entry: &backup::Entry| entry.manifest().is_some_and(|it| it.point.is_some());
-        inventory.catalog.entries.retain(has_witness);
-        let end = inventory.newest().ok_or_else(|| lasting("there are none"))?;
-        let (index, fingerprint) = (end.index, end.fingerprint);
-        accept(Witness {
-            index,
-            fingerprint,
-            term: None,
-        })?;
+        let (archive, inventory) = self.inventory(all)?;
         if let Some((inbox, _)) = &self.inbox {
             *lock(&inbox.reason) = "it is restoring a backup".to_owned();
         }
@@ -382,7 +380,8 @@ impl Sources for Others<'_> {
         let saved = (restorer.restore(&Moment::Latest).map_err(failed)).and_then(|restored| {
             let saved = restored.snapshot.save_data_file(&path);
             let synced = saved.and_then(|()| std::fs::File::open(&path)?.sync_all());
-            synced.map_err(|error| Obstacle::Passing(error.to_string()))
+            synced.map_err(|error| Obstacle::Passing(error.to_string()))?;
+            Ok(witness(restored.point().index, restored.fingerprint))
         });
         if self.inbox.is_none() {
             let again = Obstacle::Passing("they have been tried within the last hour".to_owned());
@@ -391,7 +390,22 @@ impl Sources for Others<'_> {
         if saved.is_err() {
             drop(self.dirs.disk.remove_file(&path));
         }
-        saved.map(|()| path)
+        saved.map(|end| (path, end))
+    }
+}
+
+fn witness(index: LogIndex, fingerprint: u64) -> Witness {
+    Witness {
+        index,
+        fingerprint,
+        term: None,
+    }
+}
+
+fn failed(error: backup::Error) -> Obstacle {
+    match error.is_damage() {
+        true => Obstacle::Lasting(error.to_string()),
+        false => Obstacle::Passing(error.to_string()),
     }
 }
 

@@ -9,6 +9,7 @@ use conformance::cluster::Cluster;
 use conformance::{Harness, Member, Program, Stop, eventually, page, run};
 
 const VALUE: &str = "needle-in-the-haystack";
+const FIRST_SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const OFTEN: &str = "--data-check-interval=1s";
 
 /// Starts a cluster with one value that fills a page, so that later writes leave that page alone. A restored cluster has
@@ -416,9 +417,7 @@ fn damage_wal(cluster: &Cluster, at: usize) {
 }
 
 fn zero_wal(cluster: &Cluster, at: usize, bytes_to_zero: usize) {
-    let path = cluster.members[at]
-        .data()
-        .join("member/wal/0000000000000000-0000000000000000.wal");
+    let path = cluster.members[at].data().join(FIRST_SEGMENT);
     let file = fs::File::options()
         .read(true)
         .write(true)
@@ -468,23 +467,121 @@ fn a_member_does_not_start_with_a_hole_in_what_it_had_synced() {
 #[test]
 fn a_repair_does_not_hide_that_the_end_of_the_wal_is_gone() {
     let harness = Harness::find();
-    for is_index_readable in [true, false] {
-        let mut cluster = start(&harness, &format!("damage-wal-cut-{is_index_readable}"), 1, false);
+    for how in ["value", "index", "empty"] {
+        let mut cluster = start(&harness, &format!("damage-wal-cut-{how}"), 1, false);
         cluster.stop(0, Stop::Term);
         zero_wal(&cluster, 0, 1 << 16);
-        damage_text(
-            &cluster,
-            0,
-            if is_index_readable {
-                VALUE
-            } else {
-                "consistent_index"
-            },
-        );
-        cluster.spawn(0, &[]);
-        assert!(!cluster.server(0).wait().success());
-        assert_eq!(kept_files(&cluster, 0), 0);
+        match how {
+            "value" => damage(&cluster, 0),
+            "index" => damage_text(&cluster, 0, "consistent_index"),
+            _ => cut_data_file(&cluster, 0),
+        }
+        let finding = if how == "value" {
+            "the WAL lacks"
+        } else {
+            "would be lost"
+        };
+        assert_needs_an_operator(&mut cluster, &[], finding);
     }
+}
+
+fn cut_data_file(cluster: &Cluster, bytes: u64) {
+    let file = fs::File::options().write(true).open(cluster.members[0].db());
+    file.and_then(|file| file.set_len(bytes)).expect("cut");
+}
+
+/// Checks that neither a start with these flags nor an unconfirmed `recover` replaces the data file of a lone member.
+fn assert_needs_an_operator(cluster: &mut Cluster, flags: &[&str], finding: &str) {
+    let before = fs::read(cluster.members[0].db()).expect("a data file");
+    cluster.spawn(0, flags);
+    assert!(!cluster.server(0).wait().success());
+    let data_dir = format!("--data-dir={}", cluster.members[0].data().display());
+    let urls = format!("--initial-advertise-peer-urls={}", cluster.peer(0));
+    let line = [
+        "recover",
+        "--",
+        "--name=m0",
+        &data_dir,
+        &urls,
+        &cluster.initial(&[0]),
+    ];
+    let (is_done, text) = run(&cluster.harness.mainstay, &[&line, flags].concat());
+    assert!(!is_done && text.contains(finding), "{text}");
+    assert!(before == fs::read(cluster.members[0].db()).expect("a data file"));
+}
+
+fn wait_for_archive(cluster: &Cluster, target: &str, key: &str) {
+    eventually("the write is archived", || {
+        let (_, text) = run(
+            &cluster.harness.mainstay,
+            &["backup", "get", key, target, "--at=latest"],
+        );
+        text.lines().any(|line| line == key).then_some(())
+    });
+}
+
+#[test]
+fn a_repair_notices_that_the_backups_are_ahead_of_the_wal() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-wal-behind", 1, false);
+    let (segment, early) = (
+        cluster.members[0].data().join(FIRST_SEGMENT),
+        cluster.members[0].dir.join("early"),
+    );
+    cluster.stop(0, Stop::Term);
+    fs::copy(&segment, &early).expect("copied");
+    cluster.start_all();
+    let target = start_backups(&mut cluster, &[]);
+    wait_for_archive(&cluster, &target, "late");
+    cluster.stop(0, Stop::Term);
+    fs::rename(early, segment).expect("moved");
+    cut_data_file(&cluster, 10_000);
+    assert_needs_an_operator(&mut cluster, &[&target], "it breaks off before entry");
+}
+
+#[test]
+fn a_backup_of_an_abandoned_history_is_not_put_under_the_wal() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "damage-abandoned", 1);
+    let [dir, file] =
+        ["target", "snapshot"].map(|name| cluster.members[0].dir.join(name).display().to_string());
+    fs::create_dir(&dir).expect("a target");
+    let target = format!("--backup-target={dir}");
+    let flags = [&target, "--backup-log-interval=1s"];
+    // Both histories get as far as the same index and term.
+    cluster.spawn(0, &flags);
+    cluster.wait(0);
+    cluster.ctl(0, &["snapshot", "save", &file]);
+    cluster.put(0, "old");
+    wait_for_archive(&cluster, &target, "old");
+    cluster.restore(&file);
+    cluster.start_all();
+    (0..6).for_each(|n| cluster.put(0, &format!("new{n}")));
+    cluster.stop(0, Stop::Term);
+    let intact = fs::read(cluster.members[0].db()).expect("a data file");
+    cut_data_file(&cluster, 10_000);
+    assert_needs_an_operator(&mut cluster, &flags, "another history than the WAL");
+
+    // The same holds if the new history has a backup too, but that one is damaged.
+    fs::write(cluster.members[0].db(), intact).expect("written");
+    let backups = || run("find".as_ref(), &[&dir, "-name", "*.db*"]).1;
+    let old = backups();
+    cluster.spawn(0, &flags);
+    cluster.wait(0);
+    cluster.put(0, "last");
+    eventually("the loss is accepted", || {
+        run(&harness.mainstay, &["backup", "accept-loss", &target])
+            .0
+            .then_some(())
+    });
+    wait_for_archive(&cluster, &target, "last");
+    cluster.stop(0, Stop::Term);
+    for path in backups().lines().filter(|path| !old.contains(path)) {
+        let file = fs::File::options().write(true).open(path).expect("a backup");
+        file.write_all_at(b"junk", 40).expect("written");
+    }
+    cut_data_file(&cluster, 10_000);
+    assert_needs_an_operator(&mut cluster, &flags, "Error");
 }
 
 /// Flips a bit in some pages, or replaces them by other pages or by their content in `earlier`.

@@ -110,7 +110,11 @@ impl Sources for Peers<'_> {
         Ok(path)
     }
 
-    fn restore(&mut self, _: &dyn Fn(Witness) -> Result<(), Obstacle>) -> Result<PathBuf, Obstacle> {
+    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
+        Ok(None)
+    }
+
+    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
         Err(Obstacle::Lasting("there are none".to_owned()))
     }
 }

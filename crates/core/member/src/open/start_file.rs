@@ -117,7 +117,7 @@ pub(super) fn open_with_log(
 }
 
 /// Checks that the emulated release may use the open data file `held`. If there is no data file, creates one, provided
-/// that the WAL after `start` is readable.
+/// that the WAL after `start` is readable to its end.
 fn open_checked(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -131,6 +131,11 @@ fn open_checked(
         }
         None => {
             super::wal_dir::read_wal(&**disk, config, start)?;
+            // Only the data file could show that the rest of the WAL was never written, rather than lost.
+            if let wal::Tail::Torn(_) = wal::check(&**disk, &config.wal_dir())?.tail {
+                let reason = "it is missing or empty, and the WAL breaks off too";
+                return Err(Error::damaged(&config.db_path(), reason));
+            }
             open_db(disk, config)
         }
     }

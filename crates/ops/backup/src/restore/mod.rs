@@ -52,6 +52,8 @@ pub struct Restored {
     pub snapshot: Snapshot,
     /// A time, in Unix seconds, by which the cluster had reached this state.
     pub time: i64,
+    /// The [`crate::fingerprint`] of the last entry. It is 0 for a backup that a client has taken.
+    pub fingerprint: u64,
     /// The backup at which the replay began.
     pub base: BackupId,
     /// Warnings that must be shown to the operator, for example that a damaged backup was skipped.
@@ -483,7 +485,7 @@ impl Restorer<'_> {
                 }
                 Err(error) => return Err(error),
             }
-            restored.time = replay.reached.time;
+            (restored.time, restored.fingerprint) = (replay.reached.time, replay.fingerprint);
             restored.snapshot = Snapshot::of_replay(replay.replayer, self.work_dir)?;
             return Ok(restored);
         }
@@ -499,6 +501,7 @@ impl Restorer<'_> {
         Ok(Restored {
             snapshot,
             time: entry.id.time,
+            fingerprint: (entry.manifest().and_then(|it| it.point)).map_or(0, |point| point.fingerprint),
             base: entry.id,
             notes: Vec::new(),
             is_partial: false,

@@ -44,6 +44,8 @@ pub(super) struct Replay<'a> {
     pub(super) replayer: Replayer,
     /// The point that the replay has reached. Its fingerprint isn't filled in.
     pub(super) reached: Point,
+    /// The fingerprint of the last entry, or 0 if it is unknown.
+    pub(super) fingerprint: u64,
     entries: Entries<'a, Open<'a>>,
 }
 
@@ -71,6 +73,7 @@ impl Restorer<'_> {
                 fingerprint: 0,
                 ..base
             },
+            fingerprint: base.fingerprint,
             entries: Entries::new(self.archive, &span.files, base, open),
         })
     }
@@ -111,6 +114,8 @@ impl Replay<'_> {
                 .map(std::mem::take)
                 .unwrap_or_default();
             (events.events.iter()).for_each(|event| on_event(mark.time, event, origins.get(&event.rev.main)));
+            let last = batch.iter().rfind(|entry| entry.index == index);
+            self.fingerprint = last.map_or(0, crate::fingerprint);
             self.reached = Point {
                 index,
                 revision,

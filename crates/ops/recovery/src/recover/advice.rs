@@ -206,6 +206,11 @@ impl Recovery<'_> {
             }
             Refusal::ImpossibleRevision(_) => IMPOSSIBLE_REVISION.to_owned(),
             Refusal::DamagedTarget { .. } | Refusal::LossUnconfirmed => String::new(),
+            Refusal::DoubtfulReplay(_) => format!(
+                "{}. If this is your only copy, accept the risk with --confirm={:x}",
+                self.other_sources(),
+                self.seen.cluster_id.unwrap_or_default()
+            ),
             Refusal::NobodyToJoin => format!(
                 "give the client URL of a running member after --rejoin. If this was the only member, run: {}",
                 self.installation.command("recover --dry-run")

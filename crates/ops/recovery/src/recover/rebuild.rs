@@ -1,5 +1,5 @@
 //! Repairs a member whose data file or `.snap` file is damaged but whose WAL is usable. The member keeps its identity
-//! and stays in its cluster, so `--confirm` is needed only when the repair would lose entries.
+//! and stays in its cluster, so `--confirm` is needed only when the repair would lose entries, or can't be verified.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -50,7 +50,21 @@ impl Recovery<'_> {
             );
             return Ok(None);
         };
-        let hidden = self.dirs.hidden_entries(self.seen.local.applied())?;
+        self.dirs.add_members_in_wal(&mut self.seen.members)?;
+        let others = || {
+            self.seen
+                .members
+                .iter()
+                .filter(|member| Some(member.id) != self.seen.local.member_id)
+        };
+        let (is_alone, is_only_voter) = (others().count() == 0, others().all(|member| member.is_learner));
+        let applied = (self.seen.local.db.as_ref()).and_then(|db| replay::applied_in(&db.snapshot()));
+        let hidden = self.dirs.lost_entries(applied, || match is_only_voter {
+            true => self
+                .archived_index()
+                .map_err(|error| Error::OptionalTarget(Box::new(error))),
+            false => Ok(LogIndex::ZERO),
+        })?;
         if let Some(lost) = &hidden {
             self.show(
                 "Here",
@@ -61,13 +75,7 @@ impl Recovery<'_> {
             );
             // After the rebuild, this member would be missing log entries, so we only continue if it is the cluster's
             // only member. In a larger cluster, it could vote for a leader that lacks those entries.
-            self.dirs.add_members_in_wal(&mut self.seen.members)?;
-            if self
-                .seen
-                .members
-                .iter()
-                .any(|member| Some(member.id) != self.seen.local.member_id)
-            {
+            if !is_alone {
                 return Ok(None);
             }
             // Don't rebuild if there is a backup, because the backup may have the entries that the damaged WAL has
@@ -87,6 +95,14 @@ impl Recovery<'_> {
             lost: hidden,
             base,
         }))
+    }
+
+    /// The last entry in this cluster's backups, or zero.
+    fn archived_index(&self) -> Result<LogIndex, Error> {
+        let own =
+            (self.open_archive()?).filter(|archive| Some(archive.cluster_id) == self.seen.local.cluster_id);
+        let inventory = own.map(|archive| archive.inventory()).transpose()?;
+        Ok((inventory.and_then(|it| it.newest())).map_or(LogIndex::ZERO, |end| end.index))
     }
 
     /// Rebuilds the data file, and returns where the damaged one is now.
@@ -127,7 +143,10 @@ impl Recovery<'_> {
         self.read_sources()?;
         // Only a backup of this member's own cluster can be the base for the rebuild. If the backup is from another
         // cluster, `read_sources` has set `backup_is_selected`.
-        let own_backup = self.seen.backup.filter(|_| !self.seen.backup_is_selected);
+        let own_backup = self
+            .seen
+            .backup
+            .filter(|_| !self.seen.backup_is_selected && !self.sources.has_other_history);
         Ok(match own_backup {
             Some(end) if self.seen.successors.is_empty() && self.dirs.wal_continues(end)? => {
                 Some(Base::Backup)
@@ -153,11 +172,11 @@ impl Recovery<'_> {
         // A WAL that has lost its end can't lead to the damaged file's revision, and the operator has accepted that.
         let rows = self.seen.local.db.as_ref().filter(|_| plan.lost.is_none());
         let (log, rows) = (Log::read(&self.dirs)?, rows.map(bbolt::Db::snapshot));
-        let doubtful = replay::catch_up(&self.dirs, &log, rows.as_ref(), &staged, end)?;
+        let learners_max = usize::try_from(self.config().max_learners).unwrap_or(0);
+        let doubtful = replay::catch_up(&self.dirs, &log, rows.as_ref(), &staged, end, learners_max)?;
         drop(rows);
-        if let Some(index) = doubtful {
-            let text = format!("Entry {index} may have had another outcome in the cluster than it has now.");
-            self.show("Note", text);
+        if let Some(index) = doubtful.filter(|_| !self.is_confirmed()) {
+            return Err(Refusal::DoubtfulReplay(index).into());
         }
         self.set_owner(&staged)?;
         std::fs::File::open(&staged)

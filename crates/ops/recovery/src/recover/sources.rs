@@ -4,7 +4,9 @@
 use std::path::PathBuf;
 
 use backup::age::Identity;
-use backup::{Archive, Inventory, Location, Moment, Point, Restorer, Snapshot, Successor, format_time};
+use backup::{
+    Archive, Inventory, Location, Moment, Point, Restored, Restorer, Snapshot, Successor, format_time,
+};
 use bbolt::Db;
 use mvcc::schema;
 
@@ -38,6 +40,8 @@ pub(super) struct Sources {
     pub file: Option<SnapshotFile>,
     /// The entries in a damaged member's WAL that come after the end of the restored backup.
     pub remains: Option<Remains>,
+    /// Whether that WAL has another history than the restored backup.
+    pub has_other_history: bool,
     /// A description of the backup or snapshot file, shown in the plan.
     pub description: String,
     /// Whether restoring this data would turn off authentication, which is on in the local data file.
@@ -238,7 +242,7 @@ impl Recovery<'_> {
             })?;
             restored.notes.iter().for_each(|note| self.warn(note));
             if !self.seen.backup_is_selected {
-                self.find_remains(&restored.snapshot)?;
+                self.find_remains(&restored)?;
                 if restored.is_partial && self.sources.remains.is_none() {
                     return Err(self.damaged_target(&restored.snapshot).into());
                 }
@@ -261,15 +265,24 @@ impl Recovery<'_> {
     }
 
     /// Looks for entries in the WAL of a damaged member that are newer than the backup.
-    fn find_remains(&mut self, backup: &Snapshot) -> Result<(), Error> {
-        let local = &self.seen.local;
+    fn find_remains(&mut self, restored: &Restored) -> Result<(), Error> {
+        let (local, backup) = (&self.seen.local, &restored.snapshot);
         if !matches!(local.files, Files::Damaged(_)) {
             return Ok(());
         }
         let remains = self
             .dirs
             .remains_after((backup.content.index, backup.content.term))?;
-        if let Some(mut remains) = remains.filter(|remains| remains.is_linked) {
+        if remains
+            .as_ref()
+            .is_some_and(|remains| remains.contradicts(restored))
+        {
+            self.sources.has_other_history = true;
+            self.show(
+                "Backup",
+                "It has another history than the WAL, so the two can't be combined.",
+            );
+        } else if let Some(mut remains) = remains.filter(|remains| remains.is_linked) {
             if local.has_damaged_data_file {
                 remains.end = remains.end.max(local.applied());
             }

@@ -248,6 +248,33 @@ impl Rig {
         .unwrap();
     }
 
+    /// Commits a transaction that reads a future revision, which releases of etcd apply differently.
+    fn append_failing_transaction(&self) {
+        use api::etcdserverpb::{InternalRaftRequest, RangeRequest, RequestOp, request_op::Request};
+        let (disk, dir) = (RealDisk::shared(), self.path("data/member/wal"));
+        let (mut wal, mut log) = wal::Wal::open(&disk, &dir, &Default::default()).unwrap();
+        let read = RangeRequest {
+            revision: 1000,
+            ..Default::default()
+        };
+        let mut request = InternalRaftRequest {
+            id: 1,
+            ..Default::default()
+        };
+        let op = RequestOp {
+            request: Some(Request::RequestRange(read)),
+        };
+        request.txn.get_or_insert_default().success.push(op);
+        log.hard_state.commit += 1;
+        let entry = wal::Entry {
+            index: log.hard_state.commit,
+            term: log.hard_state.term,
+            kind: wal::EntryKind::Normal,
+            data: request.encode_to_vec().into(),
+        };
+        wal.save(Some(&log.hard_state), &[entry]).unwrap();
+    }
+
     /// Selects a snapshot file of the cluster.
     fn snapshot(self) -> Rig {
         let path = self.path("snapshot");
@@ -506,6 +533,11 @@ fn every_refusal_has_its_cause_and_its_advice() {
         DifferentHistories { .. }, "--at=latest" => Rig::survivor().backup(3, 20).run();
         ImpossibleRevision(_), "'successors'" => Rig::survivor().backup(3, 10).successor(mvcc::REVISION_MAX).run();
         LossUnconfirmed, "" => Rig::member(&[]).rebuild(Base::Empty, Some(LogIndex(4)..=LogIndex(5)));
+        DoubtfulReplay(_), "--confirm=" => {
+            let rig = Rig::member(&[]).with(|rig| rig.append_failing_transaction());
+            fs::copy(rig.data_file(), rig.path("base")).unwrap();
+            rig.rebuild(Base::Received(rig.path("base")), None)
+        };
 
         NobodyToJoin, "only member" => Rig::member(&[]).rejoin().run();
         SeveralToJoin(..), " doctor" => Rig::member(&[Forced; 2]).rejoin().run();

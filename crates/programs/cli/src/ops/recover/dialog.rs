@@ -44,9 +44,11 @@ impl Dialog<'_> {
                         "That loses no write, but it is only the first step. The other members have another history, so this \
                          one may have the only copy of your data. Afterwards, stop all members and run this command again.",
                     ),
-                    None => self.show("No write is lost, and the member stays in its cluster."),
+                    None => self.show(
+                        "No write is lost, and the member stays in its cluster. The command stops if the result is in doubt.",
+                    ),
                     Some(lost) => self.show(format!(
-                        "The writes in the entries {} to {} would be lost. To accept that, add --confirm={:x}",
+                        "The writes in the entries {} to {}, and any after them, would be lost. To accept that, add --confirm={:x}",
                         lost.start(),
                         lost.end(),
                         recovery.situation().cluster_id.unwrap_or_default()

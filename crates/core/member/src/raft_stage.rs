@@ -324,12 +324,7 @@ impl RaftStage {
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
         self.proposals.forwarded.note_alive(from);
-        if let Some(silence) = self
-            .silence
-            .as_mut()
-            .filter(|_| from == self.raft.soft_state().leader)
-        {
-            silence.hear(self.raft.term(), now);
+        if let Some(silence) = self.hear(from, now) {
             silence.note_invitation(&message);
         }
         let is_running = self.stop_state == StopState::Running;
@@ -402,7 +397,16 @@ impl RaftStage {
             // gives up.
             Err(_) => {}
         }
+        // This very message may have told us that its sender leads.
+        self.hear(from, now);
         self.note_leader_kind();
+    }
+
+    /// Tells the failure detector of a message, and returns the detector, if `from` is the leader.
+    fn hear(&mut self, from: MemberId, now: Instant) -> Option<&mut Silence> {
+        let silence = (self.silence.as_mut()).filter(|_| from == self.raft.soft_state().leader)?;
+        silence.hear(self.raft.term(), now);
+        Some(silence)
     }
 
     fn report_down(&mut self, id: MemberId) {

@@ -1,4 +1,4 @@
-//! Tests writes through a follower whose leader has died, and followers that have no memory for new entries.
+//! Tests writes through a follower whose leader has died or fallen silent, and followers that have no memory for new entries.
 
 use std::time::Duration;
 
@@ -201,5 +201,31 @@ fn only_a_leader_that_is_known_to_be_mainstay_is_replaced_early() {
         trio.settle();
         let leader = trio.members[(old + 1) % 3].member.shared.raft_status.leader();
         assert_eq!(leader != trio.id(old), is_mainstay == Some(true));
+    }
+}
+
+#[test]
+fn a_follower_that_has_just_found_its_leader_again_does_not_call_it_silent() {
+    // Each false alarm triples the member's patience, so the third one is due after about 2.7 seconds.
+    for tenths in 24..32 {
+        let mut trio = Trio::start(|_| {});
+        let leader = trio.leader();
+        let follower = (leader + 1) % 3;
+        trio.pass(Duration::from_secs(6));
+        trio.cut.extend([(leader, follower), (follower, leader)]);
+        trio.pass(Duration::from_millis(100 * tenths));
+        assert_eq!(trio.leader_of(follower), None);
+        trio.cut.remove(&(leader, follower));
+        trio.until("the follower hears the leader", |trio| {
+            trio.leader_of(follower).is_some()
+        });
+        let alarms = trio.logged(follower, "the leader has fallen silent");
+        trio.cut.insert((leader, follower));
+        trio.pass(Duration::from_millis(200));
+        assert_eq!(
+            trio.logged(follower, "the leader has fallen silent"),
+            alarms,
+            "{tenths}"
+        );
     }
 }

@@ -120,11 +120,19 @@ impl Sides {
                 fence
                     .standing
                     .hear_rival(&own.position(), &other.position(), &other.standing);
-                fence
-                    .rivals
-                    .insert(url.clone(), rival(report, other, lists_us || is_fork));
+            }
+            // One wrong entry in the list of an unrelated cluster must not stop us.
+            let is_relative = is_fork || has_member_at(own, url) || has_member_at(other, &survey.own.url);
+            let claims_us = lists_us && (is_relative || lists_most_of(report, &survey.own));
+            if is_listed(survey, url) || claims_us && is_threat {
+                let rival = Rival {
+                    is_unrelated: !lists_us && !is_relative,
+                    ..rival(report, other, lists_us || is_fork)
+                };
+                fence.rivals.insert(url.clone(), rival);
             }
         }
+        fence.has_old_majority = has_old_majority(survey, own);
         // A member of ours that runs without --auto-cluster rules out a restore, which needs all members to be empty.
         let mut connected = own
             .members
@@ -174,6 +182,33 @@ fn forget_rivals(survey: &Survey, own: &Running, fence: &mut Fence) {
         .for_each(|rival| rival.is_serving = false);
 }
 
+fn has_member_at(cluster: &Running, url: &String) -> bool {
+    cluster
+        .members
+        .iter()
+        .any(|member| member.peer_urls.contains(url))
+}
+
+fn lists_most_of(other: &Report, own: &Report) -> bool {
+    let shared = own
+        .list
+        .values()
+        .filter(|url| other.list.values().any(|listed| listed == *url));
+    quorum::is_majority(shared.count(), own.list.len())
+}
+
+/// See [`Fence::has_old_majority`].
+fn has_old_majority(survey: &Survey, own: &Running) -> bool {
+    let voters = || own.members.iter().filter(|member| !member.is_learner);
+    let old = voters().filter(|member| {
+        survey.is_unmanaged(member)
+            || survey
+                .running()
+                .any(|(_, _, other)| other.id == member.id && other.process.is_none())
+    });
+    2 * old.count() >= voters().count()
+}
+
 fn is_listed(survey: &Survey, url: &str) -> bool {
     survey.own.list.values().any(|listed| listed == url)
 }
@@ -202,6 +237,7 @@ fn rival(report: &Report, state: &Running, is_related: bool) -> Rival {
         listed: report.list.values().filter(|_| is_related).cloned().collect(),
         is_replaced: state.standing.is_replaced(),
         is_outvoted: false,
+        is_unrelated: false,
         is_serving: state.has_quorum && !state.is_fenced,
     }
 }

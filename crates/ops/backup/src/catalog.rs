@@ -92,6 +92,12 @@ impl Entry {
 }
 
 impl Catalog {
+    /// The [`Manifest::peer_urls`] of the newest backup that has any.
+    pub fn newest_voters(&self) -> std::collections::BTreeMap<String, String> {
+        let mut all = self.complete().map(|(_, manifest)| &manifest.peer_urls);
+        all.rfind(|urls| !urls.is_empty()).cloned().unwrap_or_default()
+    }
+
     /// The complete backups, oldest first.
     pub fn complete(&self) -> impl DoubleEndedIterator<Item = (&Entry, &Manifest)> {
         self.entries

@@ -55,73 +55,118 @@ pub struct LastActive {
     index: Option<LogIndex>,
 }
 
+/// What a cluster's own files say about it.
+#[derive(Clone, Debug, Default)]
+struct Life {
+    /// The time of its first backup.
+    begin: i64,
+    /// The time of its newest state.
+    end: i64,
+    /// The peer URLs in its newest backup that has any.
+    urls: BTreeSet<String>,
+}
+
+/// How a copy and its original have fared since the copy was made. Each includes the clusters that have continued it.
+#[derive(Clone, Copy, Debug, Default)]
+struct Fates {
+    /// Whether the operator has asked for a copy.
+    is_deliberate: bool,
+    is_original_here: bool,
+    is_copy_here: bool,
+    /// Whether the copy has moved to the addresses that the original had.
+    has_moved_in: bool,
+    has_original_run: bool,
+    has_copy_backups: bool,
+    has_copy_outlived_original: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Side {
+    Original,
+    Copy,
+}
+
+impl Fates {
+    /// The cluster that the members here certainly don't want back, if there is one.
+    fn ruled_out(self) -> Option<Side> {
+        let is_copys_place =
+            self.is_copy_here && (!self.is_original_here || self.has_moved_in && !self.is_deliberate);
+        if is_copys_place {
+            // Two clusters that have both run each have writes that the other lacks.
+            let is_sole_heir = self.has_copy_backups && !self.has_original_run && !self.is_deliberate;
+            return is_sole_heir.then_some(Side::Original);
+        }
+        let is_originals_place = self.is_original_here && !self.is_copy_here;
+        let was_a_drill = self.is_deliberate || self.has_original_run && !self.has_copy_outlived_original;
+        (is_originals_place || was_a_drill).then_some(Side::Copy)
+    }
+}
+
 impl Location {
     /// The IDs of the clusters that haven't been superseded. Every recovery creates a new cluster ID,
     /// so a target may hold a whole line of clusters, of which this returns the last one, even if it lacks a backup.
     ///
-    /// `here` has the peer URLs of the members that want to restore, if they are known. A copy only supersedes its
-    /// original for the copy's own members, and only if the original hasn't run since. An original that has run since
-    /// rules its copy out, unless the copy has outlived it. In case of doubt, both are returned.
+    /// `here` has the peer URLs of the members that want to restore, if they are known. They decide between a copy and its
+    /// original, together with the addresses at which each has last run. In case of doubt, both are returned.
     pub fn latest_clusters(&self, here: Option<&BTreeSet<String>>) -> Result<Vec<u64>, Error> {
         let archive = |cluster_id| self.archive(cluster_id);
-        // The times of each cluster's first backup and of its newest state.
         let mut lives = BTreeMap::new();
         let (clusters, (decisions, _)) = (self.clusters()?, self.decisions()?);
         for &id in &clusters {
-            // A damaged backup counts, because skipping its cluster would silently select older data.
-            let inventory = archive(id).inventory()?;
-            let mut entries = inventory.catalog.entries.iter();
-            if let Some(first) = entries.find(|entry| !matches!(entry.state, State::Unfinished)) {
-                let idle = inventory.heartbeat.as_ref().and_then(|heartbeat| heartbeat.idle);
-                let end = inventory
-                    .newest()
-                    .iter()
-                    .chain(&idle)
-                    .map(|point| point.time)
-                    .max();
-                lives.insert(id, (first.id.time, end.unwrap_or(0)));
-            }
+            lives.extend(archive(id).life()?.map(|life| (id, life)));
         }
-        let is_here = |url: &String| here.is_none_or(|here| here.contains(url));
+        let lives_of = |ids: &[u64]| Vec::from_iter(ids.iter().filter_map(|id| lives.get(id)));
+        let urls_of = |ids: &[u64], first: &BTreeSet<String>| {
+            let later = lives_of(ids).into_iter().flat_map(|life| &life.urls);
+            BTreeSet::from_iter(later.chain(first).cloned())
+        };
+        let is_here = |urls: &BTreeSet<String>| here.is_some_and(|here| !here.is_disjoint(urls));
         let (mut candidates, mut excluded) = (BTreeSet::from_iter(lives.keys().copied()), BTreeSet::new());
-        for (&id, &(_, end)) in &lives {
+        for (&id, life) in &lives {
             for other in archive(id).heirs()? {
                 // Without a decision, we only trust a successor at our own address. And if the cluster went on after
                 // its successor had begun, each of them has writes that the other lacks.
+                let urls = urls_of(&[other.cluster_id], &other.peer_urls.into_iter().collect());
                 let is_superseded = fence::unreplaced(id, &decisions)
                     != fence::unreplaced(other.cluster_id, &decisions)
-                    && other.peer_urls.iter().any(is_here)
+                    && (here.is_none() || is_here(&urls))
                     && lives
                         .get(&other.cluster_id)
-                        .is_some_and(|(begin, _)| end <= *begin);
+                        .is_some_and(|next| life.end <= next.begin);
                 excluded.extend(is_superseded.then_some(id));
             }
         }
+        let line =
+            |id, rest: Vec<Successor>| Vec::from_iter(rest.iter().map(|next| next.cluster_id).chain([id]));
         for id in clusters {
             for other in archive(id).direct_successors()? {
                 let Some(copy) = &other.copy else { continue };
                 candidates.insert(id);
-                let has_run = archive(id).last_active()? != copy.last_active
-                    || decisions.iter().any(|it| it.replaced == id && it.by != id);
-                let is_for_original =
-                    copy.original_urls.iter().any(is_here) && !copy.listed_urls.iter().any(is_here);
-                // The copy may have gained or lost members since it was made.
-                let is_for_copy = here.is_some_and(|here| {
-                    *here == copy.listed_urls
-                        || !here.is_disjoint(&copy.listed_urls) && here.is_disjoint(&copy.original_urls)
-                });
-                let end = |id| lives.get(&id).map(|(_, end)| *end);
-                let is_outlived = end(other.cluster_id) > end(id);
-                if is_for_copy {
-                    excluded.extend((!has_run && lives.contains_key(&other.cluster_id)).then_some(id));
-                } else if has_run && !is_outlived || is_for_original || copy.listed_urls.is_empty() {
-                    excluded.insert(other.cluster_id);
-                    excluded.extend(
-                        archive(other.cluster_id)
-                            .successors()?
-                            .iter()
-                            .map(|next| next.cluster_id),
-                    );
+                // A decision between the two says more than any of this.
+                let has_lost = decisions
+                    .iter()
+                    .any(|it| (it.replaced, it.by) == (id, other.cluster_id));
+                if has_lost {
+                    continue;
+                }
+                let originals = line(id, archive(id).heirs()?);
+                let copies = line(other.cluster_id, archive(other.cluster_id).successors()?);
+                let copy_urls = urls_of(&copies, &copy.listed_urls);
+                let end = |ids: &[u64]| lives_of(ids).iter().map(|life| life.end).max();
+                let fates = Fates {
+                    is_deliberate: copy.listed_urls.is_empty(),
+                    is_original_here: is_here(&urls_of(&originals, &copy.original_urls)),
+                    is_copy_here: is_here(&copy_urls),
+                    has_moved_in: !copy_urls.is_disjoint(&copy.original_urls),
+                    has_original_run: archive(id).last_active()? != copy.last_active
+                        || decisions.iter().any(|it| it.replaced == id && it.by != id),
+                    has_copy_backups: end(&copies).is_some(),
+                    has_copy_outlived_original: end(&copies) > end(&[id]),
+                };
+                match fates.ruled_out() {
+                    Some(Side::Original) => excluded.extend([id]),
+                    Some(Side::Copy) => excluded.extend(copies),
+                    None => {}
                 }
             }
         }
@@ -184,6 +229,48 @@ impl Location {
 }
 
 impl Archive {
+    /// Returns `None` if the cluster has no backup. A damaged one counts, because skipping its cluster would silently
+    /// select older data.
+    fn life(&self) -> Result<Option<Life>, Error> {
+        let inventory = self.inventory()?;
+        let idle = inventory.heartbeat.as_ref().and_then(|heartbeat| heartbeat.idle);
+        let end = inventory
+            .newest()
+            .iter()
+            .chain(&idle)
+            .map(|point| point.time)
+            .max();
+        let mut entries = inventory.catalog.entries.iter();
+        let first = entries.find(|entry| !matches!(entry.state, State::Unfinished));
+        Ok(first.map(|first| Life {
+            begin: first.id.time,
+            end: end.unwrap_or(0),
+            urls: inventory.catalog.newest_voters().into_values().collect(),
+        }))
+    }
+
+    /// Finds the clusters in the target that had the [`Standing::predecessors`] as their members, unless we already know one
+    /// that ours replaces. Our own successors may have one of those members too, and are left out.
+    pub fn find_predecessors(&self, standing: &Standing) -> Result<Vec<u64>, Error> {
+        let (clusters, members) = (self.location.clusters()?, &standing.predecessors);
+        if clusters
+            .iter()
+            .any(|id| *id != self.cluster_id && standing.replaces.contains_key(id))
+        {
+            return Ok(Vec::new());
+        }
+        let (ours, mut found) = (self.successors()?, Vec::new());
+        for id in clusters {
+            if id == self.cluster_id || ours.iter().any(|next| next.cluster_id == id) {
+                continue;
+            }
+            let voters = self.location.archive(id).catalog()?.newest_voters();
+            let is_known = |id: &String| members.iter().any(|member| format!("{member:x}") == *id);
+            found.extend((!voters.is_empty() && voters.keys().all(is_known)).then_some(id));
+        }
+        Ok(found)
+    }
+
     /// Lists this cluster's successors, their successors, and so on. A record that can't be parsed is still listed,
     /// with only its cluster ID filled in.
     pub fn successors(&self) -> Result<Vec<Successor>, Error> {
@@ -326,4 +413,39 @@ fn parse_decision(name: &str) -> Option<Decision> {
         number: number.parse().ok()?,
     };
     (decision_name(&decision) == name).then_some(decision)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_that_has_run_at_these_addresses_is_never_passed_over_in_silence() {
+        use Side::{Copy, Original};
+        // The letters are the fields of `Fates`, in the order of their declaration.
+        for (letters, wanted) in [
+            // The copy has moved back to the first site, or on to a third one.
+            ("-OCM-BL", Some(Original)),
+            ("-OCMRBL", None),
+            ("--C--BL", Some(Original)),
+            ("--C-RB-", None),
+            // A deliberate copy has lost its disks, or has used production's addresses in a network of its own.
+            ("D-C--BL", None),
+            ("DOCM-BL", Some(Copy)),
+            // Production has moved to the site of an old drill.
+            ("-OC-RB-", Some(Copy)),
+        ] {
+            let has = |letter| letters.contains(letter);
+            let fates = Fates {
+                is_deliberate: has('D'),
+                is_original_here: has('O'),
+                is_copy_here: has('C'),
+                has_moved_in: has('M'),
+                has_original_run: has('R'),
+                has_copy_backups: has('B'),
+                has_copy_outlived_original: has('L'),
+            };
+            assert_eq!(fates.ruled_out(), wanted, "{letters}");
+        }
+    }
 }

@@ -32,6 +32,10 @@ pub struct Fence {
     /// Why the member hasn't been able to confirm, since it started, that `--auto-restore` hasn't replaced its cluster.
     #[serde(skip)]
     pub unconfirmed: Option<String>,
+    /// Whether half or more of the voters run etcd or version 1.1.0. The loss of one disk could then make the cluster forget
+    /// that it was kept, and give way to a twin that doesn't exist.
+    #[serde(skip)]
+    pub has_old_majority: bool,
 }
 
 /// The decisions that have been made between this cluster and others.
@@ -51,6 +55,9 @@ pub struct Standing {
     pub evicted: Vec<MemberId>,
     /// The members of the cluster that ours replaces, if a recovery couldn't find out that cluster's ID.
     pub predecessors: Vec<MemberId>,
+    /// The cluster that ours was restored from at other addresses, unless the operator has asked for a copy. Keeping our
+    /// cluster turns that restore into a replacement.
+    pub original: Option<u64>,
     /// The number of the last decision in the backup target between clusters that both have our ID. It doesn't say which
     /// of them was kept. See [`Standing::is_passed_over`].
     pub last_kept: u64,
@@ -74,6 +81,8 @@ pub struct Rival {
     pub listed: BTreeSet<String>,
     /// Whether it knows that its cluster has been replaced.
     pub is_replaced: bool,
+    /// Whether nothing but our own list connects it with our cluster, so that it may be somebody else's.
+    pub is_unrelated: bool,
     /// Whether it has a quorum and accepts writes.
     pub is_serving: bool,
     /// Whether our cluster has had a majority of the listed members since this rival last accepted writes.
@@ -104,6 +113,16 @@ impl Fence {
         }
     }
 
+    /// Whether [`Fence::keep`] would stop a working cluster that may be somebody else's.
+    pub fn has_unrelated_rival(&self) -> bool {
+        let standing = &self.standing;
+        self.rivals.values().any(|rival| {
+            let id = rival.cluster_id;
+            let is_known = standing.replaces.contains_key(&id) || standing.replaced_by.contains_key(&id);
+            rival.is_unrelated && rival.is_serving && !is_known && standing.original != Some(id)
+        })
+    }
+
     /// Lifts the fence, because the operator has chosen this cluster over all others that it knows of, and over any
     /// `twin`, which is a separate cluster with our own ID. Those clusters are fenced in turn when they hear of it.
     ///
@@ -117,7 +136,7 @@ impl Fence {
             .chain(standing.replaces.keys())
             .copied();
         let rivals = self.rivals.values().map(|rival| rival.cluster_id);
-        for id in Vec::from_iter(known.chain(rivals).chain(twin)) {
+        for id in Vec::from_iter(known.chain(rivals).chain(standing.original).chain(twin)) {
             let last = number(&standing.replaced_by, id).max(standing.last_kept);
             standing.note_replaces(id, last.saturating_add(1).max(unix_ms));
         }
@@ -192,6 +211,7 @@ impl Standing {
         }
         self.note_evicted(&other.evicted);
         extend(&mut self.predecessors, &other.predecessors);
+        self.original = self.original.or(other.original);
         self.last_kept = self.last_kept.max(other.last_kept);
     }
 

@@ -4,6 +4,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ pub struct Fencing {
     command: String,
     /// Only members with `--auto-cluster` can tell their cluster from another one with the same ID.
     is_auto_cluster: bool,
+    has_read_target: AtomicBool,
     log: Log,
     fence: Mutex<Fence>,
     /// What the file holds. It has its own lock, so that a hung disk doesn't block those who read `fence`.
@@ -81,6 +83,7 @@ impl Fencing {
             path,
             command: format!("mainstay recover --keep{}", endpoint.unwrap_or_default()),
             is_auto_cluster: config.auto_cluster.is_some(),
+            has_read_target: AtomicBool::new(false),
             log: log.clone(),
             logged: Mutex::new(fence.unconfirmed.clone().map(Reason::Unconfirmed)),
             fence: Mutex::new(fence),
@@ -102,6 +105,7 @@ impl Fencing {
         let mut stored = lock(&self.stored);
         let wanted = Fence {
             unconfirmed: None,
+            has_old_majority: false,
             ..self.current()
         };
         // On a full disk, the fence stays in effect, and the next update tries again.
@@ -109,6 +113,26 @@ impl Fencing {
             *stored = wanted;
         }
         result
+    }
+
+    /// Takes note of what the backup target says.
+    pub fn note_target(&self, standing: &Standing) {
+        let is_first = !self.has_read_target.swap(true, Ordering::SeqCst);
+        self.update(|fence| {
+            fence.standing.merge(standing);
+            // A cluster that hasn't served yet loses nothing by waiting for its peers, and must not add to the backups
+            // of the one that was kept.
+            let must_wait = self.is_auto_cluster
+                && fence.standing.is_passed_over(self.shared.cluster_id)
+                && (is_first || fence.unconfirmed.is_some());
+            fence.unconfirmed =
+                must_wait.then(|| "it only says that one cluster with this ID was kept".to_owned());
+        });
+    }
+
+    fn is_voter(&self, id: MemberId) -> bool {
+        let members = &self.shared.cluster_info().members;
+        members.iter().any(|member| member.id == id && !member.is_learner)
     }
 
     /// Call this when the wait for the first look is over. Until then, an unconfirmed start is normal and isn't logged.
@@ -144,6 +168,7 @@ impl Fencing {
     ///
     /// # Errors
     /// If this member has no quorum. Keeping its cluster would fence the other one, and leave none that accepts writes.
+    /// Also if it has no vote, or if the other cluster may be somebody else's.
     pub fn keep(&self) -> Result<Option<Reason>, &'static str> {
         if !self.shared.is_ready() || self.shared.raft_status.leader() == MemberId::NONE {
             return Err(
@@ -151,12 +176,21 @@ impl Fencing {
                         'mainstay recover' on its machine",
             );
         }
+        if !self.is_voter(self.shared.member_id) {
+            return Err("this member has no vote; run the command with the endpoint of a voter");
+        }
+        if self.current().has_unrelated_rival() {
+            return Err(
+                "the --auto-cluster list leads to a member of a working cluster that has nothing to do with this one, and \
+                 which this command would stop; correct the list, or stop that member first",
+            );
+        }
         Ok(self.update(|fence| {
             let reason = fence.reason();
             self.log
                 .warn("an operator has chosen to keep this cluster")
                 .emit();
-            let twin = self.is_auto_cluster.then_some(self.shared.cluster_id);
+            let twin = (self.is_auto_cluster && !fence.has_old_majority).then_some(self.shared.cluster_id);
             match reason {
                 // The operator only wants to start without the target, and may not know of any other cluster.
                 Some(Reason::Unconfirmed(_)) => fence.unconfirmed = None,
@@ -178,11 +212,15 @@ impl Fencing {
 
     /// Takes another member's [`STANDING_HEADER`], if we exchange Raft messages with it. This never waits for the disk.
     pub fn hear(self: &Arc<Self>, header: &str) {
-        let Ok((cluster_id, sender, theirs)) = serde_json::from_str::<(u64, MemberId, Standing)>(header)
+        let Ok((cluster_id, sender, mut theirs)) = serde_json::from_str::<(u64, MemberId, Standing)>(header)
         else {
             return;
         };
         let is_peer = cluster_id == self.shared.cluster_id && self.shared.active_since(sender).is_some();
+        // Two clusters with the same ID can share a learner, so it can't tell us that ours is the one that was kept.
+        if !self.is_voter(sender) {
+            theirs.replaces.remove(&cluster_id);
+        }
         let mut merged = self.current().standing;
         merged.merge(&theirs);
         // The sender repeats its news, so we can skip it while a thread is still storing the previous news.

@@ -5,7 +5,7 @@ use std::fs;
 use conformance::cluster::Cluster;
 use conformance::{Harness, Program, Stop, eventually};
 
-use crate::auto_cluster::{configure, get, lose_disk, wait_for_reason, wait_for_voters};
+use crate::auto_cluster::{configure, get, lose_disk, set_list, wait_for_reason, wait_for_voters};
 
 #[track_caller]
 fn assert_fenced(cluster: &Cluster<'_>, at: usize) {
@@ -213,36 +213,144 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     wait_for_reason(&cluster, 0, &format!("{} has data", cluster.peer(3)));
 }
 
+/// Machines that share a backup target, and on each of which a cluster of one member can run.
+fn sites<'a>(harness: &'a Harness, name: &str, machines: usize) -> Cluster<'a> {
+    let mut cluster = Cluster::own(harness, name, machines);
+    let target = cluster.members[0].dir.join("backups");
+    fs::create_dir(&target).expect("the test's own files");
+    cluster.flags = vec![
+        format!("--backup-target={}", target.display()),
+        "--backup-log-interval=1s".to_owned(),
+    ];
+    cluster
+}
+
+fn start_alone(cluster: &mut Cluster<'_>, at: usize) {
+    cluster.spawn(
+        at,
+        &["--name=m0", &format!("--auto-cluster=m0={}", cluster.peer(at))],
+    );
+}
+
+/// Starts the member at `to` on a copy of the disk of the stopped member at `from`.
+fn move_disk(cluster: &mut Cluster<'_>, from: usize, to: usize) {
+    let _ = fs::remove_dir_all(cluster.members[to].data());
+    conformance::copy(&cluster.members[from].data(), &cluster.members[to].data());
+    start_alone(cluster, to);
+    eventually("the member has stored its new address", || {
+        let (_, members) = cluster.try_ctl(to, &["member", "list"], "");
+        members.contains(&cluster.peer(to)).then_some(())
+    });
+}
+
+/// Waits until the cluster at `at` has a backup with that address, and has archived a new key.
+fn put_and_archive(cluster: &Cluster<'_>, at: usize, key: &str) {
+    cluster.put(at, key);
+    let id = get(cluster, at, key)["header"]["cluster_id"]
+        .as_u64()
+        .expect("a cluster ID");
+    let folder = cluster.members[0].dir.join(format!("backups/{id:016x}/full"));
+    let line = [
+        "backup",
+        "get",
+        key,
+        "--at=latest",
+        &cluster.flags[0],
+        &format!("--cluster-id={id:x}"),
+    ];
+    eventually("the key and the address are in the target", || {
+        let mut files = fs::read_dir(&folder).ok()?.flatten();
+        let has_address = files
+            .any(|file| fs::read_to_string(file.path()).is_ok_and(|text| text.contains(&cluster.peer(at))));
+        let (_, text) = conformance::run(&cluster.harness.mainstay, &line);
+        (has_address && text.lines().any(|line| line == key)).then_some(())
+    });
+}
+
 #[test]
 fn keeping_a_moved_cluster_fences_its_old_disks_through_the_target() {
     let harness = Harness::find();
-    let mut cluster = Cluster::own(&harness, "split-moved", 2);
-    let target = cluster.members[0].dir.join("backups");
-    fs::create_dir(&target).expect("the test's own files");
-    cluster
-        .flags
-        .push(format!("--backup-target={}", target.display()));
-    cluster.flags.push("--backup-log-interval=1s".to_owned());
-    let start = |cluster: &mut Cluster<'_>, at| {
-        cluster.spawn(
-            at,
-            &["--name=m0", &format!("--auto-cluster=m0={}", cluster.peer(at))],
-        );
-    };
-    start(&mut cluster, 0);
+    let mut cluster = sites(&harness, "split-moved", 3);
+    start_alone(&mut cluster, 0);
     cluster.put(0, "old");
+    // Both clusters will talk to this replica.
+    cluster.spawn(2, &["--replica", &format!("--join={}", cluster.endpoint(0))]);
+    cluster.put(2, "through the replica");
     cluster.stop(0, Stop::Term);
-    conformance::copy(&cluster.members[0].data(), &cluster.members[1].data());
-    start(&mut cluster, 1);
-    eventually("the member has stored its new address", || {
-        let (_, members) = cluster.try_ctl(1, &["member", "list"], "");
-        members.contains(&cluster.peer(1)).then_some(())
-    });
+    move_disk(&mut cluster, 0, 1);
+    cluster.put(2, "after the move");
+    assert!(
+        cluster
+            .try_ctl(2, &["recover", "--keep"], "")
+            .1
+            .contains("has no vote")
+    );
     cluster.ctl(1, &["recover", "--keep"]);
+    eventually("the target has the decision", || {
+        fs::read_dir(cluster.members[0].dir.join("backups/decisions"))
+            .ok()?
+            .next()?
+            .ok()
+    });
 
-    start(&mut cluster, 0);
+    start_alone(&mut cluster, 0);
+    eventually("the old cluster gives way", || {
+        cluster
+            .server(0)
+            .log()
+            .contains("has replaced its cluster")
+            .then_some(())
+    });
     assert_fenced(&cluster, 0);
     cluster.ctl(1, &["put", "new", "x"]);
+}
+
+#[test]
+fn a_cluster_that_has_failed_over_and_moved_back_restores_its_own_data() {
+    let harness = Harness::find();
+    let mut cluster = sites(&harness, "split-failback", 2);
+    cluster.flags.push("--auto-restore".to_owned());
+    start_alone(&mut cluster, 0);
+    put_and_archive(&cluster, 0, "old");
+    lose_disk(&mut cluster, 0);
+    start_alone(&mut cluster, 1);
+    put_and_archive(&cluster, 1, "failed over");
+    cluster.stop(1, Stop::Term);
+    move_disk(&mut cluster, 1, 0);
+    put_and_archive(&cluster, 0, "moved back");
+    lose_disk(&mut cluster, 0);
+    start_alone(&mut cluster, 0);
+    assert_eq!(get(&cluster, 0, "moved back")["count"], 1);
+}
+
+#[test]
+fn keeping_a_cluster_that_was_restored_elsewhere_fences_its_original() {
+    let harness = Harness::find();
+    let mut cluster = sites(&harness, "split-failover", 2);
+    cluster.flags.push("--auto-restore".to_owned());
+    start_alone(&mut cluster, 0);
+    put_and_archive(&cluster, 0, "old");
+    cluster.stop(0, Stop::Kill);
+    start_alone(&mut cluster, 1);
+    cluster.put(1, "new");
+    start_alone(&mut cluster, 0);
+    cluster.put(0, "a copy doesn't stop it");
+    cluster.ctl(1, &["recover", "--keep"]);
+    assert_fenced(&cluster, 0);
+}
+
+#[test]
+fn keeping_a_cluster_spares_an_unrelated_one_that_is_listed_by_mistake() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-unrelated", 2);
+    start_alone(&mut cluster, 1);
+    configure(&mut cluster, &[0]);
+    cluster.spawn(0, &[]);
+    (0..2).for_each(|at| cluster.put(at, "own"));
+    set_list(&cluster, &[0, 1]);
+    assert_fenced(&cluster, 0);
+    let (is_done, text) = cluster.try_ctl(0, &["recover", "--keep"], "");
+    assert!(!is_done && text.contains("correct the list"), "{text}");
 }
 
 #[test]

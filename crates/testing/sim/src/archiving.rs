@@ -452,6 +452,7 @@ fn observe(
         own: shared.member_id,
         leader: shared.raft_status.leader(),
         running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
+        peer_urls: Default::default(),
         has_peers: info.members.len() > 1,
         election_timeout: config.tick * config.election_ticks,
         formats: info

@@ -78,15 +78,17 @@ fn next(members: &str, processes: &str, seconds: u64) -> String {
 #[test]
 fn in_a_split_only_a_majority_of_all_lists_continues() {
     // Each round has the members of our cluster, our list, and the rivals that respond as `name:list`. A rival with a
-    // quorum ends in `+`.
+    // quorum ends in `+`, and a capital letter as its name means that it has another cluster ID.
     #[rustfmt::skip]
-    let table: [(&[_], _); 7] = [
+    let table: [(&[_], _); 9] = [
         (&[("ab", "abc", "c:abc+")], false),
         (&[("ab", "abc", "c:cde+")], true),
         (&[("ab", "abc", "c:abc"), ("ab", "abcd", "")], false),
         (&[("a", "abc", "b:abc")], true),
         (&[("a", "a", "b:abc")], false),
         (&[("a", "a", "b:abc+")], true),
+        (&[("a", "a", "B:abc+")], true),
+        (&[("abc", "abc", "D:adef+")], false),
         (&[("a", "a", "b:abc+"), ("a", "a", "")], true),
     ];
     // It makes no difference if we only hear the rival's questions.
@@ -115,7 +117,9 @@ fn in_a_split_only_a_majority_of_all_lists_continues() {
             };
             own.standing.evicted = vec![id('x')];
             let answers = rivals.split_once(':').map(|(name, list)| {
+                let (cluster_id, name) = (u64::from(name != name.to_lowercase()), &name.to_lowercase());
                 let state = Running {
+                    cluster_id,
                     id: id('x'),
                     process: Some(1),
                     has_quorum: list.ends_with('+'),

@@ -115,6 +115,8 @@ pub struct Observation {
     pub leader: MemberId,
     /// The other members that this member is connected to.
     pub running: Vec<MemberId>,
+    /// The peer URLs of the voters.
+    pub peer_urls: BTreeSet<String>,
     /// Whether the cluster has other members, running or not.
     pub has_peers: bool,
     /// The member's election timeout.

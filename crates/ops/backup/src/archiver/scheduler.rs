@@ -9,6 +9,7 @@
 //! files that it can't read after such a backup, a cluster that is rolled back would be left without a usable log
 //! archive until the next period. So log files get the new format only once this period's backups have it.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -64,6 +65,8 @@ pub(super) struct Scheduler {
     start_check: StartCheck,
     /// Whether the target should be listed as soon as possible, even during the pause after a failure.
     must_list: bool,
+    /// The voters' peer URLs at the last step.
+    peer_urls: BTreeSet<String>,
 }
 
 /// The comparison of the member's data with what the target held when the member started. The uploader notices lost
@@ -111,6 +114,7 @@ impl Scheduler {
             log_format: Format::V1,
             start_check: StartCheck::Unlisted,
             must_list: false,
+            peer_urls: BTreeSet::new(),
         }
     }
 
@@ -120,6 +124,8 @@ impl Scheduler {
         if std::mem::replace(&mut self.agreed, seen.format()) < self.agreed {
             self.list_at = self.list_at.min(now.monotonic + RELIST_PAUSE);
         }
+        self.must_list |= !self.peer_urls.is_subset(&seen.peer_urls);
+        self.peer_urls.clone_from(&seen.peer_urls);
         self.log_format = self.log_format.min(self.agreed);
         self.log_format
     }
@@ -304,7 +310,13 @@ impl Scheduler {
             && inventory.stranded().is_some_and(|end| {
                 !scheduled().any(|(_, manifest)| manifest.point.is_some_and(|point| point.index >= end.index))
             });
-        let is_urgent = is_stranded || !usable().any(|(entry, _)| recent.contains(&entry.id.time));
+        // A restore recognizes a cluster by the addresses in its newest backup.
+        let backed_up = catalog.newest_voters();
+        let has_moved = !backed_up.is_empty()
+            && !cx.seen.peer_urls.is_empty()
+            && !backed_up.values().any(|url| cx.seen.peer_urls.contains(url));
+        let is_urgent =
+            is_stranded || has_moved || !usable().any(|(entry, _)| recent.contains(&entry.id.time));
         self.urgent_since = is_urgent.then(|| self.urgent_since.unwrap_or(now));
 
         if !self.is_due && !is_urgent && request.is_none() {

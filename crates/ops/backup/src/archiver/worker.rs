@@ -63,7 +63,16 @@ impl Worker<'_> {
             Action::ListAll => self.archive.inventory().map(Outcome::Inventory),
             Action::BackUp(format) => self.back_up(format),
             Action::Prune(now) => self.prune(now),
-            Action::ExchangeDecisions { known, mut examined } => {
+            Action::ExchangeDecisions {
+                mut known,
+                mut examined,
+            } => {
+                // Our own ID stands for this search, which we make once.
+                if !known.predecessors.is_empty() && examined.insert(self.archive.cluster_id) {
+                    for id in self.archive.find_predecessors(&known)? {
+                        known.note_replaces(id, 1);
+                    }
+                }
                 let (standing, mut unclear) = self.archive.exchange_decisions(known)?;
                 examined.extend(standing.replaced_by.keys());
                 // This only leads to a warning, so it must neither delay a fence nor keep the cluster waiting.

@@ -305,7 +305,10 @@ impl<'a> Recovery<'a> {
     /// Says which clusters the new one replaces: the old one, its earlier successors, and those that it has replaced.
     fn standing(&self, plan: &Plan) -> Standing {
         if plan.is_copy {
-            return Standing::default();
+            return Standing {
+                original: self.seen.cluster_id.filter(|_| self.seen.is_copy.is_none()),
+                ..Standing::default()
+            };
         }
         let has_own_backups = self
             .sources

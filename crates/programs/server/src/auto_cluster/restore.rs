@@ -159,6 +159,7 @@ pub fn stage(
     })?;
     let mut fence = Fence::default();
     if is_copy {
+        fence.standing.original = Some(archive.cluster_id);
         successor.copy = Some(CopyOf {
             original_urls: members.peer_urls(),
             listed_urls: here.clone(),

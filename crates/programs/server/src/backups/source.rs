@@ -22,6 +22,7 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a backup waits for the data file to catch up with the committed entries.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+const ADDRESS_WAIT_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
 pub struct Source {
@@ -100,6 +101,9 @@ impl Source {
                 shared.raft_status.leader()
             },
             running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
+            peer_urls: (info.members.iter().filter(|member| !member.is_learner))
+                .flat_map(|member| member.peer_urls.clone())
+                .collect(),
             has_peers: info.members.len() > 1,
             election_timeout: self.election_timeout,
             formats: self.peer_kinds.backup_formats(shared, own_format),
@@ -197,6 +201,18 @@ impl Cluster for Source {
             let has_index =
                 mvcc::schema::consistent_index(&view.db).is_ok_and(|(index, _)| index > LogIndex::ZERO);
             has_index && view.hash().revision() >= revision
+        })?;
+        // A restore recognizes the cluster by the addresses in its backups, and changing those creates no revision. This
+        // wait is short, because a data file from etcd 3.5 may never have the right ones.
+        let began = Instant::now();
+        wait_until(|| {
+            let rows = mvcc::schema::members(&self.views.load().db).unwrap_or_default();
+            let stored = Vec::from_iter(rows.into_iter().map(state_machine::Member::from_row));
+            let is_stored =
+                |member: &state_machine::Member| stored.iter().any(|row| row.peer_urls == member.peer_urls);
+            self.shared.cluster_info().members.iter().all(is_stored)
+                || self.shared.journal.is_some()
+                || began.elapsed() > ADDRESS_WAIT_MAX
         })?;
         let stream = self.views.load().db.stream();
         backup::write_snapshot(stream, to)

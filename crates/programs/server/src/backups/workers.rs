@@ -375,10 +375,7 @@ impl Task {
                 }
             })?;
             if let Outcome::Decisions { standing, .. } = &outcome {
-                common.fencing.update(|fence| {
-                    fence.standing.merge(standing);
-                    fence.unconfirmed = None;
-                });
+                common.fencing.note_target(standing);
             }
             // Keeping `doctor` informed must not fail a backup, so we ignore errors and try again next time.
             let has_open_loss = lock(&common.status).losses.iter().any(|loss| !loss.is_accepted);

@@ -15,7 +15,7 @@ use wal::{Entry, EntryKind, Record, Records, Salvaged, snapfile};
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::members::Members;
-use crate::remains::Remains;
+use crate::remains::{Remains, is_issued_after};
 
 /// The marker file that a member writes when it stops because the leader's history differs from its own.
 pub(crate) const OTHER_HISTORY: &str = "member/other-history";
@@ -349,15 +349,6 @@ impl Local {
             met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY))?,
         }))
     }
-}
-
-/// Whether the request with this ID came from a process that started after the Unix time `seconds`. Bits 8 to 47 of the
-/// ID are initialized with the process's start time in milliseconds (etcd: pkg/idutil/id.go).
-pub(crate) fn is_issued_after(id: u64, seconds: i64) -> bool {
-    let time = (seconds as u64).wrapping_mul(1000) << 8;
-    // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap around at
-    // 48 bits, as the rest of the ID does.
-    (id.wrapping_sub(time) << 16) as i64 > 0
 }
 
 fn is_marked_as_damaged(dirs: &Directories, db: &Db) -> Result<bool, Error> {

@@ -10,7 +10,6 @@ use wal::{Entry, EntryKind, Record, Salvaged};
 
 use crate::error::Error;
 use crate::exchange::Directories;
-use crate::local::is_issued_after;
 
 /// The entries of a damaged WAL that can safely be applied to an intact copy of the data, such as a backup.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -47,6 +46,15 @@ impl Remains {
             state_machine::request_id(&entry.data).is_some_and(|id| is_issued_after(id, backup.time + 1))
         })
     }
+}
+
+/// Whether the request with this ID came from a process that started after the Unix time `seconds`. Bits 8 to 47 of the
+/// ID are initialized with the process's start time in milliseconds (etcd: pkg/idutil/id.go).
+pub(crate) fn is_issued_after(id: u64, seconds: i64) -> bool {
+    let time = (seconds as u64).wrapping_mul(1000) << 8;
+    // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap around at
+    // 48 bits, as the rest of the ID does.
+    (id.wrapping_sub(time) << 16) as i64 > 0
 }
 
 impl Directories {

@@ -75,6 +75,7 @@ impl Fencing {
         let endpoint = config
             .advertise_client_urls
             .first()
+            .filter(|_| !shared.member_id.is_replica())
             .map(|url| format!(" --endpoints={url}"));
         Ok(Arc::new(Fencing {
             process: RandomState::new().hash_one(()),
@@ -152,8 +153,13 @@ impl Fencing {
             (_, Some(reason)) => {
                 let advice = format!(
                     "its data is unchanged, and 'mainstay doctor' shows your choices. Only if you are sure that this is \
-                     the cluster to keep, run '{}'",
-                    self.command
+                     the cluster to keep, run '{}'{}",
+                    self.command,
+                    if self.shared.member_id.is_replica() {
+                        " against a voter"
+                    } else {
+                        ""
+                    }
                 );
                 self.log
                     .error("this member refuses writes")

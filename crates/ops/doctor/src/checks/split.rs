@@ -20,8 +20,11 @@ pub(super) const SPLIT: Check = Check {
             names(members.iter().copied()),
             if members.len() == 1 { "refuses" } else { "refuse" }
         );
-        let explained = cluster
-            .hosts()
+        // Only a voter accepts `recover --keep`.
+        let mut hosts = Vec::from_iter(cluster.hosts());
+        hosts.sort_by_key(|(member, _)| member.is_learner);
+        let explained = hosts
+            .into_iter()
             .find_map(|(member, host)| Some(fenced(member, &host.fence, host.fence_reason.as_ref()?)));
         let fenced = explained.or_else(|| {
             let finding = Finding::new(Severity::Error, &members.first()?.name, &summary);
@@ -155,7 +158,7 @@ fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
         .filter(|rival| rival.is_serving)
         .find_map(|rival| rival.client_url.as_ref());
     let finding = finding.advise(COMPARE);
-    match serving {
+    let finding = match serving {
         Some(url) => finding.run(
             format!("mainstay recover --rejoin {}", quoted(url)),
             format!(
@@ -171,8 +174,11 @@ fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
             ),
         ),
         None => finding,
+    };
+    if member.is_learner {
+        return finding;
     }
-    .run(
+    finding.run(
         keep,
         format!(
             "only if you want to continue with the data of {name}. Stop the other cluster first, because it \

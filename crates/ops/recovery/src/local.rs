@@ -15,7 +15,7 @@ use wal::{Entry, EntryKind, Record, Records, Salvaged, snapfile};
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::members::Members;
-use crate::remains::{Remains, is_issued_after};
+use crate::remains::Remains;
 
 /// The marker file that a member writes when it stops because the leader's history differs from its own.
 pub(crate) const OTHER_HISTORY: &str = "member/other-history";
@@ -86,9 +86,15 @@ impl Survivor {
     }
 
     /// Whether the last committed request came from a process that started after the Unix time `seconds`.
+    ///
+    /// We can tell from the request ID. Its bits 8 to 47 are initialized with the process's start time in milliseconds
+    /// (etcd: pkg/idutil/id.go).
     pub(crate) fn has_request_after(&self, seconds: i64) -> bool {
+        let time = (seconds as u64).wrapping_mul(1000) << 8;
+        // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap
+        // around at 48 bits, as the rest of the ID does.
         self.last_request_id
-            .is_some_and(|id| is_issued_after(id, seconds))
+            .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
     }
 
     /// Whether the member has the entry with this index and term, which must be a committed entry. If so, Raft's log

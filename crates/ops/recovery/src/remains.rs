@@ -5,11 +5,15 @@
 //! hide exactly that. An entry is therefore kept only if we can prove that it follows the previous one. In this module,
 //! the "base" is the last entry that the copy includes.
 
+use state_machine::author::Proposal;
 use types::{LogIndex, Term};
 use wal::{Entry, EntryKind, Record, Salvaged};
 
 use crate::error::Error;
 use crate::exchange::Directories;
+
+/// How far we allow a member's clock to be ahead of the one that has dated a backup.
+const SKEW_SECONDS_MAX: i64 = 60;
 
 /// The entries of a damaged WAL that can safely be applied to an intact copy of the data, such as a backup.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -32,29 +36,23 @@ pub struct Remains {
     pub(crate) commit: LogIndex,
     /// The last request that is included in the copy of the data, if the WAL still has its entry.
     pub(crate) last_request: Option<Entry>,
+    /// When the last write that is included in the copy of the data was made, in Unix time, or 0 if that is unknown.
+    last_write_ms: u64,
 }
 
 impl Remains {
-    /// Whether the WAL has another history than a backup with the same index and term. Both numbers start again after a
-    /// restore, which may keep the cluster ID.
-    pub(crate) fn contradicts(&self, backup: &backup::Restored) -> bool {
-        self.last_request.as_ref().is_some_and(|entry| {
-            if entry.index == backup.snapshot.content.index && backup.fingerprint != 0 {
-                return backup::fingerprint(entry) != backup.fingerprint;
+    /// Whether the WAL has another history than a backup with the same term, which ends with the entry `index` and was taken
+    /// at the Unix time `seconds`. Indexes and terms start again after a restore, which may keep the cluster ID.
+    ///
+    /// A backup that a client has taken has no `fingerprint`, but it can't include a write that was made after it.
+    pub(crate) fn contradicts(&self, index: LogIndex, fingerprint: u64, seconds: i64) -> bool {
+        match &self.last_request {
+            Some(entry) if entry.index == index && fingerprint != 0 => {
+                backup::fingerprint(entry) != fingerprint
             }
-            // No backup can include a request from a process that started after it was taken.
-            state_machine::request_id(&entry.data).is_some_and(|id| is_issued_after(id, backup.time + 1))
-        })
+            _ => i64::try_from(self.last_write_ms / 1000).is_ok_and(|time| time > seconds + SKEW_SECONDS_MAX),
+        }
     }
-}
-
-/// Whether the request with this ID came from a process that started after the Unix time `seconds`. Bits 8 to 47 of the
-/// ID are initialized with the process's start time in milliseconds (etcd: pkg/idutil/id.go).
-pub(crate) fn is_issued_after(id: u64, seconds: i64) -> bool {
-    let time = (seconds as u64).wrapping_mul(1000) << 8;
-    // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap around at
-    // 48 bits, as the rest of the ID does.
-    (id.wrapping_sub(time) << 16) as i64 > 0
 }
 
 impl Directories {
@@ -137,6 +135,15 @@ impl Reader {
             self.is_chained = entry.index == self.base.0;
             self.term_at_base = self.is_chained.then_some(entry.term);
             if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
+                let committed = state_machine::Committed {
+                    index: entry.index,
+                    term: entry.term,
+                    kind: state_machine::EntryKind::Normal,
+                    data: entry.data.clone(),
+                };
+                if let Some(stamp) = Proposal::of(&committed).stamp {
+                    remains.last_write_ms = stamp.unix_ms;
+                }
                 remains.last_request = Some(entry);
             }
             return;
@@ -275,5 +282,30 @@ mod tests {
                 assert_eq!(found, expected, "{written}, {filler}, {covers_header}");
             }
         }
+    }
+
+    #[test]
+    fn a_backup_without_a_fingerprint_cannot_include_a_later_write() {
+        let mut header = Vec::new();
+        let stamp = state_machine::author::Stamp {
+            unix_ms: 1_000_000,
+            ..Default::default()
+        };
+        stamp.put(&mut header);
+        // The header is field 100 of a request.
+        let data = [&[0xa2, 0x06, header.len() as u8], &header[..]].concat().into();
+        let (index, term) = (LogIndex(5), Term(2));
+        let mut reader = Reader::new((index, term));
+        reader.add_entry(Entry {
+            index,
+            term,
+            kind: EntryKind::Normal,
+            data,
+        });
+        let remains = reader.finish().unwrap();
+        assert_eq!(
+            [900, 990, 2000].map(|time| remains.contradicts(index, 0, time)),
+            [true, false, false]
+        );
     }
 }

@@ -273,10 +273,9 @@ impl Recovery<'_> {
         let remains = self
             .dirs
             .remains_after((backup.content.index, backup.content.term))?;
-        if remains
-            .as_ref()
-            .is_some_and(|remains| remains.contradicts(restored))
-        {
+        if remains.as_ref().is_some_and(|remains| {
+            remains.contradicts(backup.content.index, restored.fingerprint, restored.time)
+        }) {
             self.sources.has_other_history = true;
             self.show(
                 "Backup",

@@ -136,4 +136,11 @@ pub const MUTANTS: &[Mutant] = &[
         "Delivery::Pieces => Some(spare)",
         "server/lib large_json",
     ),
+    mutant(
+        "limits: overlook the writes of other members",
+        "crates/core/limits/src/ledger.rs",
+        "used + (view.added - then) + in_flight",
+        "used + (then - then) + in_flight",
+        "limits/lib",
+    ),
 ];

@@ -33,12 +33,6 @@ pub const MUTANTS: &[Mutant] = &[
         "",
     ),
     mutant(
-        "limits: overlook the writes of other members",
-        "crates/core/limits/src/ledger.rs",
-        "used + (view.added - then) + in_flight",
-        "used + (then - then) + in_flight",
-    ),
-    mutant(
         "shortcuts: commit an announced entry at once",
         "crates/core/raft/src/early_commit.rs",
         "let on_both_disks =",

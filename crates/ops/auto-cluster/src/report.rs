@@ -27,6 +27,7 @@ pub struct Report {
 
 /// Whether a process has data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant)] // There is one for each listed member, and most are running.
 pub enum State {
     /// It has no WAL.
     Empty(Empty),

@@ -15,7 +15,7 @@ use wal::{Entry, EntryKind, Record, Records, Salvaged, snapfile};
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::members::Members;
-use crate::remains::Remains;
+use crate::remains::{Remains, stamped_ms};
 
 /// The marker file that a member writes when it stops because the leader's history differs from its own.
 pub(crate) const OTHER_HISTORY: &str = "member/other-history";
@@ -71,8 +71,8 @@ pub struct Survivor {
     pub commit: LogIndex,
     /// All WAL entries that come after the data file. Even those after `commit` may have been acknowledged to a client.
     pub entries: Vec<Entry>,
-    /// The ID of the last committed request in the WAL.
-    pub last_request_id: Option<u64>,
+    /// The last committed request in the WAL.
+    pub last_request: Option<Entry>,
     /// Whether the member stopped because the leader's history differed from its own, as its marker file shows.
     pub met_other_history: bool,
 }
@@ -88,13 +88,17 @@ impl Survivor {
     /// Whether the last committed request came from a process that started after the Unix time `seconds`.
     ///
     /// We can tell from the request ID. Its bits 8 to 47 are initialized with the process's start time in milliseconds
-    /// (etcd: pkg/idutil/id.go).
+    /// (etcd: pkg/idutil/id.go). After a restore, however, our IDs start some hours ahead of the clock, so a request
+    /// that is stamped with an earlier time doesn't count.
     pub(crate) fn has_request_after(&self, seconds: i64) -> bool {
-        let time = (seconds as u64).wrapping_mul(1000) << 8;
+        let Some(request) = &self.last_request else {
+            return false;
+        };
+        let ms = (seconds as u64).wrapping_mul(1000);
         // Shifting left by 16 drops the member ID from the top of the request ID. It also makes the comparison wrap
         // around at 48 bits, as the rest of the ID does.
-        self.last_request_id
-            .is_some_and(|id| (id.wrapping_sub(time) << 16) as i64 > 0)
+        state_machine::request_id(&request.data).is_some_and(|id| (id.wrapping_sub(ms << 8) << 16) as i64 > 0)
+            && stamped_ms(request).is_none_or(|stamped| stamped > ms)
     }
 
     /// Whether the member has the entry with this index and term, which must be a committed entry. If so, Raft's log
@@ -237,7 +241,7 @@ impl Local {
             data_file: dirs.data_file(),
             applied,
             commit,
-            last_request_id: last_request_id(remains.last_request.iter().chain(&entries), commit),
+            last_request: last_request(remains.last_request.iter().chain(&entries), commit),
             entries,
             met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY)).ok()?,
         };
@@ -305,9 +309,9 @@ impl Local {
             .max(applied.0);
         // An idle member may have no request after its last snapshot record, so fall back to the earlier part of the
         // WAL.
-        let last_request_id = last_request_id(entries.iter(), commit).or_else(|| {
+        let last_request = last_request(entries.iter(), commit).or_else(|| {
             let remains = dirs.remains_after(applied).ok()??;
-            last_request_id(remains.last_request.iter(), commit)
+            last_request(remains.last_request.iter(), commit)
         });
         let later = entries.split_off(entries.partition_point(|entry| entry.index <= applied.0));
         members.add_entries(&later, commit);
@@ -351,7 +355,7 @@ impl Local {
             applied: in_wal,
             commit,
             entries: later,
-            last_request_id,
+            last_request,
             met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY))?,
         }))
     }
@@ -361,11 +365,14 @@ fn is_marked_as_damaged(dirs: &Directories, db: &Db) -> Result<bool, Error> {
     mvcc::damage_marker(&dirs.data, db).map_or(Ok(false), |marker| dirs.exists(&marker))
 }
 
-fn last_request_id<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit: LogIndex) -> Option<u64> {
+fn last_request<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit: LogIndex) -> Option<Entry> {
     entries
         .rev()
         .filter(|entry| entry.index <= commit && entry.kind == EntryKind::Normal)
-        .find_map(|entry| Some(InternalRaftRequest::decode(entry.data.clone()).ok()?.header?.id))
+        .find(|entry| {
+            InternalRaftRequest::decode(entry.data.clone()).is_ok_and(|request| request.header.is_some())
+        })
+        .cloned()
 }
 
 /// Opens a data file for reading, unless it is missing or empty.

@@ -55,6 +55,17 @@ impl Remains {
     }
 }
 
+/// When the request in a normal entry was proposed, in Unix milliseconds. Requests from etcd and Mainstay 1.1 don't say.
+pub(crate) fn stamped_ms(entry: &Entry) -> Option<u64> {
+    let committed = state_machine::Committed {
+        index: entry.index,
+        term: entry.term,
+        kind: state_machine::EntryKind::Normal,
+        data: entry.data.clone(),
+    };
+    Some(Proposal::of(&committed).stamp?.unix_ms)
+}
+
 impl Directories {
     /// Salvages the WAL entries after the one with this index and term. `None` if the WAL belongs to a different
     /// history.
@@ -135,15 +146,7 @@ impl Reader {
             self.is_chained = entry.index == self.base.0;
             self.term_at_base = self.is_chained.then_some(entry.term);
             if entry.kind == EntryKind::Normal && !entry.data.is_empty() {
-                let committed = state_machine::Committed {
-                    index: entry.index,
-                    term: entry.term,
-                    kind: state_machine::EntryKind::Normal,
-                    data: entry.data.clone(),
-                };
-                if let Some(stamp) = Proposal::of(&committed).stamp {
-                    remains.last_write_ms = stamp.unix_ms;
-                }
+                remains.last_write_ms = stamped_ms(&entry).unwrap_or(remains.last_write_ms);
                 remains.last_request = Some(entry);
             }
             return;

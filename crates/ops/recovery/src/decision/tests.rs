@@ -453,6 +453,47 @@ fn a_longer_backup_with_an_older_term_is_another_history() {
 }
 
 #[test]
+fn a_longer_backup_from_before_the_last_request_is_another_history() {
+    const BACKUP_SECONDS: u64 = 1_800_000_000;
+    let (before, after) = (BACKUP_SECONDS * 1000 - 500, BACKUP_SECONDS * 1000 + 500);
+    // The columns are the time in the request's ID, and the time in its stamp.
+    for (started, stamped, expected) in [
+        (before, None, Ok(Source::Backup)),
+        (after, None, Err(Refusal::Forked)),
+        (after, Some(after), Err(Refusal::Forked)),
+        // The IDs of a restored cluster are ahead of the clock.
+        (after, Some(before), Ok(Source::Backup)),
+    ] {
+        let mut header = api::etcdserverpb::RequestHeader {
+            id: started << 8,
+            ..Default::default()
+        }
+        .encode_to_vec();
+        if let Some(unix_ms) = stamped {
+            let stamp = state_machine::author::Stamp {
+                unix_ms,
+                ..Default::default()
+            };
+            stamp.put(&mut header);
+        }
+        let mut data = Vec::new();
+        prost::encoding::bytes::encode(100, &header, &mut data);
+        let mut seen = Situation::default();
+        seen.local.files = Files::Intact(Survivor {
+            last_request: Some(Entry {
+                index: LogIndex(5),
+                term: Term(2),
+                kind: EntryKind::Normal,
+                data: data.into(),
+            }),
+            ..Survivor::default()
+        });
+        (seen.backup, seen.backup_time) = (Some((LogIndex(9), Term(2))), BACKUP_SECONDS as i64);
+        assert_eq!(seen.plan().map(|plan| plan.source), expected);
+    }
+}
+
+#[test]
 fn only_the_operator_can_tell_a_moved_member_from_a_clone() {
     // This machine's URL is "here". The first two columns say where the snapshot file and the target have the member.
     for (stored, backed_up, is_copy, wanted) in [

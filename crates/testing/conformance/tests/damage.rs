@@ -261,10 +261,13 @@ fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
 /// Starts three members, of which m2 has stopped and would need a snapshot.
 fn start_with_straggler<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
     let mut cluster = Cluster::own(harness, name, 3);
+    // With these flags from the start, m2 might be sent a snapshot before it stops. The leader would then keep the later
+    // entries for it.
     let flags = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
-    (0..3).for_each(|at| cluster.spawn(at, &flags));
-    cluster.wait(2);
-    cluster.stop(2, Stop::Term);
+    cluster.start_all();
+    [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Kill));
+    (0..2).for_each(|at| cluster.spawn(at, &flags));
+    cluster.wait(0);
     cluster.ctl_until_success(0, &["put", "key", &format!("{VALUE:<4000}")]);
     (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
     cluster.make_leader(0);
@@ -569,11 +572,9 @@ fn a_backup_of_an_abandoned_history_is_not_put_under_the_wal() {
     cluster.spawn(0, &flags);
     cluster.wait(0);
     cluster.put(0, "last");
-    eventually("the loss is accepted", || {
-        run(&harness.mainstay, &["backup", "accept-loss", &target])
-            .0
-            .then_some(())
-    });
+    // The member records the loss before it starts its new archive.
+    wait_for_log(&mut cluster, 0, "started the log archive");
+    assert!(run(&harness.mainstay, &["backup", "accept-loss", &target]).0);
     wait_for_archive(&cluster, &target, "last");
     cluster.stop(0, Stop::Term);
     for path in backups().lines().filter(|path| !old.contains(path)) {

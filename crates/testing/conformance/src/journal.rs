@@ -99,3 +99,20 @@ impl Database {
         );
     }
 }
+
+impl Drop for Database {
+    /// A failed test keeps the desk but not the servers' files, so we copy their logs there.
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for server in self
+                .postgres
+                .standbys()
+                .into_iter()
+                .chain([self.postgres.primary()])
+            {
+                let path = self.desk.dir.join(format!("postgres-{server}.log"));
+                let _ = std::fs::write(path, self.postgres.log(server));
+            }
+        }
+    }
+}

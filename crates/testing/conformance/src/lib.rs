@@ -25,7 +25,7 @@ pub mod keys;
 mod load;
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -347,9 +347,16 @@ impl BackgroundTool {
 
     /// Waits until the background client has appended `lines` more lines to `journal`, its record of writes.
     pub fn wait_for_lines(&mut self, journal: &Path, lines: usize) {
-        let count = || fs::read(journal).map_or(0, |text| text.iter().filter(|b| **b == b'\n').count());
-        let (start, deadline) = (count(), Instant::now() + Duration::from_secs(60));
-        while count() < start + lines {
+        // Read only the new part. Otherwise each call would take longer than the last, and let the file grow even faster.
+        let start = fs::metadata(journal).map_or(0, |file| file.len());
+        let count = || {
+            let (mut file, mut text) = (fs::File::open(journal)?, Vec::new());
+            file.seek(SeekFrom::Start(start))?;
+            file.read_to_end(&mut text)
+                .map(|_| text.iter().filter(|byte| **byte == b'\n').count())
+        };
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while count().unwrap_or(0) < lines {
             assert!(Instant::now() < deadline, "the load makes no progress");
             let has_ended = match &mut self.0 {
                 Background::Process(child) => child.try_wait().expect("the process has a status").is_some(),

@@ -1,8 +1,11 @@
 //! Keeps clients from getting around a fence through a member that doesn't know of it, such as a read replica or etcd.
 
-use api::etcdserverpb::InternalRaftRequest;
-use prost::Message as _;
 use raft::{Entry, EntryKind, Message, MessageKind};
+use state_machine::author::fields;
+
+// Fields of `InternalRaftRequest`.
+const HEADER: u64 = 100;
+const CLUSTER_MEMBER_ATTR_SET: u64 = 1301;
 
 /// Removes the client requests from a message to a fenced member, and returns whether raft may see the rest. Members must
 /// still be able to start and to check their leader's history.
@@ -18,9 +21,45 @@ pub(super) fn admits(message: &mut Message) -> bool {
 }
 
 fn is_harmless(entry: &Entry) -> bool {
-    // A member of a 3.5 cluster announces itself with a request of the v2 API, which doesn't decode as this type.
-    entry.kind == EntryKind::Normal
-        && InternalRaftRequest::decode(entry.data.clone())
-            .ok()
-            .is_none_or(|request| request.header.is_none() || request.cluster_member_attr_set.is_some())
+    // We don't decode the request, because prost gives up on a transaction that is nested as deeply as etcd allows.
+    let has = |wanted| fields(&entry.data).any(|(field, ..)| field == wanted);
+    // A member of a 3.5 cluster announces itself with a request of the v2 API, which has no header.
+    entry.kind == EntryKind::Normal && (!has(HEADER) || has(CLUSTER_MEMBER_ATTR_SET))
+}
+
+#[cfg(test)]
+mod tests {
+    use api::etcdserverpb::request_op::Request;
+    use api::etcdserverpb::{InternalRaftRequest, RequestOp, TxnRequest};
+    use prost::Message as _;
+
+    use super::*;
+
+    #[test]
+    fn a_transaction_is_stopped_however_deeply_it_is_nested() {
+        let nest = |inner| TxnRequest {
+            success: vec![RequestOp {
+                request: Some(Request::RequestTxn(inner)),
+            }],
+            ..Default::default()
+        };
+        let passes = |change: &dyn Fn(&mut InternalRaftRequest)| {
+            let mut request = InternalRaftRequest {
+                header: Some(Default::default()),
+                ..Default::default()
+            };
+            change(&mut request);
+            is_harmless(&Entry {
+                data: request.encode_to_vec().into(),
+                ..Default::default()
+            })
+        };
+        for depth in [0, 60] {
+            let txn = (0..depth).fold(TxnRequest::default(), |inner, _| nest(inner));
+            assert!(!passes(&|request| request.txn = Some(txn.clone())), "{depth}");
+        }
+        assert!(passes(&|request| {
+            request.cluster_member_attr_set = Some(Default::default());
+        }));
+    }
 }

@@ -4,11 +4,12 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use api::etcdserverpb::{InternalRaftRequest, Metadata};
+use api::etcdserverpb::Metadata;
 use api::mvccpb::KeyValue;
 use bbolt::Db;
 use mvcc::schema;
 use prost::Message;
+use state_machine::author::fields;
 use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind, Record, Records, Salvaged, snapfile};
 
@@ -16,6 +17,13 @@ use crate::error::Error;
 use crate::exchange::Directories;
 use crate::members::Members;
 use crate::remains::{Remains, stamped_ms};
+
+/// Only a request of the v2 API has this field, and its other fields mean something else.
+const V2: u64 = 2;
+/// The field of `InternalRaftRequest` that holds its header.
+const HEADER: u64 = 100;
+/// The fields that hold a put, a deletion, a transaction and the revocation of a lease.
+const WRITES: [u64; 4] = [4, 5, 6, 9];
 
 /// The marker file that a member writes when it stops because the leader's history differs from its own.
 pub(crate) const OTHER_HISTORY: &str = "member/other-history";
@@ -192,17 +200,7 @@ impl Local {
     /// Whether the member may have changed keys after the given index and revision. A write that is only in the WAL
     /// counts, even though applying it might change nothing.
     pub fn has_writes_after(&self, index: LogIndex, revision: Revision) -> bool {
-        let is_write = |request: InternalRaftRequest| {
-            request.put.is_some()
-                || request.delete_range.is_some()
-                || request.txn.is_some()
-                || request.lease_revoke.is_some()
-        };
-        let is_later_write = |entry: &Entry| {
-            entry.index > index
-                && entry.kind == EntryKind::Normal
-                && InternalRaftRequest::decode(entry.data.clone()).is_ok_and(is_write)
-        };
+        let is_later_write = |entry: &Entry| entry.index > index && is_write(entry);
         let stored = self
             .db
             .as_ref()
@@ -369,10 +367,17 @@ fn last_request<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit:
     entries
         .rev()
         .filter(|entry| entry.index <= commit && entry.kind == EntryKind::Normal)
-        .find(|entry| {
-            InternalRaftRequest::decode(entry.data.clone()).is_ok_and(|request| request.header.is_some())
-        })
+        .find(|entry| has_field(entry, &[HEADER]))
         .cloned()
+}
+
+fn is_write(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal && has_field(entry, &WRITES) && !has_field(entry, &[V2])
+}
+
+/// We don't decode the request, because prost gives up on a transaction that is nested as deeply as etcd allows.
+fn has_field(entry: &Entry, numbers: &[u64]) -> bool {
+    fields(&entry.data).any(|(field, ..)| numbers.contains(&field))
 }
 
 /// Opens a data file for reading, unless it is missing or empty.

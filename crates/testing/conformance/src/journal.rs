@@ -101,7 +101,7 @@ impl Database {
 }
 
 impl Drop for Database {
-    /// A failed test keeps the desk but not the servers' files, so we copy their logs there.
+    /// The servers' files are always deleted, so we copy their logs to a directory that a failed test keeps.
     fn drop(&mut self) {
         if std::thread::panicking() {
             for server in self

@@ -79,6 +79,32 @@ fn a_row_that_a_restart_has_made_visible_still_waits_for_a_standby() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn a_failover_in_the_middle_of_a_long_wal_record_ends() {
+    let (mut cluster, _, mut member) = start_with_member(2);
+    // A backend writes the full segments of a long record, and leaves the rest to the WAL writer.
+    let writer = cluster.sql(
+        0,
+        "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'",
+    );
+    let stop = std::process::Command::new("sh")
+        .args(["-c", &format!("kill -STOP {}", writer.unwrap())])
+        .status();
+    assert!(stop.unwrap().success());
+    let mut session = cluster.session(0).unwrap();
+    let start = session.sql("SELECT pg_current_wal_insert_lsn()").unwrap();
+    let record = "SELECT pg_logical_emit_message(false, 'filler', repeat('x', 20000000))";
+    session.sql(record).unwrap();
+    for standby in [1, 2] {
+        let has_a_part = format!("SELECT pg_last_wal_receive_lsn() - '{start}' > 10000000");
+        cluster.wait_until(standby, &has_a_part).unwrap();
+    }
+    cluster.fail_over(OldPrimary::Killed).unwrap();
+    assert!((0..10).any(|_| member.resume(Duration::from_secs(1)).is_ok()));
+    assert_eq!(member.write("a"), Ok(1));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn a_replaced_primary_can_neither_confirm_a_read_nor_dismiss_a_member() {
     let (mut cluster, journal, _) = start_with_member(2);
     let only_old = config::Journal::new(cluster.url_of(&[0]));

@@ -264,20 +264,37 @@ impl Cluster {
         }
         // We can only tell which standby has the most WAL once none of them receives any.
         let mut positions = Vec::new();
-        for &standby in &standbys {
+        for standby in standbys {
             self.detach(standby)?;
-            let query = "SELECT greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) - '0/0'";
-            let bytes: u64 = self.sql(standby, query)?.parse().map_err(io::Error::other)?;
+            let bytes = self.position(
+                standby,
+                "greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())",
+            )?;
             // In a tie, the servers take turns.
             positions.push((bytes, standby == (old + 1) % self.site.ports.len(), standby));
         }
-        let best = positions.into_iter().max();
-        let (_, _, best) = best.ok_or_else(|| io::Error::other("there is no standby to promote"))?;
+        positions.sort();
+        let (_, _, best) = positions
+            .pop()
+            .ok_or_else(|| io::Error::other("there is no standby to promote"))?;
         self.promote(best)?;
-        for standby in standbys.into_iter().filter(|standby| *standby != best) {
-            self.attach(standby)?;
+        let fork = self.position(best, "pg_last_wal_replay_lsn()")?;
+        for (bytes, _, standby) in positions {
+            // A standby that has the beginning of an unfinished record asks the new primary for the rest. If the record
+            // had crossed into another segment, PostgreSQL 15 keeps asking until the primary has written that far.
+            if bytes > fork {
+                self.rebuild(standby)?;
+            } else {
+                self.attach(standby)?;
+            }
         }
         Ok(old)
+    }
+
+    /// Evaluates an expression for a position in the WAL, in bytes.
+    fn position(&self, server: usize, expression: &str) -> io::Result<u64> {
+        let bytes = self.sql(server, &format!("SELECT {expression} - '0/0'"))?;
+        bytes.parse().map_err(io::Error::other)
     }
 
     /// An asynchronous failover: kills all other servers, promotes `standby`, and rebuilds the others from it. Whatever

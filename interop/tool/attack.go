@@ -142,8 +142,15 @@ func (a *attacker) connect(ctx context.Context, worker int, target, protocol str
 	return use(tls.Client(plain, secure))
 }
 
+// handshakes limits how many idle connections are being opened. If all workers shared our one processor, most of their
+// TLS handshakes would time out.
+var handshakes = make(chan struct{}, 32)
+
 // stayIdle opens an HTTP/2 connection without requests.
 func (a *attacker) stayIdle(ctx context.Context, worker int) error {
+	handshakes <- struct{}{}
+	opened := sync.OnceFunc(func() { <-handshakes })
+	defer opened()
 	return a.connect(ctx, worker, a.targets[0], "h2", func(conn net.Conn) error {
 		if _, err := io.WriteString(conn, http2.ClientPreface); err != nil {
 			return err
@@ -152,6 +159,7 @@ func (a *attacker) stayIdle(ctx context.Context, worker int) error {
 			return err
 		}
 		a.sent.Add(1)
+		opened()
 		_, err := io.Copy(io.Discard, conn)
 		return err
 	})

@@ -83,6 +83,7 @@ fn a_member_under_attack_serves_other_clients() {
         if harness.is_long && *kind == "idle" {
             let evicted = "closed the connections that held the most memory";
             assert!(server.log().contains(evicted), "{report}");
+            assert!(number("sent") >= 10_000 && number("open") >= 5_000, "{report}");
         }
     }
     steady.end();

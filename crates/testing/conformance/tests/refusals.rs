@@ -81,10 +81,11 @@ const DAMAGES: &[Damage] = &[
         "a byte in the middle of the WAL is changed",
         |data| {
             change(&segments(data)[0], |bytes| {
-                // The last byte of a record's data, because no checksum covers the padding that follows it.
+                // The last byte of an entry, because no checksum covers padding, or the mark that follows a sync.
                 let middle = used(bytes) / 2;
-                let (mut end, mut next) = (0, 0);
-                while next < middle {
+                let (mut end, mut next, mut is_entry) = (0, 0, false);
+                while next < middle || !is_entry {
+                    is_entry = bytes[next + 8..].starts_with(&[0x08, 2]);
                     let length = u32::from_le_bytes(bytes[next..next + 4].try_into().expect("four bytes"));
                     end = next + 8 + length as usize;
                     next = end.next_multiple_of(8);

@@ -41,6 +41,9 @@ enum Task {
         /// Build nothing, and fail if etcd has newer releases than those we test
         #[arg(long)]
         check: bool,
+        /// Build only this release line
+        #[arg(conflicts_with = "check", value_parser = peers::LINES)]
+        line: Option<String>,
     },
     /// Run the tests that need real etcd (needs Go and age)
     Interop(interop::Options),
@@ -122,8 +125,9 @@ fn main() -> ExitCode {
         Task::Check => check(),
         Task::Fix => fix(),
         Task::Tidy => tidy::run(),
-        Task::Peers { check: true } => peers::check(),
-        Task::Peers { check: false } => peers::build(&peers::LINES).map(drop),
+        Task::Peers { check: true, .. } => peers::check(),
+        Task::Peers { line: Some(line), .. } => peers::build(&[&line]).map(drop),
+        Task::Peers { .. } => peers::build(&peers::LINES).map(drop),
         Task::Interop(options) => interop::run_all(&options),
         Task::Archive { minutes } => interop::archive(minutes),
         Task::Console { test } => console::run_all(&test.unwrap_or_default()),

@@ -272,7 +272,7 @@ fn without_failpoints(program: &Path, script: PathBuf) -> Result<PathBuf, String
 
 /// Builds the programs, and creates the directory `target/suites`.
 fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
-    let peers = peers::build(&["3.6", peers::CURRENT_LINE])?;
+    let peers = peers::build(&[peers::CURRENT_LINE])?;
     let etcd = match &options.etcd {
         Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
         None if options.scope == FAILPOINTS_SCOPE => {
@@ -296,7 +296,8 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
     };
     let last_release = match &options.last_release {
         Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
-        None => peers.join(if options.journal { "none" } else { "3.6/etcd" }),
+        None if options.journal || options.scope == "member" => peers.join("none"),
+        None => peers::build(&["3.6"])?.join("3.6/etcd"),
     };
     let last_release = wrap("last-release", last_release)?;
     for (name, program) in [

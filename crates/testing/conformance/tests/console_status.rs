@@ -218,7 +218,7 @@ fn the_slow_disk_of_another_member_is_blamed() {
     let tab = console(&cluster, 0);
     let page = page_with(&tab, "overview", "the disk of m2 is slow", |page| {
         tab.send("POST", "/v3/kv/put", r#"{"key":"YQ=="}"#);
-        finding(page, "disk-sync", "m2").is_some()
+        finding(page, "disk-sync", "m2").is_some_and(|finding| finding["severity"] == "warning")
     });
     assert_eq!(
         finding(&page, "disk-sync", "m2"),

@@ -137,10 +137,19 @@ fn a_proxy_responds_like_its_member() {
         harness.ask_one(&proxy.endpoint(), method, request);
     }
     let questions = reads();
-    let expected = harness.ask(&member.endpoint(), &questions);
+    let ask = |endpoint: &str| {
+        let mut results = harness.ask(endpoint, &questions);
+        let answers = results.iter_mut().flat_map(|result| &mut result.answers);
+        // The time that a lease has left depends on when we ask.
+        for answer in answers.filter(|answer| answer.get("grantedTTL").is_some()) {
+            conformance::without(answer, &["TTL"]);
+        }
+        results
+    };
+    let expected = ask(&member.endpoint());
     // Send everything twice, because the proxy answers a repeated serializable read from its cache.
     for _ in 0..2 {
-        let found = harness.ask(&proxy.endpoint(), &questions);
+        let found = ask(&proxy.endpoint());
         for ((question, expected), found) in questions.iter().zip(&expected).zip(found) {
             assert_eq!(found, *expected, "{question:?}");
         }

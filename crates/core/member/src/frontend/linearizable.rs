@@ -27,7 +27,7 @@ use super::encode::Header;
 use super::identity::{Identity, auth_of};
 use super::pieces::{Delivery, Recipient, piece_bytes};
 use super::read::{Failure, Response};
-use super::read_queue::{Permit, refusal_time};
+use super::read_queue::{Permit, refusal};
 use super::{
     Context, Credentials, Frontend, FrontendJob, GIVEN_UP, Outcome, Output, PendingRequest, RaftRequest,
     StreamedResponse, Token, WaitFor, read,
@@ -442,8 +442,7 @@ impl Frontend {
         *queued_read = Some(Arc::new(read));
         if needs_permit {
             self.large_reads.push(id, connection);
-            let refusal = (refusal_time(self.now, deadline), error::REQUEST_TOO_MANY_REQUESTS);
-            self.set_deadline(id, Some(refusal));
+            self.set_deadline(id, Some(refusal(self.now, deadline)));
         } else {
             self.start_read_job(id, kind, None);
         }

@@ -9,12 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
+use api::error::{REQUEST_TOO_MANY_REQUESTS, Status};
+
+use super::GIVEN_UP;
 
 /// A front thread has at least this many permits.
 const PERMITS_MIN: usize = 4;
 /// The longest a read waits for a permit, whatever the client's deadline. A waiting read holds a view, which keeps old
 /// pages from being reused.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+/// A shorter wait is no sign of overload, so a read that can't afford it has simply run out of time.
+const OVERLOAD_WAIT_MIN: Duration = Duration::from_millis(250);
 /// How often waiting reads poll for a free permit. Polling is needed because another thread can drop a permit without
 /// waking this one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -33,10 +38,14 @@ pub(super) struct ReadQueue {
 /// Allows one large read to run and to send its response, until it is dropped.
 pub(super) type Permit = Arc<()>;
 
-/// Returns how long a read that arrives `now` may wait for a permit, as the instant at which we refuse it. We wait at
-/// most half of the time until its deadline, because reading and sending take time too.
-pub(super) fn refusal_time(now: Instant, deadline: Option<Instant>) -> Instant {
-    now + deadline.map_or(WAIT_MAX, |at| WAIT_MAX.min(at.saturating_since(now) / 2))
+/// Returns when and how we refuse a read that arrives `now`, unless it has a permit by then. We wait at most half of
+/// the time until its deadline, because reading and sending take time too.
+pub(super) fn refusal(now: Instant, deadline: Option<Instant>) -> (Instant, Status) {
+    let wait = deadline.map_or(WAIT_MAX, |at| WAIT_MAX.min(at.saturating_since(now) / 2));
+    match wait < OVERLOAD_WAIT_MIN {
+        true => (now + wait, GIVEN_UP),
+        false => (now + wait, REQUEST_TOO_MANY_REQUESTS),
+    }
 }
 
 impl ReadQueue {

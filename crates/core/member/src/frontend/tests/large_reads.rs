@@ -315,3 +315,15 @@ fn a_large_read_is_refused_if_it_has_no_permit_halfway_to_its_deadline() {
         assert_eq!(rig.reply(token), Some(Err(error::REQUEST_TOO_MANY_REQUESTS)));
     }
 }
+
+#[test]
+fn a_large_read_that_arrives_just_before_its_deadline_times_out() {
+    let mut rig = filled();
+    let connection = short_of_memory();
+    (1..=4).for_each(|token| list(&mut rig, token, &connection, None));
+    let deadline = rig.now + Duration::from_millis(20);
+    list(&mut rig, 5, &connection, Some(deadline));
+    let _open = begun(&mut rig);
+    rig.pass(Duration::from_millis(200));
+    assert_eq!(rig.reply(5), Some(Err(crate::frontend::GIVEN_UP)));
+}

@@ -567,7 +567,13 @@ fn a_backup_of_an_abandoned_history_is_not_put_under_the_wal() {
 
     // The same holds if the new history has a backup too, but that one is damaged.
     fs::write(cluster.members[0].db(), intact).expect("written");
-    let backups = || run("find".as_ref(), &[&dir, "-name", "*.db*"]).1;
+    let backups = || {
+        run(
+            "find".as_ref(),
+            &[&dir, "-name", "*.db", "-o", "-name", "*.db.zst"],
+        )
+        .1
+    };
     let old = backups();
     cluster.spawn(0, &flags);
     cluster.wait(0);

@@ -31,6 +31,9 @@ const MARK: &str = "EXPECT_SUITES_MARK";
 
 /// The tests of this scope need a build with failpoints.
 const FAILPOINTS_SCOPE: &str = "gofail";
+/// This test kills a member right after its first writes, and corrupts their keys in its data file. By default they are
+/// still only in the WAL by then, so there would be nothing to corrupt.
+const EDITS_THE_DATA_FILE: &str = "TestHTTPLivezReadyzHandler";
 
 const ROBUSTNESS_SCOPE: &str = "robustness";
 
@@ -51,7 +54,7 @@ pub struct Options {
     /// Test this server instead of ours; etcd 3.7 must pass all listed tests
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
-    /// The server that mixed clusters use beside ours [default: etcd 3.6]
+    /// The server that mixed clusters use beside ours [default: etcd 3.6, if the scope has mixed clusters]
     #[arg(long, value_name = "PATH", conflicts_with = "journal")]
     last_release: Option<PathBuf>,
     /// Run three members on a journal; the server must be Mainstay (needs PostgreSQL)
@@ -296,6 +299,7 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
     };
     let last_release = match &options.last_release {
         Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
+        // These have no mixed clusters, so we needn't spend minutes on building etcd 3.6.
         None if options.journal || options.scope == "member" => peers.join("none"),
         None => peers::build(&["3.6"])?.join("3.6/etcd"),
     };
@@ -544,6 +548,9 @@ impl Site {
             .stderr(file);
         if skipped_on_a_journal().any(|(name, reason)| name == test.name && reason.starts_with(ONE_MEMBER)) {
             command.env("EXPECT_ONE_MEMBER", "true");
+        }
+        if test.name == EDITS_THE_DATA_FILE {
+            command.env("ETCD_BACKEND_BATCH_INTERVAL", "10ms");
         }
         if self.debug {
             command.env("EXPECT_DEBUG", "1");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use api::error::NOT_LEADER;
+use api::error::{LEADER_CHANGED, NOT_LEADER};
 use disk::Disk;
 use member::frontend::{ApplyRequest, RaftRequest};
 use member::{Router, ToRaft};
@@ -372,6 +372,39 @@ fn a_slow_quorum_confirms_a_renewal() {
     for at in others(leader) {
         trio.members[at].raft_is_frozen = false;
     }
+    trio.settle();
+    assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
+}
+
+/// The client must hear of it in time to renew its lease through another member.
+#[test]
+fn a_leader_whose_raft_stage_is_stuck_refuses_a_renewal_after_two_election_timeouts() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 600));
+    trio.members[leader].raft_is_frozen = true;
+    let asked = trio.ask_renewal(leader, 7);
+    trio.pass(Duration::from_millis(1800));
+    assert_eq!(trio.renewal(leader, asked), None);
+    trio.pass(Duration::from_millis(400));
+    assert_eq!(
+        trio.renewal(leader, asked),
+        Some(Err(LEADER_CHANGED.message.into_owned()))
+    );
+}
+
+#[test]
+fn a_slow_apply_stage_does_not_refuse_a_renewal() {
+    let mut trio = Trio::start(|_| {});
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 600));
+    trio.members[leader].raft_is_frozen = true;
+    let asked = trio.ask_renewal(leader, 7);
+    trio.settle();
+    // The stage runs again three seconds later, just before the answer is there.
+    trio.now = trio.now + Duration::from_secs(3);
+    trio.settle();
+    trio.members[leader].raft_is_frozen = false;
     trio.settle();
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
 }

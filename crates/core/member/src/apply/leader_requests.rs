@@ -30,6 +30,9 @@ const PENDING_MAX: usize = 10_000;
 /// server/etcdserver/read, readIndexRetryTime).
 const READ_RETRY: Duration = Duration::from_millis(500);
 
+/// A round of confirmation gets at least this many attempts, however short the election timeout is.
+const ATTEMPTS_MIN: u32 = 4;
+
 /// The pause before a request is sent again to a leader that could not be reached (etcd: v3_server.go, LeaseRenew).
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -89,6 +92,19 @@ struct Confirming {
     index: Option<LogIndex>,
     retry_at: Instant,
     until: Instant,
+}
+
+impl Confirming {
+    /// Whether to give up, so that clients can try another member before their leases run out. (etcd always waits for
+    /// the request timeout.)
+    ///
+    /// A leader steps down after two election timeouts without a quorum, so a longer silence means that its raft stage
+    /// is stuck. We count attempts instead of reading the clock, or a slow entry in our own stage would look the same.
+    fn has_failed(&self, now: Instant, election_timeout: Duration) -> bool {
+        let patience = (2 * election_timeout).max(READ_RETRY * ATTEMPTS_MIN);
+        let is_silent = self.index.is_none() && READ_RETRY * self.attempts.len() as u32 >= patience;
+        self.until <= now || (is_silent && self.retry_at <= now)
+    }
 }
 
 impl PendingRequests {
@@ -373,16 +389,14 @@ impl ApplyStage {
         let Some(confirming) = &self.leader_requests.confirming else {
             return;
         };
-        let (retry_at, until) = (confirming.retry_at, confirming.until);
-        if retry_at <= self.now && self.now < until {
-            self.request_read_index(router);
-        }
-        if until <= self.now {
+        if confirming.has_failed(self.now, self.config.election_timeout()) {
             self.leader_requests.confirming = None;
             for pending in std::mem::take(&mut self.leader_requests.unconfirmed) {
                 self.refuse(&pending, error::LEADER_CHANGED);
             }
             self.confirm_leadership(router);
+        } else if confirming.retry_at <= self.now {
+            self.request_read_index(router);
         }
     }
 }

@@ -22,7 +22,8 @@ use crate::wire::{message_len, number_len, put_message, put_prefix, put_u64};
 
 /// The highest field number with a tag of two bytes. etcd has only used 1 to 3.
 const STAMP: u32 = 2047;
-const HEADER: u64 = 100;
+/// The field of `InternalRaftRequest` that holds its header.
+pub const HEADER: u64 = 100;
 const LEASE_REVOKE: u64 = 9;
 /// X.509 allows no longer common name (RFC 5280, ub-common-name).
 const CERTIFICATE_BYTES_MAX: usize = 64;
@@ -120,6 +121,12 @@ pub fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> {
         }
         None
     })
+}
+
+/// Whether an encoded message has any of these fields. Use this to classify a request, because prost refuses to decode a
+/// transaction that is nested as deeply as etcd allows.
+pub fn has_field(message: &[u8], numbers: &[u64]) -> bool {
+    fields(message).any(|(field, ..)| numbers.contains(&field))
 }
 
 /// The outline of a normal entry.

@@ -9,7 +9,7 @@ use api::mvccpb::KeyValue;
 use bbolt::Db;
 use mvcc::schema;
 use prost::Message;
-use state_machine::author::fields;
+use state_machine::author::{HEADER, has_field};
 use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind, Record, Records, Salvaged, snapfile};
 
@@ -20,9 +20,7 @@ use crate::remains::{Remains, stamped_ms};
 
 /// Only a request of the v2 API has this field, and its other fields mean something else.
 const V2: u64 = 2;
-/// The field of `InternalRaftRequest` that holds its header.
-const HEADER: u64 = 100;
-/// The fields that hold a put, a deletion, a transaction and the revocation of a lease.
+/// The fields of `InternalRaftRequest` that hold a put, a deletion, a transaction and the revocation of a lease.
 const WRITES: [u64; 4] = [4, 5, 6, 9];
 
 /// The marker file that a member writes when it stops because the leader's history differs from its own.
@@ -367,17 +365,12 @@ fn last_request<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit:
     entries
         .rev()
         .filter(|entry| entry.index <= commit && entry.kind == EntryKind::Normal)
-        .find(|entry| has_field(entry, &[HEADER]))
+        .find(|entry| has_field(&entry.data, &[HEADER]))
         .cloned()
 }
 
 fn is_write(entry: &Entry) -> bool {
-    entry.kind == EntryKind::Normal && has_field(entry, &WRITES) && !has_field(entry, &[V2])
-}
-
-/// We don't decode the request, because prost gives up on a transaction that is nested as deeply as etcd allows.
-fn has_field(entry: &Entry, numbers: &[u64]) -> bool {
-    fields(&entry.data).any(|(field, ..)| numbers.contains(&field))
+    entry.kind == EntryKind::Normal && has_field(&entry.data, &WRITES) && !has_field(&entry.data, &[V2])
 }
 
 /// Opens a data file for reading, unless it is missing or empty.
@@ -426,4 +419,30 @@ fn salvaged_identity(dirs: &Directories) -> Option<Metadata> {
     };
     wal::salvage(&*dirs.disk, &dirs.wal_dir(), &mut note).ok()?;
     metadata
+}
+
+#[cfg(test)]
+mod tests {
+    use state_machine::wire::put_message;
+
+    use super::*;
+
+    #[test]
+    fn a_transaction_is_a_write_however_deeply_it_is_nested() {
+        let wrap = |field, inner: &[u8]| {
+            let mut outer = Vec::new();
+            put_message(&mut outer, field, inner);
+            outer
+        };
+        let entry = |data: Vec<u8>| Entry {
+            index: LogIndex(5),
+            term: Term(2),
+            kind: EntryKind::Normal,
+            data: data.into(),
+        };
+        let (success, request_txn, txn, compaction) = (2, 4, 6, 7);
+        let nested = (0..200).fold(Vec::new(), |inner, _| wrap(success, &wrap(request_txn, &inner)));
+        assert!(is_write(&entry(wrap(txn, &nested))));
+        assert!(!is_write(&entry(wrap(compaction, &[]))));
+    }
 }

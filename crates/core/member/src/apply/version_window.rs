@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use api::etcdserverpb::InternalRaftRequest;
 use api::version::Version;
 use bytes::Bytes;
-use prost::Message;
 use state_machine::EntryKind;
+use state_machine::author::has_field;
 use types::LogIndex;
 
 /// The first byte of an entry whose encoding begins with the request header. Only auth and cluster requests are encoded
 /// that way, and they are the only requests that can need a newer etcd release. Entries that begin with another byte
 /// can therefore be skipped without decoding.
 const HEADER_FIRST: u8 = 0xa2;
+/// The field of `InternalRaftRequest` that sets the cluster version.
+const CLUSTER_VERSION_SET: u64 = 1300;
 
 /// Tracks the oldest etcd release that can read the entries in the WAL. A release can't start if the WAL has entries
 /// that are too new for it.
@@ -31,8 +32,7 @@ impl VersionWindow {
         if data.first() != Some(&HEADER_FIRST) {
             return;
         }
-        let request = InternalRaftRequest::decode(data.clone());
-        if request.is_ok_and(|request| request.cluster_version_set.is_some()) {
+        if has_field(data, &[CLUSTER_VERSION_SET]) {
             self.version_set_at = index;
         }
         // An entry that cannot be decoded will be refused when it is applied.
@@ -56,7 +56,8 @@ impl VersionWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::etcdserverpb::{DowngradeVersionTestRequest, PutRequest, RequestHeader};
+    use api::etcdserverpb::{DowngradeVersionTestRequest, InternalRaftRequest, PutRequest, RequestHeader};
+    use prost::Message;
 
     #[test]
     fn entries_before_the_snapshot_do_not_count() {

@@ -1,10 +1,9 @@
 //! Keeps clients from getting around a fence through a member that doesn't know of it, such as a read replica or etcd.
 
 use raft::{Entry, EntryKind, Message, MessageKind};
-use state_machine::author::fields;
+use state_machine::author::{HEADER, has_field};
 
-// Fields of `InternalRaftRequest`.
-const HEADER: u64 = 100;
+/// The field of `InternalRaftRequest` with which a member announces itself.
 const CLUSTER_MEMBER_ATTR_SET: u64 = 1301;
 
 /// Removes the client requests from a message to a fenced member, and returns whether raft may see the rest. Members must
@@ -21,8 +20,7 @@ pub(super) fn admits(message: &mut Message) -> bool {
 }
 
 fn is_harmless(entry: &Entry) -> bool {
-    // We don't decode the request, because prost gives up on a transaction that is nested as deeply as etcd allows.
-    let has = |wanted| fields(&entry.data).any(|(field, ..)| field == wanted);
+    let has = |field| has_field(&entry.data, &[field]);
     // A member of a 3.5 cluster announces itself with a request of the v2 API, which has no header.
     entry.kind == EntryKind::Normal && (!has(HEADER) || has(CLUSTER_MEMBER_ATTR_SET))
 }

@@ -391,14 +391,18 @@ impl Recovery<'_> {
     }
 
     pub(super) fn steps_for_new_cluster(&self, cluster_id: u64, advice: &[&str]) -> Vec<String> {
-        let url = self.own_client_url();
+        let (url, is_copy) = (self.own_client_url(), self.seen.is_copy == Some(true));
+        let machines = match is_copy {
+            true => "On each other machine of the copy, if any:",
+            false => "On each other machine, old or new:",
+        };
         let mut steps = vec![
             format!("The new cluster {cluster_id:x} is ready."),
             format!(
                 "  1. Start this member with its usual settings:  {}",
                 self.installation.start()
             ),
-            format!("  2. On each other machine, old or new:          mainstay recover --rejoin {url}"),
+            format!("  2. {machines:43} mainstay recover --rejoin {url}"),
             "     Then run the commands that it prints, which start that member and make it join.".to_owned(),
         ];
         if self.config().auto_cluster.is_some() {
@@ -412,7 +416,13 @@ impl Recovery<'_> {
         ];
         steps.extend(always.iter().chain(advice).map(ToString::to_string));
         if self.config().backup.is_some() {
-            steps.push(format!("Backups: new ones go to the folder {cluster_id:016x}. Those of the old cluster are no longer pruned."));
+            let old = match is_copy {
+                true => "",
+                false => " Those of the old cluster are no longer pruned.",
+            };
+            steps.push(format!(
+                "Backups: new ones go to the folder {cluster_id:016x}.{old}"
+            ));
         }
         steps
     }

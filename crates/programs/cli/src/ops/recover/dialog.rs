@@ -74,7 +74,11 @@ impl Dialog<'_> {
         if !seen.backup_is_selected {
             self.show("If a quorum of the members can be started with their disks, do that instead: it loses nothing.");
         }
-        self.show(format!("The plan is to replace the cluster {old} by a new one."));
+        let wants_copy = seen.is_copy == Some(true);
+        self.show(match wants_copy {
+            true => format!("The plan is to make a copy of the cluster {old}."),
+            false => format!("The plan is to replace the cluster {old} by a new one."),
+        });
         self.show_row(
             "  Member",
             format!(
@@ -85,7 +89,7 @@ impl Dialog<'_> {
         );
         self.show_row("  Data", summary.data);
         self.show_row("  Lost", summary.lost);
-        if plan.is_copy {
+        if plan.is_copy && !wants_copy {
             self.show_row(
                 "  Copy",
                 "The new cluster counts as a copy, so old members won't refuse writes if they return. \
@@ -100,11 +104,11 @@ impl Dialog<'_> {
                 ),
             );
         }
-        match seen.is_copy {
-            Some(true) => self.show(
+        match wants_copy {
+            true => self.show(
                 "\nThe copy will accept writes of its own, so keep the old cluster's clients away from it.",
             ),
-            _ => self.show_conditions(plan, &others),
+            false => self.show_conditions(plan, &others),
         }
         let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
         self.show(format!(
@@ -164,10 +168,8 @@ impl Dialog<'_> {
 
     /// Prints the commands that carry out the plan, at the end of a dry run.
     pub(super) fn show_how_to_proceed(&self, recovery: &Recovery<'_>, action: &Action) {
-        let Action::Replace(_) = action else {
-            return self.show("To carry out the plan, run the same command without --dry-run.");
-        };
-        if recovery.situation().local.files == Files::InUse {
+        let (seen, replaces) = (recovery.situation(), matches!(action, Action::Replace(_)));
+        if replaces && seen.local.files == Files::InUse {
             self.show("This member is running, so its files can only be checked, and compared with the backup, once it has stopped.");
             self.show(format!("Stop this member:  {}", self.installation.kind.stop()));
             let command = self.installation.command("recover");
@@ -175,9 +177,12 @@ impl Dialog<'_> {
                 self.show(format!("The command then needs its settings:  {command}"));
             }
         }
-        self.show(
-            "To carry out the plan, stop all other members, and run the same command without --dry-run.",
-        );
+        self.show(match replaces && seen.is_copy != Some(true) {
+            true => {
+                "To carry out the plan, stop all other members, and run the same command without --dry-run."
+            }
+            false => "To carry out the plan, run the same command without --dry-run.",
+        });
     }
 
     pub(super) fn show_outcome(&self, outcome: &Outcome) {

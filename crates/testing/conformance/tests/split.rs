@@ -141,6 +141,31 @@ fn separate_restores_wait_for_the_operator_who_may_change_their_mind() {
 }
 
 #[test]
+fn a_drill_is_never_told_to_touch_the_real_members() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-drill", 2);
+    let file = cluster.members[0].dir.join("snapshot").display().to_string();
+    cluster.spawn(0, &[&cluster.initial(&[0])]);
+    cluster.put(0, "kept");
+    cluster.ctl(0, &["snapshot", "save", &file]);
+    let drill = ["--as=copy", "--snapshot", &file];
+    let plan = recover(&harness, &cluster, 1, &[&drill[..], &["--dry-run"]].concat());
+    let answers = plan
+        .split_whitespace()
+        .filter(|word| word.starts_with("--gone=") || word.starts_with("--confirm="));
+    let steps = recover(&harness, &cluster, 1, &Vec::from_iter(answers.chain(drill)));
+    for harmful in ["replace", "stop all", "old or new"] {
+        assert!(
+            !plan.contains(harmful) && !steps.contains(harmful),
+            "{plan}{steps}"
+        );
+    }
+    cluster.spawn(1, &[]);
+    cluster.put(1, "in the copy");
+    cluster.put(0, "in the original");
+}
+
+#[test]
 fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "split-recovered", 4);

@@ -302,6 +302,8 @@ fn a_leader_does_not_wait_for_a_quorum_that_needs_its_snapshot() {
 fn a_member_with_another_history_is_no_source() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-history", 3, true);
+    // If m2 led, its handover could end its WAL with an empty entry, which can't be compared.
+    cluster.make_leader(0);
     (0..3).for_each(|n| cluster.put(2, &format!("lost{n}")));
     cluster.stop(2, Stop::Term);
     let (data, old) = (cluster.members[2].data(), cluster.members[2].dir.join("old"));

@@ -31,8 +31,8 @@ const MARK: &str = "EXPECT_SUITES_MARK";
 
 /// The tests of this scope need a build with failpoints.
 const FAILPOINTS_SCOPE: &str = "gofail";
-/// This test kills a member right after its first writes, and corrupts their keys in its data file. By default they are
-/// still only in the WAL by then, so there would be nothing to corrupt.
+/// This test kills a member right after its first writes, and corrupts their keys in its data file. With the default batch
+/// interval, those keys would not have reached the file yet, so we give this test a shorter interval.
 const EDITS_THE_DATA_FILE: &str = "TestHTTPLivezReadyzHandler";
 
 const ROBUSTNESS_SCOPE: &str = "robustness";

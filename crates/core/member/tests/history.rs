@@ -376,7 +376,7 @@ fn a_slow_quorum_confirms_a_renewal() {
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(600))));
 }
 
-/// The client must hear of it in time to renew its lease through another member.
+/// The refusal must come early enough for the client to renew its lease through another member.
 #[test]
 fn a_leader_whose_raft_stage_is_stuck_refuses_a_renewal_after_two_election_timeouts() {
     let mut trio = Trio::start(|_| {});

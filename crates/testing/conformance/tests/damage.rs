@@ -302,7 +302,8 @@ fn a_leader_does_not_wait_for_a_quorum_that_needs_its_snapshot() {
 fn a_member_with_another_history_is_no_source() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-history", 3, true);
-    // If m2 led, its handover could end its WAL with an empty entry, which can't be compared.
+    // A leader that stops hands over to another member, which appends an empty entry. Those can't be compared, so we
+    // make sure that m2 is a follower.
     cluster.make_leader(0);
     (0..3).for_each(|n| cluster.put(2, &format!("lost{n}")));
     cluster.stop(2, Stop::Term);

@@ -10,11 +10,10 @@ use crate::{Counter, Report};
 
 const SPAN: Duration = Duration::from_secs(30);
 
-/// The minimum number of seeds to run. It is this high because some coverage goals are only reached by one seed in
-/// thirty.
-const SEEDS: u64 = 90;
-/// The most seeds to run while a coverage goal is still unmet. We need this reserve because any code change alters what
-/// each seed does, so the first `SEEDS` may miss a goal by chance.
+/// The number of seeds that every `cargo test` runs.
+const SEEDS: u64 = 30;
+/// The most seeds to run while a coverage goal is still unmet. The rarest goals take a hundred or so, and any code change
+/// alters what each seed does, so we need a wide margin.
 const SEEDS_MAX: u64 = 400;
 
 /// Runs the seeds on all cores. The reports come in the order of the seeds, so a test fails at the same seed on every
@@ -34,21 +33,31 @@ fn run_seeds(seeds: Vec<u64>) -> impl Iterator<Item = Report> {
     })
 }
 
+#[track_caller]
+fn check(report: &Report) {
+    let (seed, timeline) = (report.seed, report.timeline.join("\n"));
+    assert_eq!(report.violation, None, "seed {seed}\n{timeline}");
+    assert!(
+        report.counts[&Counter::Responses] > 0,
+        "seed {seed}: no client got a response\n{timeline}"
+    );
+}
+
 #[test]
-fn no_seed_violates_a_rule_and_all_coverage_goals_are_reached() {
+fn no_seed_violates_a_rule() {
+    run_seeds((1..=SEEDS).collect()).for_each(|report| check(&report));
+}
+
+#[test]
+#[ignore = "takes minutes: run `.ci/full`"]
+fn all_coverage_goals_are_reached() {
     let mut totals: BTreeMap<Counter, u64> = BTreeMap::new();
     for report in run_seeds((1..=SEEDS_MAX).collect()) {
-        let seed = report.seed;
-        let timeline = report.timeline.join("\n");
-        assert_eq!(report.violation, None, "seed {seed}\n{timeline}");
-        assert!(
-            report.counts[&Counter::Responses] > 0,
-            "seed {seed}: no client got a response\n{timeline}"
-        );
+        check(&report);
         for (counter, count) in report.counts {
             *totals.entry(counter).or_default() += count;
         }
-        if seed >= SEEDS && crate::missing(&totals).is_empty() {
+        if crate::missing(&totals).is_empty() {
             break;
         }
     }

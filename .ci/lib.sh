@@ -7,15 +7,12 @@ export CARGO_PROFILE_DEV_CODEGEN_UNITS=1 # One unit per crate takes the least CP
 
 step() { printf '\n==> %s (%s s)\n' "$1" "$SECONDS"; }
 
-# Starts a program in the background, where it only gets the processor time that nothing else wants. There can be one
-# such job at a time, and it is stopped if the script ends early.
+# Starts a program in the background. There can be one such job at a time, and it is stopped if the script ends early.
 start_job() { # TITLE PROGRAM ARGUMENT...
-    local idle=(chrt --idle 0)
-    "${idle[@]}" true 2>/dev/null || idle=(nice -n 19)
     job_title=$1 job_log=$(mktemp)
     shift
     set -m # The job gets its own process group, so that we can stop its children too.
-    "${idle[@]}" "$@" </dev/null >"$job_log" 2>&1 &
+    "$@" </dev/null >"$job_log" 2>&1 &
     job=$!
     set +m
     trap 'kill -- "-$job" 2>/dev/null || true; rm -f "$job_log"' EXIT

@@ -451,10 +451,11 @@ struct Signals {
 /// startup even the first signal exits at once, because startup can wait indefinitely for a lock or a quorum, and no
 /// write has been acknowledged yet.
 fn watch_signals(events: Sender<Event>, state: &Signals, log: &Log) -> std::io::Result<()> {
+    // The queue must come first. Any handler replaces the default action, so a signal that only set the flag would be lost.
+    let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
     for signal in [SIGTERM, SIGINT] {
         signal_hook::flag::register_usize(signal, state.received.clone(), signal as usize)?;
     }
-    let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
     let (log, started) = (log.clone(), state.started.clone());
     std::thread::Builder::new().name("signal".into()).spawn(move || {
         let mut first = true;

@@ -18,7 +18,8 @@ const PERMITS_MIN: usize = 4;
 /// The longest a read waits for a permit, whatever the client's deadline. A waiting read holds a view, which keeps old
 /// pages from being reused.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// A shorter wait is no sign of overload, so a read that can't afford it has simply run out of time.
+/// A read must have waited this long for a permit before we blame overload. If its deadline makes us give up sooner, we
+/// report a timeout instead.
 const OVERLOAD_WAIT_MIN: Duration = Duration::from_millis(250);
 /// How often waiting reads poll for a free permit. Polling is needed because another thread can drop a permit without
 /// waking this one.
@@ -38,8 +39,8 @@ pub(super) struct ReadQueue {
 /// Allows one large read to run and to send its response, until it is dropped.
 pub(super) type Permit = Arc<()>;
 
-/// Returns when and how we refuse a read that arrives `now`, unless it has a permit by then. We wait at most half of
-/// the time until its deadline, because reading and sending take time too.
+/// Returns the time until which a read that arrives `now` may wait for a permit, and the error that it gets after that.
+/// It waits for at most half of the time until its deadline, because reading and sending take time too.
 pub(super) fn refusal(now: Instant, deadline: Option<Instant>) -> (Instant, Status) {
     let wait = deadline.map_or(WAIT_MAX, |at| WAIT_MAX.min(at.saturating_since(now) / 2));
     match wait < OVERLOAD_WAIT_MIN {

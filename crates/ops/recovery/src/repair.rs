@@ -379,7 +379,11 @@ impl<'a> Repair<'a> {
     fn confirm(&self, theirs: Witness) -> Result<(), Obstacle> {
         match witness(&self.dirs.disk, &self.dirs.wal_dir(), self.last, theirs.index)? {
             Some(ours) if (ours.index, ours.fingerprint) == (theirs.index, theirs.fingerprint) => Ok(()),
-            Some(ours) if ours.index == theirs.index => {
+            // A member's witness always has data, so it also differs from an empty entry that we have committed there.
+            Some(ours)
+                if ours.index == theirs.index
+                    || theirs.term.is_some() && theirs.index <= self.committed.0 =>
+            {
                 Err(Obstacle::Lasting("it has another history".to_owned()))
             }
             None if self.has_only_snapshot_with(theirs)? => Ok(()),

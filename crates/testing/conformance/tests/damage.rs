@@ -300,12 +300,22 @@ fn a_leader_does_not_wait_for_a_quorum_that_needs_its_snapshot() {
 
 #[test]
 fn a_member_with_another_history_is_no_source() {
+    meet_another_history("damage-history", 0);
+}
+
+#[test]
+fn another_history_is_noticed_although_the_wal_ends_with_an_empty_entry() {
+    meet_another_history("damage-history-empty", 1);
+}
+
+/// m0 leads while m2's last keys are written. If `last_leader` is another member, its election appends an empty entry.
+fn meet_another_history(name: &str, last_leader: usize) {
     let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-history", 3, true);
-    // A leader that stops hands over to another member, which appends an empty entry. Those can't be compared, so we
-    // make sure that m2 is a follower.
+    let mut cluster = start(&harness, name, 3, true);
     cluster.make_leader(0);
     (0..3).for_each(|n| cluster.put(2, &format!("lost{n}")));
+    cluster.make_leader(last_leader);
+    cluster.ctl(2, &["get", "lost0"]);
     cluster.stop(2, Stop::Term);
     let (data, old) = (cluster.members[2].data(), cluster.members[2].dir.join("old"));
     conformance::copy(&data, &old);

@@ -27,18 +27,22 @@ fn assert_exits_with(cluster: &mut Cluster<'_>, at: usize, flags: &[&str], words
 /// Runs `mainstay recover` with the settings of a member.
 #[track_caller]
 fn recover(harness: &Harness, cluster: &Cluster<'_>, at: usize, args: &[&str]) -> String {
+    let (is_done, text) = try_recover(harness, cluster, at, args);
+    assert!(is_done, "{text}");
+    text
+}
+
+fn try_recover(harness: &Harness, cluster: &Cluster<'_>, at: usize, args: &[&str]) -> (bool, String) {
     let own = [
         format!("--name=m{at}"),
         format!("--data-dir={}", cluster.members[at].data().display()),
         format!("--initial-advertise-peer-urls={}", cluster.peer(at)),
     ];
     let settings = Vec::from_iter(own.iter().chain(&cluster.flags).map(String::as_str));
-    let (is_done, text) = conformance::run(
+    conformance::run(
         &harness.mainstay,
         &[&["recover"], args, &["--"], &settings].concat(),
-    );
-    assert!(is_done, "{text}");
-    text
+    )
 }
 
 #[test]
@@ -160,6 +164,9 @@ fn a_drill_is_never_told_to_touch_the_real_members() {
             "{plan}{steps}"
         );
     }
+    // An operator who has lost the steps runs the command again, perhaps without its flags.
+    let (_, again) = try_recover(&harness, &cluster, 1, &[]);
+    assert!(again.contains("machine of the copy"), "{again}");
     cluster.spawn(1, &[]);
     cluster.put(1, "in the copy");
     cluster.put(0, "in the original");

@@ -167,7 +167,7 @@ impl Situation {
     /// Refuses the recovery if any member may still be running, either in the old cluster or in a cluster that an
     /// earlier recovery made from it. A copy on a spare machine may be made at any time.
     pub fn check_stopped(&self) -> Result<(), Refusal> {
-        if self.is_copy == Some(true) && self.is_spare_machine() {
+        if self.wants_copy() && self.is_spare_machine() {
             return Ok(());
         }
         let (mut running, mut unclear, mut any_leader) = (BTreeSet::new(), None, false);
@@ -205,6 +205,11 @@ impl Situation {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether the operator has explicitly asked for a copy.
+    pub fn wants_copy(&self) -> bool {
+        self.is_copy == Some(true)
     }
 
     /// Whether this machine has neither data nor the address of an old member.

@@ -390,8 +390,13 @@ impl Recovery<'_> {
             .unwrap_or_default()
     }
 
-    pub(super) fn steps_for_new_cluster(&self, cluster_id: u64, advice: &[&str]) -> Vec<String> {
-        let (url, is_copy) = (self.own_client_url(), self.seen.is_copy == Some(true));
+    pub(super) fn steps_for_new_cluster(
+        &self,
+        cluster_id: u64,
+        is_copy: bool,
+        advice: &[&str],
+    ) -> Vec<String> {
+        let url = self.own_client_url();
         let machines = match is_copy {
             true => "On each other machine of the copy, if any:",
             false => "On each other machine, old or new:",
@@ -494,7 +499,9 @@ impl Recovery<'_> {
         let local = &self.seen.local;
         Ok(
             match (local.cluster_id, &local.db, self.configured_urls_to_join()) {
-                (Some(id), Some(db), _) => self.steps_for_new_cluster(id, &for_clients(db)?),
+                (Some(id), Some(db), _) => {
+                    self.steps_for_new_cluster(id, self.has_made_copy(), &for_clients(db)?)
+                }
                 (_, _, Some(urls)) => self.steps_to_join(&urls),
                 _ => vec![format!(
                     "For the remaining steps, run:  {}",

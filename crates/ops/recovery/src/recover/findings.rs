@@ -240,7 +240,8 @@ impl Recovery<'_> {
             let finished =
                 "An earlier recovery or restore has finished here, and its cluster has not been started yet.";
             (self.observer)(Event::Text(finished));
-            for step in self.steps_for_new_cluster(id, &advice::for_clients(db).unwrap_or_default()) {
+            let advice = advice::for_clients(db).unwrap_or_default();
+            for step in self.steps_for_new_cluster(id, self.has_made_copy(), &advice) {
                 (self.observer)(Event::Text(&step));
             }
         }

@@ -252,7 +252,8 @@ impl<'a> Recovery<'a> {
                 })?;
                 outcome.old_directories = self.finish()?;
                 self.fence_old_clusters(successor.cluster_id, plan);
-                self.steps_for_new_cluster(outcome.successor.insert(successor).cluster_id, &advice)
+                let cluster_id = outcome.successor.insert(successor).cluster_id;
+                self.steps_for_new_cluster(cluster_id, self.seen.wants_copy(), &advice)
             }
             Action::Rebuild(plan) => {
                 outcome.damaged_file = self.rebuild(plan)?;
@@ -344,6 +345,13 @@ impl<'a> Recovery<'a> {
         }
     }
 
+    /// Whether an earlier run has left a copy here, whatever flags this run has. The standing that it has stored then
+    /// names no old cluster.
+    fn has_made_copy(&self) -> bool {
+        self.stored_fence()
+            .is_some_and(|fence| fence.standing == Standing::default())
+    }
+
     /// The old member's fence. If it can't be read, we only lose its permission to skip checks.
     fn stored_fence(&self) -> Option<Fence> {
         let path = state_file::of_fence(&self.dirs.data, self.seen.local.member_id?);
@@ -374,7 +382,7 @@ impl<'a> Recovery<'a> {
 
     /// Checks that the plan still holds, because members may have come back while we were prompting or copying.
     fn check_again(&mut self, new_id: u64, plan: &Plan) -> Result<(), Error> {
-        self.check_target_again(new_id, self.seen.is_copy == Some(true))?;
+        self.check_target_again(new_id, self.seen.wants_copy())?;
         self.seen.probes.clear();
         self.probe();
         let was_empty = self.seen.local.files == Files::Empty;

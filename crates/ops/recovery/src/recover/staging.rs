@@ -128,7 +128,7 @@ impl Recovery<'_> {
         successor.copy = self.copies_backups(plan).then(|| CopyOf {
             listed_urls: listed
                 .chain(&member.peer_urls)
-                .filter(|_| self.seen.is_copy != Some(true))
+                .filter(|_| !self.seen.wants_copy())
                 .cloned()
                 .collect(),
             original_urls: self.seen.members.peer_urls(),

@@ -74,7 +74,7 @@ impl Dialog<'_> {
         if !seen.backup_is_selected {
             self.show("If a quorum of the members can be started with their disks, do that instead: it loses nothing.");
         }
-        let wants_copy = seen.is_copy == Some(true);
+        let wants_copy = seen.wants_copy();
         self.show(match wants_copy {
             true => format!("The plan is to make a copy of the cluster {old}."),
             false => format!("The plan is to replace the cluster {old} by a new one."),
@@ -177,7 +177,7 @@ impl Dialog<'_> {
                 self.show(format!("The command then needs its settings:  {command}"));
             }
         }
-        self.show(match replaces && seen.is_copy != Some(true) {
+        self.show(match replaces && !seen.wants_copy() {
             true => {
                 "To carry out the plan, stop all other members, and run the same command without --dry-run."
             }

@@ -25,6 +25,8 @@ use crate::router::{Job, JobKind, Router};
 
 /// How often a busy member looks at its size. An idle one does so whenever it wakes up, which is once a second.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// The pause after the guard has proposed a compaction, in case that proposal fails at once.
+const PROPOSE_EVERY: Duration = Duration::from_millis(500);
 const REFRESH_EVERY: Duration = Duration::from_millis(900);
 
 /// Kubernetes counts as inactive after this long without a compaction. This is three times its default compaction
@@ -49,6 +51,8 @@ const EVICT_HELD_PERCENT: u64 = 10;
 pub(super) struct Retention {
     check_at: Instant,
     guard: CompactionGuard,
+    /// The earliest time for the guard's next proposal. The other checks go on meanwhile, since the store is nearly full.
+    propose_at: Instant,
     reserve: Reserve,
     /// What the current keys take in the data file beyond [`Usage::live`].
     overhead_bytes: u64,
@@ -67,6 +71,7 @@ impl Retention {
         Retention {
             check_at: now,
             guard: CompactionGuard::default(),
+            propose_at: now,
             reserve: Reserve::default(),
             overhead_bytes: 0,
             packed_overhead_bytes: Some(0),
@@ -194,10 +199,10 @@ impl ApplyStage {
             true if is_unattended && self.is_leader() => Policy::IfNobodyCompacts,
             _ => Policy::Nothing,
         };
-        if self
+        let is_pending = self
             .proposals
-            .contains(|pending| *pending == InternalProposal::GuardCompaction)
-        {
+            .contains(|pending| *pending == InternalProposal::GuardCompaction);
+        if is_pending || self.now < self.retention.propose_at {
             return;
         }
         let Some(due) = self.retention.guard.check(usage, policy, self.now) else {
@@ -219,8 +224,7 @@ impl ApplyStage {
             .emergency_compactions
             .add(due.is_emergency.into());
         self.propose_compaction(InternalProposal::GuardCompaction, due.revision, router);
-        // If the proposal fails at once, we must not repeat it at once.
-        self.retention.check_at = self.now + 10 * CHECK_EVERY;
+        self.retention.propose_at = self.now + PROPOSE_EVERY;
     }
 
     fn refresh_limits(&mut self, router: &dyn Router) {

@@ -125,9 +125,11 @@ fn fill_as_kubernetes(harness: &Harness) {
     cluster.start_all();
     cluster.put(0, "compact_rev_key");
     assert!(is_refused(&cluster, 0, "/registry/events/default/1"));
+    // A member checks the reserve every 50 ms, so the few objects that arrive in that time must fit into it.
     let put = |key: &str| {
+        let bytes = if key.contains("reports") { 30_000 } else { 200_000 };
         eventually("the store has room", || {
-            let result = cluster.try_ctl(0, &["put", key], &"x".repeat(200_000));
+            let result = cluster.try_ctl(0, &["put", key], &"x".repeat(bytes));
             Some(result).filter(|(_, text)| !text.contains("space exceeded"))
         })
     };
@@ -141,11 +143,11 @@ fn fill_as_kubernetes(harness: &Harness) {
         refusal.contains("no more reports.kyverno.io can be created"),
         "{refusal}"
     );
-    assert!((25..39).contains(&count), "{count}");
+    assert!((166..260).contains(&count), "{count}");
     assert!(put(&report(0)).0);
     cluster.put(0, "/registry/pods/default/new");
     wait_for_output(&cluster, "status", "New reports.kyverno.io are refused");
-    cluster.ctl(0, &["del", "--prefix", &report(1)]);
+    cluster.ctl(0, &["del", &report(1), &report(4)]);
     eventually("new objects are accepted again", || {
         put(&report(100)).0.then_some(())
     });

@@ -125,7 +125,8 @@ fn fill_as_kubernetes(harness: &Harness) {
     cluster.start_all();
     cluster.put(0, "compact_rev_key");
     assert!(is_refused(&cluster, 0, "/registry/events/default/1"));
-    // A member checks the reserve every 50 ms, so the few objects that arrive in that time must fit into it.
+    // The reports are small because a member only checks its reserve every 50 ms. With larger ones, a release build
+    // can overrun this tiny quota between two checks.
     let put = |key: &str| {
         let bytes = if key.contains("reports") { 30_000 } else { 200_000 };
         eventually("the store has room", || {
@@ -147,7 +148,7 @@ fn fill_as_kubernetes(harness: &Harness) {
     assert!(put(&report(0)).0);
     cluster.put(0, "/registry/pods/default/new");
     wait_for_output(&cluster, "status", "New reports.kyverno.io are refused");
-    cluster.ctl(0, &["del", &report(1), &report(4)]);
+    cluster.ctl(0, &["del", "--prefix", &report(1)]);
     eventually("new objects are accepted again", || {
         put(&report(100)).0.then_some(())
     });

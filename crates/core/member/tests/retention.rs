@@ -105,7 +105,7 @@ fn history_never_keeps_a_store_of_kubernetes_full() {
 fn the_reserve_stops_a_burst_that_has_just_caused_a_compaction() {
     let mut driver = start(AutoCompaction::Off, true);
     assert!((0..3).all(|_| minute(&mut driver, "compact_rev_key", 50_000)));
-    // The driver bypasses the front threads, which would refuse the writes, so we look for the decision itself.
+    // Only front threads refuse writes, and the driver bypasses them. So we wait until the member decides to refuse.
     let count = (1..50).find(|n| {
         driver.now = driver.now + Duration::from_millis(50);
         let key: &str = format!("/registry/secrets/default/{n}").leak();

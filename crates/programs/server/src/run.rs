@@ -451,7 +451,8 @@ struct Signals {
 /// startup even the first signal exits at once, because startup can wait indefinitely for a lock or a quorum, and no
 /// write has been acknowledged yet.
 fn watch_signals(events: Sender<Event>, state: &Signals, log: &Log) -> std::io::Result<()> {
-    // The queue must come first. Any handler replaces the default action, so a signal that only set the flag would be lost.
+    // Register the iterator before the flags. Once a signal has a handler, it no longer ends the process, and setting a
+    // flag doesn't either. In the other order, a signal that arrived between the two steps would be lost.
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT])?;
     for signal in [SIGTERM, SIGINT] {
         signal_hook::flag::register_usize(signal, state.received.clone(), signal as usize)?;

@@ -51,7 +51,8 @@ const EVICT_HELD_PERCENT: u64 = 10;
 pub(super) struct Retention {
     check_at: Instant,
     guard: CompactionGuard,
-    /// The earliest time for the guard's next proposal. The other checks go on meanwhile, since the store is nearly full.
+    /// The earliest time at which the guard may propose another compaction. This is separate from `check_at`, because the
+    /// reserve must keep watching a store that is nearly full.
     propose_at: Instant,
     reserve: Reserve,
     /// What the current keys take in the data file beyond [`Usage::live`].

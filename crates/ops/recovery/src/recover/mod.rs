@@ -345,8 +345,8 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Whether an earlier run has left a copy here, whatever flags this run has. The standing that it has stored then
-    /// names no old cluster.
+    /// Whether an earlier run has made a cluster here that is tied to no old one, as `--as=copy` does. We go by the stored
+    /// standing, because this run may have other flags.
     fn has_made_copy(&self) -> bool {
         self.stored_fence()
             .is_some_and(|fence| fence.standing == Standing::default())

@@ -118,6 +118,19 @@ fn the_reserve_stops_a_burst_that_has_just_caused_a_compaction() {
 }
 
 #[test]
+fn the_reserve_stops_a_burst_that_takes_no_time() {
+    let mut driver = start(AutoCompaction::Off, true);
+    assert!(minute(&mut driver, "compact_rev_key", 1));
+    let count = (1..28).find(|n| {
+        let key: &str = format!("/registry/secrets/default/{n}").leak();
+        driver.call(put(key, vec![0; 70_000])).unwrap().unwrap();
+        driver.member.shared.limits.reserved().is_some()
+    });
+    // Twenty-seven objects take 90% of the quota.
+    assert!(count.is_some_and(|count| count < 27), "{count:?}");
+}
+
+#[test]
 fn a_full_store_of_kubernetes_recovers_within_30_seconds_even_after_a_restart() {
     let mut trio = Trio::start(|config| config.quota_backend_bytes = 1 << 20);
     trio.call(0, put("compact_rev_key", "0"));

@@ -125,12 +125,9 @@ fn fill_as_kubernetes(harness: &Harness) {
     cluster.start_all();
     cluster.put(0, "compact_rev_key");
     assert!(is_refused(&cluster, 0, "/registry/events/default/1"));
-    // The reports are small because a member only checks its reserve every 50 ms. With larger ones, a release build
-    // can overrun this tiny quota between two checks.
     let put = |key: &str| {
-        let bytes = if key.contains("reports") { 30_000 } else { 200_000 };
         eventually("the store has room", || {
-            let result = cluster.try_ctl(0, &["put", key], &"x".repeat(bytes));
+            let result = cluster.try_ctl(0, &["put", key], &"x".repeat(200_000));
             Some(result).filter(|(_, text)| !text.contains("space exceeded"))
         })
     };
@@ -144,7 +141,7 @@ fn fill_as_kubernetes(harness: &Harness) {
         refusal.contains("no more reports.kyverno.io can be created"),
         "{refusal}"
     );
-    assert!((166..260).contains(&count), "{count}");
+    assert!((25..39).contains(&count), "{count}");
     assert!(put(&report(0)).0);
     cluster.put(0, "/registry/pods/default/new");
     wait_for_output(&cluster, "status", "New reports.kyverno.io are refused");

@@ -25,6 +25,8 @@ use crate::router::{Job, JobKind, Router};
 
 /// How often a busy member looks at its size. An idle one does so whenever it wakes up, which is once a second.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
+/// A member also looks whenever this percentage of its quota has been written, so that no client can outrun the clock.
+const CHECK_EVERY_PERCENT: u64 = 1;
 /// The pause after the guard has proposed a compaction, in case that proposal fails at once.
 const PROPOSE_EVERY: Duration = Duration::from_millis(500);
 const REFRESH_EVERY: Duration = Duration::from_millis(900);
@@ -50,6 +52,8 @@ const EVICT_HELD_PERCENT: u64 = 10;
 
 pub(super) struct Retention {
     check_at: Instant,
+    /// The value of [`Usage::written`] at which the next check is due, even before `check_at`.
+    check_at_written: u64,
     guard: CompactionGuard,
     /// The earliest time at which the guard may propose another compaction. This is separate from `check_at`, because the
     /// reserve must keep watching a store that is nearly full.
@@ -71,6 +75,7 @@ impl Retention {
     pub(super) fn new(now: Instant) -> Retention {
         Retention {
             check_at: now,
+            check_at_written: u64::MAX,
             guard: CompactionGuard::default(),
             propose_at: now,
             reserve: Reserve::default(),
@@ -91,12 +96,13 @@ impl Retention {
 
 impl ApplyStage {
     pub(super) fn step_retention(&mut self, router: &dyn Router) {
-        if self.now < self.retention.check_at {
+        if self.now < self.retention.check_at && self.written_bytes() < self.retention.check_at_written {
             return;
         }
         self.retention.check_at = self.now + CHECK_EVERY;
         self.observe_kubernetes();
         if let Some(usage) = self.usage() {
+            self.retention.check_at_written = usage.written + usage.quota / 100 * CHECK_EVERY_PERCENT;
             self.retention.guard.record(usage, self.now);
             // While a compaction runs, we don't know how much of the history is left. The overhead was known before it.
             if !usage.is_compacting {
@@ -132,9 +138,9 @@ impl ApplyStage {
     fn usage(&mut self) -> Option<Usage> {
         let quota = Quota::of_member(self.shared.member_id, self.config.quota_backend_bytes).bytes_max()?;
         let has_alarm = self.replica.machine.alarms().any(AlarmType::Nospace);
+        let written = self.written_bytes();
         let store = self.replica.machine.store();
         store.db().size_occupied()?;
-        let (keys, bytes) = (store.counts().puts, store.counts().put_bytes);
         Some(Usage {
             revision: store.revision(),
             compact_revision: store.compact_revision(),
@@ -143,8 +149,18 @@ impl ApplyStage {
             quota: Some(quota).filter(|quota| *quota > 0)?,
             used: store.db().size_in_use() + store.pending().bytes as u64,
             live: store.reader().size(b"").stored_bytes(),
-            written: Size { keys, bytes }.stored_bytes(),
+            written,
         })
+    }
+
+    /// The space that all puts so far have taken in the data file, including what has been compacted since.
+    fn written_bytes(&mut self) -> u64 {
+        let counts = self.replica.machine.store().counts();
+        let size = Size {
+            keys: counts.puts,
+            bytes: counts.put_bytes,
+        };
+        size.stored_bytes()
     }
 
     /// Frees the space that no compaction can: pages that are half empty, and pages that a slow download holds.

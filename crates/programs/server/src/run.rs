@@ -32,6 +32,10 @@ const START_REPORT: Duration = Duration::from_secs(5);
 /// the sign that their leader is gone, and elect another without waiting for a timeout.
 const CLOSED_AFTER_DAMAGE: Duration = Duration::from_millis(200);
 
+/// What a debug build says when it starts, so that nobody measures or deploys it by accident.
+const NOT_OPTIMIZED: &str =
+    "This build isn't optimized. For benchmarks or real use, build with `cargo build --release`.";
+
 /// The hint for a port that is in use.
 const SECOND_SERVER: &str = "
 To run another server on this machine:
@@ -83,6 +87,9 @@ pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode
     log.info("Running: ")
         .list("args", without_passwords(program, args))
         .emit();
+    if cfg!(debug_assertions) {
+        log.info(NOT_OPTIMIZED).emit();
+    }
     for name in &config.doctor_ignore {
         // An unknown name is only a warning, because it may refer to a check in a newer version.
         if doctor::CHECKS.iter().all(|check| check.name != name) {
@@ -124,8 +131,12 @@ fn greeting(program: &str, config: &Config, line: ReleaseLine) -> String {
         false => format!("--endpoints={} ", clients.replace(", ", ",")),
     };
     let console = console_url(config).map_or(String::new(), |url| format!("  console  {url}\n"));
+    let build = match cfg!(debug_assertions) {
+        true => format!("{NOT_OPTIMIZED}\n"),
+        false => String::new(),
+    };
     format!(
-        "Mainstay {version}, compatible with etcd {release}\n\n\
+        "Mainstay {version}, compatible with etcd {release}\n{build}\n\
          \x20 clients  {clients}{reach}\n\
          {console}\
          \x20 data     {data}\n\
@@ -161,7 +172,8 @@ pub fn write_notices(log: &Log, notices: &[Notice]) {
     }
 }
 
-/// Installs a panic hook that writes the panic to the server log before the process ends.
+/// Installs a panic hook that writes the panic to the server log and ends the process. A debug build would otherwise
+/// lose only the thread that has panicked, and go on with a broken invariant.
 fn report_panics(log: &Log) {
     let log = log.clone();
     std::panic::set_hook(Box::new(move |panic| {
@@ -171,6 +183,7 @@ fn report_panics(log: &Log) {
             .show("error", panic)
             .emit();
         log.flush();
+        std::process::abort();
     }));
 }
 

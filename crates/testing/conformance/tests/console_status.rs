@@ -220,6 +220,8 @@ fn the_slow_disk_of_another_member_is_blamed() {
         tab.send("POST", "/v3/kv/put", r#"{"key":"YQ=="}"#);
         finding(page, "disk-sync", "m2").is_some_and(|finding| finding["severity"] == "warning")
     });
+    // The other two members make a quorum without waiting for this disk, so it deserves a warning and no more.
+    assert_eq!(page["verdict"]["word"], "Healthy", "{page}");
     assert_eq!(
         finding(&page, "disk-sync", "m2"),
         list(&page["findings"]).find(|it| it["severity"] == "warning")

@@ -89,7 +89,6 @@ mod tests {
             |result: Option<Result<u8, u8>>| poll_fn(move |_| result.map_or(Poll::Pending, Poll::Ready));
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
-            .start_paused(true)
             .build()
             .unwrap();
         for (results, expected) in [

@@ -433,7 +433,6 @@ mod tests {
             let mut stream = client.stream("/etcdserverpb.Watch/Watch", &[]).await.unwrap();
             let _silent = server.await.unwrap();
             drop(client);
-            tokio::time::pause();
             let ended = tokio::time::timeout(Duration::from_secs(60), stream.next()).await;
             assert!(ended.expect("the connection sends a ping").is_err());
         });

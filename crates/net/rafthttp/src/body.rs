@@ -5,12 +5,15 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
+#[cfg(not(test))]
+use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc::Receiver;
-use tokio::time::Instant;
 
+#[cfg(test)]
+use self::tests::Instant;
 use crate::io::READ_TIMEOUT;
 use crate::receive_budget::{ReceiveBudget, Reservation, Sender};
 
@@ -190,7 +193,26 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    thread_local! {
+        /// The time on a clock that only [`Trickle`] advances.
+        static NOW: Cell<Duration> = Cell::default();
+    }
+
+    pub(super) struct Instant(Duration);
+
+    impl Instant {
+        pub(super) fn now() -> Instant {
+            Instant(NOW.get())
+        }
+
+        pub(super) fn elapsed(&self) -> Duration {
+            NOW.get() - self.0
+        }
+    }
 
     #[test]
     fn the_speed_of_a_body_is_measured_over_twenty_seconds() {
@@ -212,7 +234,6 @@ mod tests {
     struct Trickle {
         chunks: usize,
         bytes: usize,
-        clock: tokio::time::Interval,
     }
 
     impl Body for Trickle {
@@ -221,12 +242,12 @@ mod tests {
 
         fn poll_frame(
             mut self: Pin<&mut Self>,
-            cx: &mut Context<'_>,
+            _: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
             if self.chunks == 0 {
                 return Poll::Ready(None);
             }
-            std::task::ready!(self.clock.poll_tick(cx));
+            NOW.set(NOW.get() + Duration::from_secs(1));
             self.chunks -= 1;
             Poll::Ready(Some(Ok(Frame::data(vec![0; self.bytes].into()))))
         }
@@ -237,12 +258,10 @@ mod tests {
         let read = |chunks: usize, bytes: usize| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_time()
-                .start_paused(true)
                 .build()
                 .unwrap();
             runtime.block_on(async {
-                let clock = tokio::time::interval(Duration::from_secs(1));
-                let mut body = Trickle { chunks, bytes, clock };
+                let mut body = Trickle { chunks, bytes };
                 let read = read_all(&mut body, 16 << 20).await;
                 (read.map(|all| all.len()), body.chunks)
             })
@@ -253,6 +272,6 @@ mod tests {
             "a body that ends within 20 s may be slow"
         );
         assert_eq!(read(100, 40_000), (Ok(4_000_000), 0));
-        assert_eq!(read(100, 1), (Err(ReadError::TooSlow), 79));
+        assert_eq!(read(100, 1), (Err(ReadError::TooSlow), 80));
     }
 }

@@ -25,7 +25,6 @@ var commands = map[string]func(args []string) error{
 	"state":     state,
 	"bench":     bench,
 	"check":     check,
-	"clock":     shiftClock,
 	"call":      call,
 	"edges":     edges,
 	"crowd":     crowd,
@@ -43,7 +42,7 @@ var commands = map[string]func(args []string) error{
 
 func main() {
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|clock|call|edges|crowd|endurance|overwrite|steady|attack|leases|lists|overload|apiserver|traffic|latencies [flags]")
+		fmt.Fprintln(os.Stderr, "usage: tool load|verify|state|bench|check|call|edges|crowd|endurance|overwrite|steady|attack|leases|lists|overload|apiserver|traffic|latencies [flags]")
 		os.Exit(2)
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {

@@ -98,7 +98,7 @@ fn main() -> ExitCode {
         play(story);
     }
     if options.regressions {
-        let lines = include_str!("regressions.txt")
+        let lines = include_str!("../regressions.txt")
             .lines()
             .filter(|line| !line.is_empty() && !line.starts_with('#'));
         options
@@ -114,7 +114,7 @@ fn main() -> ExitCode {
     let failures = drill.side_by_side(drill.stories(), |(label, story)| {
         if story.has("journal") && !rustix::process::geteuid().is_root() {
             // Our user namespace has no user but root, and PostgreSQL refuses to run as root.
-            drill.count("skipped", "stories with a journal, which need root");
+            println!("skipped: stories with a journal, which need root");
             return None;
         }
         let failure = drill.run(&story);

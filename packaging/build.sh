@@ -14,7 +14,7 @@ compile() { # ARCH
     RUSTFLAGS="$flags --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=cargo" \
         MAINSTAY_GIT_SHA=${MAINSTAY_GIT_SHA:-$(git describe --always --dirty --exclude='*' || echo 'Not provided')} \
         cargo install --locked --force --path crates/programs/mainstay --target "$target" \
-        --profile "${DIST_PROFILE:-release}" --root "$out/cargo/$1"
+        --profile "${DIST_PROFILE:-dist}" --root "$out/cargo/$1"
 }
 
 glibc_version() { # ARCH

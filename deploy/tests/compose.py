@@ -3,7 +3,7 @@
 
 Usage: deploy/tests/compose.py MAINSTAY_BINARY
 
-It needs root, docker-compose, prometheus, and the Debian packages that .ci/full installs along with Podman. It needs no
+It needs root, docker-compose, prometheus, and the Debian packages that `verify` installs along with Podman. It needs no
 registry, because it builds the images from the binary and from this machine's Prometheus. Grafana doesn't run, so the
 test sends the dashboard's queries to Prometheus itself.
 """

@@ -4,6 +4,7 @@
 //! machines better than the absolute numbers do. The submodules measure the cost of the console, latency during
 //! maintenance work, behaviour under overload, and members on a journal.
 
+mod chart;
 mod console;
 mod disturbance;
 mod failover;
@@ -12,6 +13,7 @@ mod large_store;
 mod network;
 mod overload;
 mod replicas;
+mod soak;
 mod traffic;
 
 use std::collections::BTreeSet;
@@ -25,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use clap::builder::{PossibleValuesParser, RangedU64ValueParser};
 
-use crate::{peers, release_binary, run, target};
+use crate::{absolute, peers, release_binary, run, target};
 
 /// The rows of the results table, as (cluster size, scenario name, description).
 const ROWS: &[(usize, &str, &str)] = &[
@@ -141,6 +143,12 @@ pub struct Options {
     /// Multiply the number of requests by this factor; for large-store and with --journal, the size of the data
     #[arg(long, default_value = "1")]
     scale: String,
+    /// Instead of comparing, look for leaks: run a member under mixed load for this many minutes, and report each minute
+    #[arg(long, value_name = "MINUTES", conflicts_with_all = ["scenarios", "console"])]
+    soak: Option<u32>,
+    /// Measure nothing, and draw the README's chart from the results in docs/concepts/performance.md
+    #[arg(long, exclusive = true)]
+    chart: bool,
     #[command(flatten)]
     protection: Protection,
     /// The rows to measure; all of them by default
@@ -153,7 +161,7 @@ pub struct Options {
 impl Options {
     fn binary(&self) -> Result<PathBuf, String> {
         match &self.binary {
-            Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display())),
+            Some(path) => absolute(path),
             None => release_binary(),
         }
     }
@@ -231,11 +239,17 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
 /// Runs each selected benchmark against both servers, each time with an empty data directory, and prints the results as
 /// a table.
 pub fn run_all(options: &Options) -> Result<(), String> {
+    if options.chart {
+        return chart::write();
+    }
+    if let Some(minutes) = options.soak {
+        return soak::run_all(minutes, options);
+    }
     if options.journal.journal {
         return journal::compare(options);
     }
     let rows = rows(options)?;
-    let peers = peers::build(&[peers::CURRENT_LINE])?;
+    let peers = peers::provide(&[peers::CURRENT_LINE])?;
     let tool = match options.rust_client {
         true => crate::clients::rust_load()?,
         false => peers.join("tool"),

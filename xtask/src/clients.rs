@@ -1,6 +1,5 @@
-//! Tests etcd client libraries for other languages, each with a program in `interop/clients`. Every program runs
-//! against etcd first, so that a bug in the program isn't blamed on Mainstay. All dependencies are installed under
-//! `target/clients`.
+//! Tests etcd client libraries for other languages, each with a program in `interop/clients`. All dependencies are
+//! installed under `target/clients`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use crate::bench::{Protection, Scratch, Server};
 use crate::stand_in::StandIn;
+use crate::suites::Options;
 use crate::{root, run, target};
 
 /// A client library and its program.
@@ -42,10 +42,19 @@ const CLIENTS: [Client; 4] = [
     },
 ];
 
-/// Runs each client library's test program against each of the server `binaries`, starting a fresh server every time.
-/// With `on_journal`, that server is one of three members on a journal.
-pub fn run_all(binaries: &[PathBuf], on_journal: bool) -> Result<(), String> {
-    for client in &CLIENTS {
+/// Runs each client library's test program against a fresh `server`. On a journal, that server is one of three members.
+pub fn run_all(server: &Path, options: &Options) -> Result<(), String> {
+    let on_journal = options.journal;
+    if let Some(name) = options
+        .tests
+        .iter()
+        .find(|name| CLIENTS.iter().all(|client| client.name != *name))
+    {
+        return Err(format!("there is no client {name:?}"));
+    }
+    let is_chosen =
+        |client: &&Client| options.tests.is_empty() || options.tests.iter().any(|name| name == client.name);
+    for client in CLIENTS.iter().filter(is_chosen) {
         if let Some(missing) = client.tools.iter().find(|tool| !is_installed(tool)) {
             return Err(format!(
                 "the test of the {} client needs {missing}: install it",
@@ -56,15 +65,16 @@ pub fn run_all(binaries: &[PathBuf], on_journal: bool) -> Result<(), String> {
         fs::create_dir_all(&output).map_err(|error| format!("{}: {error}", output.display()))?;
         let source = root().join("interop/clients").join(client.name);
         let mut command = (client.install)(&source, &output)?;
-        for binary in binaries {
-            println!("client library of {} at {}:", client.name, binary.display());
-            let dir = Scratch::new()?;
-            let etcd = StandIn::new(binary, on_journal)?;
-            let server = Server::start(&etcd.program, &dir.0, Protection::default())?;
-            let (members, peer_urls) = if on_journal { ("3", "0") } else { ("1", "1") };
-            command.env("MEMBERS", members).env("PEER_URLS", peer_urls);
-            run(command.env("ENDPOINT", &server.url))?;
+        if options.build_only {
+            continue;
         }
+        println!("client library of {} at {}:", client.name, server.display());
+        let dir = Scratch::new()?;
+        let etcd = StandIn::new(server, on_journal)?;
+        let running = Server::start(&etcd.program, &dir.0, Protection::default())?;
+        let (members, peer_urls) = if on_journal { ("3", "0") } else { ("1", "1") };
+        command.env("MEMBERS", members).env("PEER_URLS", peer_urls);
+        run(command.env("ENDPOINT", &running.url))?;
     }
     Ok(())
 }

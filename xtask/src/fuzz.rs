@@ -1,4 +1,4 @@
-//! Runs libFuzzer on the targets in `crates/testing/fuzz`, one at a time. Also runs the exhaustive damage test.
+//! Runs libFuzzer on the targets in `crates/testing/fuzz`, one at a time.
 //!
 //! Inputs and counts accumulate across runs in `target/fuzz/work`. The repository keeps a smaller corpus in
 //! `crates/testing/fuzz/corpus`, with one file per target. In those files, each input is prefixed with its length as a
@@ -14,14 +14,6 @@ use crate::{root, run, target};
 /// These two limits keep the repository small, and the replay in `cargo test` short.
 const CORPUS_BYTES_MAX: usize = 40_000;
 const CORPUS_INPUTS_MAX: usize = 400;
-
-/// Tries every case of the damage test, and prints the counts.
-pub fn damage() -> Result<(), String> {
-    run(Command::new("cargo")
-        .args(["test", "--package", "fuzz", "--", "damage", "--show-output"])
-        .env("DAMAGE_STEP", "1")
-        .current_dir(root()))
-}
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -71,7 +63,14 @@ pub fn run_all(options: &Options) -> Result<(), String> {
 /// Builds the fuzzer for one target. Only the first build is slow, because later targets just need relinking.
 fn build(name: &str) -> Result<(), String> {
     run(Command::new("cargo")
-        .args(["build", "--package", "fuzz", "--features", "libfuzzer"])
+        .args([
+            "build",
+            "--profile=test",
+            "--package",
+            "fuzz",
+            "--features",
+            "libfuzzer",
+        ])
         .env("FUZZ_TARGET", name)
         .env("CARGO_TARGET_DIR", target().join("fuzz"))
         .env(

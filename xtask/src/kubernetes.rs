@@ -8,9 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::peers::{go, module_folder};
 use crate::stand_in::StandIn;
-use crate::suites::module_folder;
-use crate::{debug_binary, release_binary, root, run, target};
+use crate::suites::Options;
+use crate::{root, run, target};
 
 const MODULE: &str = "k8s.io/apiserver";
 
@@ -27,70 +28,49 @@ const WAITING: &str = "^(TestConsistencyCheckerDigestMatches|TestCacher(NoLeakWi
 TestWaitUntilWatchCacheFresh.*|TestBookmark.*|TestEmptyWatchEventCache|TestDispatchEventWillNotBe.*|\
 TestGuaranteedUpdateWithTTL|TestCreateWithTTL)$";
 
-#[derive(clap::Args)]
-pub struct Options {
-    /// Use the debug build, and skip the tests that mostly wait
-    #[arg(long)]
-    quick: bool,
-    /// Test this server instead of ours
-    #[arg(long, value_name = "PATH")]
-    etcd: Option<PathBuf>,
-    /// Run three members on a journal; the server must be Mainstay (needs PostgreSQL)
-    #[arg(long)]
-    journal: bool,
-    /// Further arguments for `go test`
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-    go_test_args: Vec<String>,
-}
-
-/// Runs `cargo xtask kubernetes`.
-pub fn run_all(options: &Options) -> Result<(), String> {
-    let etcd = match &options.etcd {
-        Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
-        None if options.quick => debug_binary()?,
-        None => release_binary()?,
-    };
-    run_tests(&StandIn::new(&etcd, options.journal)?.program, options)?;
-    match options.journal {
-        true => Ok(()),
-        false => test_decoder(options.quick),
+/// Runs Kubernetes' storage tests against `server`, which may be etcd or Mainstay.
+pub fn run_all(server: &Path, options: &Options) -> Result<(), String> {
+    let mut command = go(&copy_module()?, "test");
+    command
+        .args(PACKAGES)
+        .args(["-count=1", "-timeout=20m", "-vet=off"])
+        // Turn off Go workspaces, so that dependency versions come only from the module's own go.mod.
+        .env("GOWORK", "off");
+    if options.build_only {
+        objects()?;
+        return run(command.arg("-exec=true"));
     }
-}
-
-/// Tests the console's decoder on every Kubernetes object kind in k8s.io/api. With `quick`, it tries fewer random
-/// inputs.
-fn test_decoder(quick: bool) -> Result<(), String> {
-    let module = module_folder(&root().join("interop/kubernetes"), "k8s.io/api")?;
-    run(Command::new("cargo")
-        .args(["test", "--package", "console-values", "--", "--include-ignored"])
-        .env("KUBERNETES_API", module)
-        .env("VALUES_SEEDS", if quick { "100" } else { "50000" })
-        .current_dir(root()))
-}
-
-/// Runs Kubernetes' storage tests against the server binary at `etcd`, which may be etcd or Mainstay.
-fn run_tests(etcd: &Path, options: &Options) -> Result<(), String> {
-    let arguments = &options.go_test_args;
-    let copy = copy_module()?;
-    let mut command = Command::new("go");
-    command.args(["test", "-count=1", "-timeout=20m"]);
-    if options.quick {
+    if !options.tests.is_empty() {
+        command.arg(format!("-run=^({})$", options.tests.join("|")));
+    } else if options.quick {
         command.arg(format!("-skip={WAITING}"));
     }
-    if arguments.iter().all(|argument| argument.starts_with('-')) {
-        command.args(PACKAGES);
-    }
+    let etcd = StandIn::new(server, options.journal)?;
+    let is_raft_member = options.etcd.is_none() && !options.journal;
     run(command
-        .args(arguments)
-        .env("ETCD_PROGRAM", etcd)
-        .env(
-            "ETCD_PROGRAM_CAN_RECOVER",
-            (options.etcd.is_none() && !options.journal).to_string(),
-        )
-        // Turn off Go workspaces, so that dependency versions come only from the module's own go.mod.
-        .env("GOWORK", "off")
-        .current_dir(copy))
-    .map_err(|error| format!("Kubernetes' storage tests at {}: {error}", etcd.display()))
+        .env("ETCD_PROGRAM", &etcd.program)
+        .env("ETCD_PROGRAM_CAN_RECOVER", is_raft_member.to_string()))
+    .map_err(|error| format!("Kubernetes' storage tests at {}: {error}", server.display()))?;
+    match is_raft_member && options.tests.is_empty() {
+        true => test_decoder(options.quick),
+        false => Ok(()),
+    }
+}
+
+/// The module k8s.io/api, which has a sample of every kind of object.
+fn objects() -> Result<PathBuf, String> {
+    module_folder(&root().join("interop/kubernetes"), "k8s.io/api")
+}
+
+/// Tests the console's decoder on every kind of object. With `quick`, it tries fewer random inputs.
+fn test_decoder(quick: bool) -> Result<(), String> {
+    let tests = ["all_kinds_decode_to_their_json", "random_input_never_panics"];
+    run(Command::new("cargo")
+        .args(["test", "--lib", "--", "--include-ignored"])
+        .args(tests)
+        .env("KUBERNETES_API", objects()?)
+        .env("VALUES_SEEDS", if quick { "100" } else { "50000" })
+        .current_dir(root()))
 }
 
 /// Copies the Kubernetes Go module and adds our test server to the copy. The copy always has the same path, so that Go
@@ -121,7 +101,11 @@ fn copy_module() -> Result<PathBuf, String> {
             copy.join("pkg/storage/etcd3/recovery_test.go"),
         ),
     ] {
-        fs::copy(ours.join(name), to).map_err(|error| format!("{name}: {error}"))?;
+        // Another run may be compiling the copy, so we leave it alone unless it is out of date.
+        let text = fs::read(ours.join(name)).map_err(|error| format!("{name}: {error}"))?;
+        if !fs::read(&to).is_ok_and(|known| known == text) {
+            fs::write(&to, text).map_err(|error| format!("{}: {error}", to.display()))?;
+        }
     }
     Ok(copy)
 }

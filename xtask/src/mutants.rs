@@ -77,6 +77,7 @@ const GROUPS: &[(&str, &[Mutant])] = &[
 ];
 
 /// The rows of docs/contributing/bug-history.md that can't be reproduced by changing our code.
+#[cfg(test)]
 const WITHOUT_MUTANT: [&str; 3] = [
     // These are disk faults, which the simulator injects directly.
     "14102",
@@ -160,8 +161,9 @@ fn first_failure(judges: &Judges, mutant: &Mutant) -> Result<Option<(&'static st
 }
 
 /// Checks run by `tidy`. Reports mutants that no longer match the sources, duplicate names, and past etcd bugs that
-/// have no mutant.
-pub fn violations(root: &Path) -> Vec<String> {
+/// have no mutant. `bug_history` is the path of the page that lists those bugs.
+#[cfg(test)]
+pub fn violations(root: &Path, bug_history: &str) -> Vec<String> {
     let read = |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default();
     let (mut found, mut names) = (Vec::new(), BTreeSet::new());
     for mutant in all() {
@@ -173,7 +175,7 @@ pub fn violations(root: &Path) -> Vec<String> {
             ));
         }
     }
-    let page = read(crate::history::PAGE);
+    let page = read(bug_history);
     let rows = page.lines().filter(|line| line.contains('`'));
     for (row, _) in rows.filter_map(|line| line.strip_prefix("| ")?.split_once(" |")) {
         if !WITHOUT_MUTANT.contains(&row) && !names.iter().any(|name| name.contains(row)) {

@@ -1,19 +1,35 @@
-//! Builds the releases of etcd that the interop tests need, and looks for newer ones.
+//! Builds the Go programs that the tests need, above all the releases of etcd, and looks for newer releases.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{root, run, target};
+use clap::builder::PossibleValuesParser;
+
+use crate::{absolute, output, root, run, target};
 
 /// The release lines that Mainstay can replace.
-pub const LINES: [&str; 3] = ["3.5", "3.6", CURRENT_LINE];
-/// The newest release line that Mainstay can replace.
+const LINES: [&str; 3] = ["3.5", "3.6", CURRENT_LINE];
+/// The newest release line that Mainstay can replace. Our test client and the bbolt tool are built along with it.
 pub const CURRENT_LINE: &str = "3.7";
 /// The next release line, of which only pre-releases exist. The long form of the interop tests needs it.
 pub const NEXT_LINE: &str = "3.8";
 /// Old patch releases that kubeadm 1.30 and 1.34 install. Only their servers are built.
-pub const OF_KUBEADM: [&str; 2] = ["3.5.12", "3.6.5"];
+const OF_KUBEADM: [&str; 2] = ["3.5.12", "3.6.5"];
+/// The programs that the interop tests need in their usual form.
+pub const USUAL: [&str; 8] = [
+    CURRENT_LINE,
+    "3.6",
+    "3.5",
+    OF_KUBEADM[0],
+    OF_KUBEADM[1],
+    "h2spec",
+    "kine",
+    "waltool",
+];
+/// The test programs of etcd's suites, by the names of their Go packages.
+pub const SUITES: [&str; 3] = ["e2e", "common", "robustness"];
+
 const SERVER: &str = "go.etcd.io/etcd/server/v3";
 const PROGRAMS: [(&str, &str); 3] = [
     ("etcd", SERVER),
@@ -21,54 +37,132 @@ const PROGRAMS: [(&str, &str); 3] = [
     ("etcdutl", "go.etcd.io/etcd/etcdutl/v3"),
 ];
 
-/// Builds these release lines and the Go tools, unless they are up to date. Returns the directory of the programs.
-pub fn build(lines: &[&str]) -> Result<PathBuf, String> {
-    let peers = target().join("peers");
-    for line in lines {
-        build_line(line, &peers)?;
+#[derive(clap::Args)]
+pub struct Options {
+    /// Build nothing, and fail if etcd has newer releases than those we test
+    #[arg(long)]
+    check: bool,
+    /// The programs to build
+    #[arg(conflicts_with = "check", default_value = CURRENT_LINE)]
+    #[arg(value_parser = PossibleValuesParser::new(USUAL.into_iter().chain(SUITES).chain([NEXT_LINE])))]
+    programs: Vec<String>,
+}
+
+/// Runs `cargo xtask peers`.
+pub fn run_all(options: &Options) -> Result<(), String> {
+    match options.check {
+        true => check(),
+        false => options.programs.iter().try_for_each(|name| build(name)),
     }
-    let tools = root().join("interop/tool");
-    go(&tools, &peers.join("tool"), &["."])?;
-    go(&tools, &peers.join("bbolt"), &["go.etcd.io/bbolt/cmd/bbolt"])?;
-    Ok(peers)
 }
 
-/// Builds h2spec, the conformance suite for HTTP/2 servers, into the directory that [`build`] returns.
-pub fn build_h2spec(peers: &Path) -> Result<(), String> {
-    let package = "github.com/summerwind/h2spec/cmd/h2spec";
-    go(&root().join("interop/h2spec"), &peers.join("h2spec"), &[package])
-}
-
-/// Builds kine, which offers a part of etcd's API on SQL databases, into the directory that [`build`] returns.
-pub fn build_kine(peers: &Path) -> Result<(), String> {
-    // Without cgo, kine uses a Go translation of SQLite, and needs no C libraries.
-    run(Command::new("go")
-        .args(["build", "-o"])
-        .arg(peers.join("kine"))
-        .arg("github.com/k3s-io/kine")
-        .env("CGO_ENABLED", "0")
-        .current_dir(root().join("interop/kine")))
-    .map_err(|error| format!("{error}\nBuilding kine needs Go 1.26.5 or newer on the PATH."))
-}
-
-fn build_line(line: &str, peers: &Path) -> Result<(), String> {
-    let module = module(line);
-    let wanted = go_mod(line)?;
-    let stamp = peers.join(line).join("go.mod");
-    if fs::read_to_string(&stamp).is_ok_and(|built| built == wanted) {
-        return Ok(());
+/// Returns a directory that has these programs. If `MAINSTAY_PEERS` names one, we trust it and build nothing, which is
+/// how `verify` keeps steps that run side by side from building the same program at once.
+pub fn provide(programs: &[&str]) -> Result<PathBuf, String> {
+    if let Some(provided) = std::env::var_os("MAINSTAY_PEERS") {
+        return std::path::absolute(provided).map_err(|error| format!("MAINSTAY_PEERS: {error}"));
     }
-    eprintln!("building etcd {line} ...");
-    fs::create_dir_all(peers.join(line)).map_err(|error| error.to_string())?;
+    programs.iter().try_for_each(|name| build(name))?;
+    Ok(directory())
+}
+
+/// The directory into which we build.
+pub fn directory() -> PathBuf {
+    target().join("peers")
+}
+
+/// Builds a program, or all those of a release line. Go leaves a program alone if it is up to date.
+fn build(name: &str) -> Result<(), String> {
+    let interop = root().join("interop");
+    match name {
+        "h2spec" => go_build(
+            &interop.join(name),
+            name,
+            &["github.com/summerwind/h2spec/cmd/h2spec"],
+        ),
+        "kine" => build_kine(),
+        "waltool" => build_wal_tools(),
+        _ if SUITES.contains(&name) => build_suite(name),
+        CURRENT_LINE => {
+            build_line(name)?;
+            go_build(&interop.join("tool"), "tool", &["."])?;
+            go_build(&interop.join("tool"), "bbolt", &["go.etcd.io/bbolt/cmd/bbolt"])
+        }
+        _ => build_line(name),
+    }
+}
+
+fn build_line(line: &str) -> Result<(), String> {
     let count = if OF_KUBEADM.contains(&line) {
         1
     } else {
         PROGRAMS.len()
     };
     for (program, package) in PROGRAMS.into_iter().take(count) {
-        go(&module, &peers.join(line).join(program), &[package])?;
+        go_build(&module(line), &format!("{line}/{program}"), &[package])?;
     }
-    fs::write(&stamp, wanted).map_err(|error| format!("{}: {error}", stamp.display()))
+    Ok(())
+}
+
+/// Builds kine, which offers a part of etcd's API on SQL databases.
+fn build_kine() -> Result<(), String> {
+    // Without cgo, kine uses a Go translation of SQLite, and needs no C libraries.
+    run(go(&root().join("interop/kine"), "build")
+        .arg("-o")
+        .arg(directory().join("kine"))
+        .arg("github.com/k3s-io/kine")
+        .env("CGO_ENABLED", "0"))
+    .map_err(|error| format!("{error}\nBuilding kine needs Go 1.26.5 or newer on the PATH."))
+}
+
+/// Builds the programs that read and write a WAL with etcd's own package.
+fn build_wal_tools() -> Result<(), String> {
+    let sources = root().join("crates/storage/wal/tests/go");
+    let [main, v36, v37] =
+        ["main.go", "v36.go", "v37.go"].map(|name| sources.join(name).display().to_string());
+    go_build(&module("3.6"), "waltool-3.6", &[&main, &v36])?;
+    go_build(&module("3.7"), "waltool-3.7", &["-tags=etcd37", &main, &v37])
+}
+
+fn build_suite(suite: &str) -> Result<(), String> {
+    // Without this tag, the `common` suite wouldn't start real binaries.
+    let tags = if suite == "common" { "e2e" } else { "" };
+    run(go(&root().join("interop/suites"), "test")
+        .args(["-c", "-tags", tags, "-o"])
+        .arg(directory().join(format!("{suite}.test")))
+        .arg(format!("go.etcd.io/etcd/tests/v3/{suite}")))
+}
+
+fn go_build(module: &Path, program: &str, packages: &[&str]) -> Result<(), String> {
+    let path = directory().join(program);
+    if !path.exists() {
+        eprintln!("building {} ...", path.display());
+    }
+    run(go(module, "build").arg("-o").arg(path).args(packages))
+        .map_err(|error| format!("{error}\nThe interop tests need Go 1.24 or newer on the PATH."))
+}
+
+/// Prepares `go build` or `go test` in a module. All our builds use the same flags, so that they share Go's cache.
+pub fn go(module: &Path, verb: &str) -> Command {
+    let mut command = Command::new("go");
+    // Go's tools need less time if they write no debug information, and collect their garbage less often.
+    command
+        .args([
+            verb,
+            "-gcflags=all=-dwarf=false",
+            "-ldflags=-w",
+            "-buildvcs=false",
+        ])
+        .env("GOGC", "400")
+        .current_dir(module);
+    command
+}
+
+/// The directory in which Go keeps a module that the `go.mod` in `within` names. Downloads the module if necessary.
+pub fn module_folder(within: &Path, module: &str) -> Result<PathBuf, String> {
+    let go = |args: &[&str]| output(Command::new("go").args(args).arg(module).current_dir(within));
+    go(&["mod", "download"])?;
+    absolute(Path::new(go(&["list", "-m", "-f", "{{.Dir}}"])?.trim()))
 }
 
 /// The directory of the Go module that pins the tested etcd release for a release line.
@@ -81,19 +175,9 @@ fn go_mod(line: &str) -> Result<String, String> {
     fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// Builds Go packages of a module.
-pub fn go(module: &Path, output: &Path, packages: &[&str]) -> Result<(), String> {
-    run(Command::new("go")
-        .args(["build", "-o"])
-        .arg(output)
-        .args(packages)
-        .current_dir(module))
-    .map_err(|error| format!("{error}\nThe interop tests need Go 1.24 or newer on the PATH."))
-}
-
 /// Compares the etcd releases that we test against with the list of all releases. Fails if any release line has a newer
 /// release.
-pub fn check() -> Result<(), String> {
+fn check() -> Result<(), String> {
     let released = released()?;
     let mut outdated = Vec::new();
     for line in LINES {
@@ -114,15 +198,9 @@ pub fn check() -> Result<(), String> {
 /// All releases of etcd that the Go module proxy lists.
 fn released() -> Result<String, String> {
     let unreachable = |reason: &str| format!("the list of etcd's releases cannot be read: {}", reason.trim());
-    let output = Command::new("go")
-        .args(["list", "-m", "-versions", SERVER])
-        .current_dir(root())
-        .output()
-        .map_err(|error| unreachable(&format!("go: {error}")))?;
-    if !output.status.success() {
-        return Err(unreachable(&String::from_utf8_lossy(&output.stderr)));
-    }
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let mut list = Command::new("go");
+    list.args(["list", "-m", "-versions", SERVER]).current_dir(root());
+    let text = output(&mut list).map_err(|error| unreachable(&error))?;
     // If Go can't reach a module proxy, it may print just the module's name without any versions.
     match text.split_whitespace().nth(1) {
         Some(_) => Ok(text),

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::{cargo, root, run, target};
+use crate::{cargo, debug_build, root, run, target};
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -17,15 +17,14 @@ pub struct Options {
 /// Builds the simulator and passes the arguments on.
 pub fn run_all(options: &Options) -> Result<(), String> {
     if options.campaign {
-        return run(Command::new("cargo")
-            .args(["run", "--profile=campaign", "--package=sim", "--", "--record"])
+        cargo(&["build", "--profile=checked", "--bin=sim"])?;
+        return run(Command::new(target().join("checked/sim"))
+            .arg("--record")
             .arg(target().join("campaign.txt"))
             .args(&options.args)
             .current_dir(root()));
     }
-    // Include a workspace test, so that cargo selects the same features as `cargo test` and can reuse its build.
-    cargo(&["build", "--workspace", "--bin=sim", "--test=conformance"])?;
-    let mut command = Command::new(target().join("debug/sim"));
+    let mut command = Command::new(debug_build("sim")?);
     match options.args.is_empty() {
         true => command.args(["--minutes", "1"]),
         false => command.args(&options.args),

@@ -1,5 +1,6 @@
 //! Runs etcd's own end-to-end suites (`tests/e2e`, `common` and `robustness`) against the built binary. They use etcd's etcdctl
 //! and etcdutl, and see only what those tools and the server print. A "scope" is a list of tests in `interop/suites`.
+//! The scopes `kubernetes` and `clients` take the same options, and have modules of their own.
 //!
 //! Each test runs in its own process, with a time limit and an empty directory. The tests use fixed ports, so to run
 //! them in parallel we give each its own network and process namespaces, where the system allows it.
@@ -13,7 +14,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::stand_in::StandIn;
-use crate::{peers, root, run, target};
+use crate::verify::SECOND_TRY;
+use crate::{absolute, clients, kubernetes, peers, root, target};
 
 /// The time limit for tests that aren't marked `long`. It is twice as long as the slowest of them takes with etcd.
 const TEST_SECONDS_MAX: u64 = 120;
@@ -43,23 +45,33 @@ const SKIPPED_ON_A_JOURNAL: &str = include_str!("../../interop/suites/skipped-on
 /// A reason in that list that begins like this doesn't skip its tests, but runs them without additional members.
 const ONE_MEMBER: &str = "runs with one member";
 
+const SCOPES: [&str; 7] = [
+    "member",
+    "cluster",
+    "security",
+    FAILPOINTS_SCOPE,
+    ROBUSTNESS_SCOPE,
+    "kubernetes",
+    "clients",
+];
+
 #[derive(clap::Args)]
 pub struct Options {
-    /// Run the tests listed in interop/suites/SCOPE.txt
-    #[arg(long, default_value = "member")]
+    /// `kubernetes`, `clients`, or one of the lists of etcd's tests in interop/suites
+    #[arg(value_parser = SCOPES)]
     scope: String,
-    /// Use the debug build, and skip the tests that the list marks as long
+    /// Skip the tests that take long
     #[arg(long)]
-    quick: bool,
-    /// Test this server instead of ours; etcd 3.7 must pass all listed tests
-    #[arg(long, value_name = "PATH")]
-    etcd: Option<PathBuf>,
+    pub quick: bool,
+    /// Test this etcd instead of Mainstay; etcd 3.7 must pass all tests
+    #[arg(long, value_name = "PATH", conflicts_with = "journal")]
+    pub etcd: Option<PathBuf>,
     /// The server that mixed clusters use beside ours [default: etcd 3.6, if the scope has mixed clusters]
     #[arg(long, value_name = "PATH", conflicts_with = "journal")]
     last_release: Option<PathBuf>,
-    /// Run three members on a journal; the server must be Mainstay (needs PostgreSQL)
+    /// Run three members on a journal (needs PostgreSQL)
     #[arg(long)]
-    journal: bool,
+    pub journal: bool,
     /// Run this many tests at the same time, if the system permits network namespaces
     #[arg(long, default_value_t = std::thread::available_parallelism().map_or(1, usize::from))]
     jobs: usize,
@@ -69,11 +81,11 @@ pub struct Options {
     /// Keep all output of the started programs in the logs
     #[arg(long)]
     debug: bool,
-    /// Build etcd and the suites, but run no test
+    /// Build the tests, but don't run them
     #[arg(long)]
-    build_only: bool,
+    pub build_only: bool,
     /// Run only these tests, even if the list skips them
-    tests: Vec<String>,
+    pub tests: Vec<String>,
 }
 
 /// One line of a list: `SUITE TEST[/SUBTESTS] [skip|long|race|clock: REASON]`.
@@ -118,7 +130,7 @@ fn read_list(text: &str) -> Result<Vec<Test>, String> {
                 Some(("skip", reason)) => Kind::Skip(reason.to_string()),
                 _ => return Err(wrong()),
             };
-            if !["e2e", "common", "robustness"].contains(&suite) {
+            if !peers::SUITES.contains(&suite) {
                 return Err(wrong());
             }
             Ok(Test {
@@ -192,20 +204,50 @@ struct Site {
     /// The path of the etcd binary from the previous release line. If it doesn't exist, the suites leave out their
     /// mixed clusters.
     last_release: PathBuf,
-    /// The directory of test programs and logs.
-    work: PathBuf,
+    /// The directory of the test programs.
+    peers: PathBuf,
+    /// The directory for the logs of failed tests.
+    logs: PathBuf,
     /// A command that runs a program in its own namespaces.
     isolation: Option<Vec<String>>,
     mark: String,
     debug: bool,
 }
 
-/// Runs the tests listed in `interop/suites/<scope>.txt`. Fails if one of them fails.
+/// Runs `cargo xtask suites`.
 pub fn run_all(options: &Options) -> Result<(), String> {
+    let server = match &options.etcd {
+        Some(path) => absolute(path)?,
+        None if options.scope == FAILPOINTS_SCOPE => with_failpoints()?,
+        None => crate::binary()?,
+    };
+    match options.scope.as_str() {
+        "kubernetes" => kubernetes::run_all(&server, options),
+        "clients" => clients::run_all(&server, options),
+        _ => run_list(&server, options),
+    }
+}
+
+/// Builds a server with failpoints. It gets a name of its own, because the next debug build would replace it.
+fn with_failpoints() -> Result<PathBuf, String> {
+    crate::cargo(&[
+        "build",
+        "--profile=test",
+        "--bin=mainstay",
+        "--features=mainstay/failpoints",
+    ])?;
+    let copy = target().join("debug/mainstay-with-failpoints");
+    fs::copy(target().join("debug/mainstay"), &copy)
+        .map_err(|error| format!("{}: {error}", copy.display()))?;
+    Ok(copy)
+}
+
+/// Runs the tests listed in `interop/suites/<scope>.txt`. Fails if one of them fails.
+fn run_list(server: &Path, options: &Options) -> Result<(), String> {
     let list = root().join(format!("interop/suites/{}.txt", options.scope));
     let text = fs::read_to_string(&list).map_err(|error| format!("{}: {error}", list.display()))?;
     let (tests, left_out) = select(read_list(&text)?, options)?;
-    let site = prepare(options, &tests)?;
+    let site = prepare(server, options, &tests)?;
     check_names(&site, &tests)?;
     if options.build_only {
         return Ok(());
@@ -218,10 +260,7 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     let mut results = in_parallel(&site, &tests, jobs);
     for result in &mut results {
         if result.outcome.is_bad() && [Kind::Clock, Kind::Race].contains(&result.test.kind) {
-            println!(
-                "{} runs again, alone: a busy machine can make it fail",
-                result.test.name
-            );
+            println!("{SECOND_TRY}{}", result.test.name);
             *result = site.run_test(&result.test, jobs);
             println!("{}", result.line());
         }
@@ -255,8 +294,11 @@ fn finish(site: &Site, results: &[Finished], options: &Options, took: Duration) 
     if bad.is_empty() {
         return Ok(());
     }
-    let logs = site.work.join("logs");
-    Err(format!("failed: {}; logs in {}", bad.join(" "), logs.display()))
+    Err(format!(
+        "failed: {}; logs in {}",
+        bad.join(" "),
+        site.logs.display()
+    ))
 }
 
 /// Writes a script that runs `program` through `interop/suites/without-failpoints`, and returns the script's path.
@@ -273,24 +315,18 @@ fn without_failpoints(program: &Path, script: PathBuf) -> Result<PathBuf, String
     Ok(script)
 }
 
-/// Builds the programs, and creates the directory `target/suites`.
-fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
-    let peers = peers::build(&[peers::CURRENT_LINE])?;
-    let etcd = match &options.etcd {
-        Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
-        None if options.scope == FAILPOINTS_SCOPE => {
-            crate::cargo(&["build", "--package", "mainstay", "--features", "failpoints"])?;
-            target().join("debug/mainstay")
-        }
-        None if options.quick => crate::debug_binary()?,
-        None => crate::release_binary()?,
-    };
-    let server = StandIn::new(&etcd, options.journal)?;
-    let work = target().join("suites");
-    let bin = work.join("bin");
-    let _ = fs::remove_dir_all(&bin);
-    let _ = fs::remove_dir_all(work.join("logs"));
-    for folder in [&bin, &work.join("logs")] {
+/// Builds the programs, and creates this run's directory in `target/suites`.
+fn prepare(server: &Path, options: &Options, tests: &[Test]) -> Result<Site, String> {
+    let mut programs = BTreeSet::from_iter(tests.iter().map(|test| test.suite.as_str()));
+    programs.insert(peers::CURRENT_LINE);
+    let peers = peers::provide(&Vec::from_iter(programs))?;
+    let server = StandIn::new(server, options.journal)?;
+    // `verify` runs several scopes at once, and the same scope with and without a journal.
+    let suffix = if options.journal { "-on-a-journal" } else { "" };
+    let work = target().join(format!("suites/{}{suffix}", options.scope));
+    let (bin, logs) = (work.join("bin"), work.join("logs"));
+    let _ = fs::remove_dir_all(&work);
+    for folder in [&bin, &logs] {
         fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     }
     let wrap = |name: &str, program: PathBuf| match options.scope == ROBUSTNESS_SCOPE {
@@ -298,10 +334,10 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
         false => Ok(program),
     };
     let last_release = match &options.last_release {
-        Some(path) => fs::canonicalize(path).map_err(|error| format!("{}: {error}", path.display()))?,
+        Some(path) => absolute(path)?,
         // These have no mixed clusters, so we needn't spend minutes on building etcd 3.6.
         None if options.journal || options.scope == "member" => peers.join("none"),
-        None => peers::build(&["3.6"])?.join("3.6/etcd"),
+        None => absolute(&peers::provide(&["3.6"])?.join("3.6/etcd"))?,
     };
     let last_release = wrap("last-release", last_release)?;
     for (name, program) in [
@@ -313,56 +349,22 @@ fn prepare(options: &Options, tests: &[Test]) -> Result<Site, String> {
         std::os::unix::fs::symlink(program, &link).map_err(|error| format!("{}: {error}", link.display()))?;
     }
     let module = root().join("interop/suites");
-    let suites: BTreeSet<&str> = tests.iter().map(|test| test.suite.as_str()).collect();
-    for suite in suites {
-        eprintln!("building etcd's suite {suite} ...");
-        run(Command::new("go")
-            .args(["test", "-c", "-tags", tags(suite), "-o"])
-            .arg(work.join(format!("{suite}.test")))
-            .arg(format!("go.etcd.io/etcd/tests/v3/{suite}"))
-            .current_dir(&module))?;
-    }
     let isolation = isolation();
     if isolation.is_none() {
         eprintln!("the system permits no network namespaces, so one test runs at a time");
     }
     Ok(Site {
-        tests: module_folder(&module, "go.etcd.io/etcd/tests/v3")?,
-        etcd: module_folder(&module, "go.etcd.io/etcd/v3")?,
+        tests: peers::module_folder(&module, "go.etcd.io/etcd/tests/v3")?,
+        etcd: peers::module_folder(&module, "go.etcd.io/etcd/v3")?,
         bin,
         _server: server,
         last_release,
-        work,
+        peers,
+        logs,
         isolation,
         mark: format!("{}", std::process::id()),
         debug: options.debug,
     })
-}
-
-/// Returns the Go build tags for a suite. etcd's `common` suite needs the `e2e` tag in order to run against real
-/// binaries.
-fn tags(suite: &str) -> &'static str {
-    if suite == "common" { "e2e" } else { "" }
-}
-
-/// The directory in which Go keeps a module that `go.mod` names. Downloads the module if necessary.
-pub fn module_folder(within: &Path, module: &str) -> Result<PathBuf, String> {
-    run(Command::new("go")
-        .args(["mod", "download", module])
-        .current_dir(within))?;
-    let output = Command::new("go")
-        .args(["list", "-m", "-f", "{{.Dir}}", module])
-        .current_dir(within)
-        .output()
-        .map_err(|error| format!("go list: {error}"))?;
-    let folder = PathBuf::from(String::from_utf8_lossy(&output.stdout).trim());
-    if folder.is_dir() {
-        return Ok(folder);
-    }
-    Err(format!(
-        "go list does not know the directory of {module}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    ))
 }
 
 /// Fails if a list names a test that does not exist. A renamed test would otherwise no longer run.
@@ -370,7 +372,7 @@ fn check_names(site: &Site, tests: &[Test]) -> Result<(), String> {
     let suites: BTreeSet<&str> = tests.iter().map(|test| test.suite.as_str()).collect();
     for suite in suites {
         let scratch = Scratch::new(site, &format!("list-{suite}"))?;
-        let output = Command::new(site.work.join(format!("{suite}.test")))
+        let output = Command::new(site.peers.join(format!("{suite}.test")))
             .args(["-test.list", "^Test"])
             .current_dir(scratch.lay_out(site, suite)?)
             .output()
@@ -493,7 +495,7 @@ impl Site {
             Err(error) => (Outcome::Fail, error),
         };
         if outcome.is_bad() {
-            let path = self.work.join("logs").join(format!("{}.log", test.name));
+            let path = self.logs.join(format!("{}.log", test.name));
             if let Err(error) = fs::write(&path, log) {
                 eprintln!("{}: {error}", path.display());
             }
@@ -509,7 +511,7 @@ impl Site {
     fn try_test(&self, test: &Test, job: usize) -> Result<(Option<bool>, String), String> {
         let scratch = Scratch::new(self, &job.to_string())?;
         let folder = scratch.lay_out(self, &test.suite)?;
-        let program = self.work.join(format!("{}.test", test.suite));
+        let program = self.peers.join(format!("{}.test", test.suite));
         let mut command = match &self.isolation {
             Some(words) => {
                 let mut command = Command::new(&words[0]);

@@ -1,13 +1,18 @@
 //! Lints the source tree. It enforces the layering and the other rules in ARCHITECTURE.md, requires module docs, and
-//! rejects test files that would never run and markers of unfinished work.
+//! rejects test files that would never run and markers of unfinished work. `cargo test -p xtask tidy` runs it.
 
-use std::collections::BTreeMap;
+mod bug_history;
+mod layers;
+mod module_cycles;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use crate::layers::{self, Crate};
-use crate::module_cycles::Imports;
-use crate::{history, root};
+use crate::{output, root};
+use layers::Crate;
+use module_cycles::Imports;
 
 /// A rule that bans certain words from the code in some folders.
 struct Absence {
@@ -131,15 +136,6 @@ const UNFINISHED: &[&str] = &["TODO", "FIXME", "XXX", "todo!(", "unimplemented!(
 /// The largest number of code lines in a file, without its tests.
 const LINES_MAX: usize = 1200;
 
-/// Checks the whole tree. The error lists every violation.
-pub fn run() -> Result<(), String> {
-    let violations = violations(&root())?;
-    if violations.is_empty() {
-        return Ok(());
-    }
-    Err(format!("tidy:\n  {}", violations.join("\n  ")))
-}
-
 fn violations(root: &Path) -> Result<Vec<String>, String> {
     let mut found = Vec::new();
     let mut files = Vec::new();
@@ -177,8 +173,8 @@ fn violations(root: &Path) -> Result<Vec<String>, String> {
         let of_crate = fs::read_to_string(root.join("crates").join(path));
         of_crate.or_else(|_| fs::read_to_string(root.join(path))).ok()
     });
-    found.extend(history::violations(root)?);
-    found.extend(crate::mutants::violations(root));
+    found.extend(bug_history::violations(root)?);
+    found.extend(crate::mutants::violations(root, bug_history::PAGE));
     found.sort();
     Ok(found)
 }
@@ -283,6 +279,32 @@ mod tests {
     #[test]
     fn the_tree_is_tidy() {
         assert_eq!(violations(&root()), Ok(Vec::new()));
+    }
+
+    /// If a dev-dependency turns on another feature of a crate that the product uses, `cargo test` has to compile that
+    /// crate again, and everything that depends on it.
+    #[test]
+    fn cargo_test_can_reuse_the_build_of_cargo_run() {
+        let crates = |edges: &str| {
+            let mut tree = Command::new("cargo");
+            tree.args([
+                "tree",
+                "--offline",
+                "--workspace",
+                "--prefix=none",
+                "--format={p} {f}",
+                edges,
+            ]);
+            let tree = output(tree.current_dir(root())).expect("Cargo lists the crates");
+            BTreeSet::from_iter(tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()))
+        };
+        let of_tests = crates("--edges=normal,build,dev");
+        let rebuilt = &crates("--edges=normal,build") - &of_tests;
+        assert_eq!(
+            rebuilt,
+            BTreeSet::new(),
+            "the tests use these crates with more features"
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
 // Package testserver replaces the package of the same name in k8s.io/apiserver. It has the same two functions, but
-// runs the program in ETCD_PROGRAM instead of a server inside the test process. `cargo xtask kubernetes` copies it
+// runs the program in ETCD_PROGRAM instead of a server inside the test process. `cargo xtask suites kubernetes` copies it
 // into the module.
 package testserver
 

@@ -192,9 +192,9 @@ pub fn compare(all: &super::Options) -> Result<(), String> {
         .ok_or("--scale must be a number from 0.001 to 10")?;
     let is_chosen = |system: &System| options.only.is_empty() || options.only.contains(system);
     local_postgres::find_programs().map_err(|error| error.to_string())?;
-    let peers = peers::build(&[peers::CURRENT_LINE])?;
+    let peers = peers::provide(&[peers::CURRENT_LINE])?;
     if is_chosen(&System::Kine) {
-        peers::build_kine(&peers)?;
+        peers::provide(&["kine"])?;
     }
     let bench = Bench {
         programs: Programs {

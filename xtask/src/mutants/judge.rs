@@ -28,7 +28,12 @@ impl Judges {
     /// Builds all judges with one call of cargo, so that they share their dependencies.
     pub fn build(tree: &Path, judges: &BTreeSet<&str>) -> Result<Judges, String> {
         let mut cargo = Command::new("cargo");
-        cargo.args(["build", "--tests", "--message-format=json-render-diagnostics"]);
+        cargo.args([
+            "build",
+            "--profile=test",
+            "--tests",
+            "--message-format=json-render-diagnostics",
+        ]);
         let mut args = BTreeSet::new();
         for judge in judges {
             let (package, _) = judge.split_once('/').unwrap_or_default();

@@ -704,13 +704,13 @@ fn run_all(line: ReleaseLine) {
 }
 
 #[test]
-#[ignore = "needs Go: run `cargo xtask interop`"]
+#[ignore = "needs Go: run `cargo xtask verify tests/formats`"]
 fn the_test_scripts_of_raft_3_6_give_the_same_output() {
     run_all(ReleaseLine::V3_6);
 }
 
 #[test]
-#[ignore = "needs Go: run `cargo xtask interop`"]
+#[ignore = "needs Go: run `cargo xtask verify tests/formats`"]
 fn the_test_scripts_of_raft_3_7_give_the_same_output() {
     run_all(ReleaseLine::V3_7);
 }

@@ -5,7 +5,7 @@
 //! The Go side is in `go-oracle/`. It is built from a copy of the module with one extra file, called the *patch* below,
 //! which lets the test set election timeouts and evens out some differences. The tests need Go, so they are ignored by
 //! default. `ORACLE_SEEDS` and `ORACLE_STEPS` make them longer, `ORACLE_FIRST` sets the first seed, and `ORACLE_SEED`
-//! replays a single seed. `cargo xtask oracle` runs the long version.
+//! replays a single seed. `cargo xtask verify long/oracle` runs the long version.
 //!
 //! These differences are intentional, and the test allows for them:
 //!
@@ -59,7 +59,7 @@ use crate::go::text::{entries_text, ids, is_promise, message_text, normalize, st
 use crate::go::{self, Go, ReleaseLine};
 use crate::harness::{Disk, Node, Restart, decode_change, encode_change};
 
-/// The situations that every run must encounter, or the test wouldn't cover enough. The long run (`cargo xtask oracle`)
+/// The situations that every run must encounter, or the test wouldn't cover enough. The long run (`cargo xtask verify long/oracle`)
 /// encounters them millions of times.
 const WANTED: [&str; 27] = [
     "add learner",
@@ -723,13 +723,13 @@ fn compare(line: ReleaseLine) {
 }
 
 #[test]
-#[ignore = "needs Go: run `cargo xtask interop`"]
+#[ignore = "needs Go: run `cargo xtask verify tests/formats`"]
 fn our_core_behaves_as_raft_3_6() {
     compare(ReleaseLine::V3_6);
 }
 
 #[test]
-#[ignore = "needs Go: run `cargo xtask interop`"]
+#[ignore = "needs Go: run `cargo xtask verify tests/formats`"]
 fn our_core_behaves_as_raft_3_7() {
     compare(ReleaseLine::V3_7);
 }

@@ -97,7 +97,7 @@ fn objects_have_the_yaml_of_kubectl() {
 /// Uses the test data of the Go module k8s.io/api, which has an object of each kind with all fields set, both as
 /// protobuf and as JSON.
 #[test]
-#[ignore = "needs KUBERNETES_API, the folder of the Go module k8s.io/api; `cargo xtask kubernetes` sets it"]
+#[ignore = "needs KUBERNETES_API, the folder of the Go module k8s.io/api; `cargo xtask suites kubernetes` sets it"]
 fn all_kinds_decode_to_their_json() {
     let folder = Path::new(&std::env::var("KUBERNETES_API").unwrap()).join("testdata/HEAD");
     let mut known = 0;

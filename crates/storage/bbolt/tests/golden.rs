@@ -316,7 +316,7 @@ fn write_new_files(judge: fn(&Path)) {
 /// All checks that run the bbolt tool are in one test, because a child process briefly inherits the file locks of any
 /// tests running in parallel.
 #[test]
-#[ignore = "needs the bbolt tool: run `cargo xtask interop`"]
+#[ignore = "needs the bbolt tool: run `cargo xtask verify tests/formats`"]
 fn the_real_bbolt_tool_accepts_our_files() {
     fn check(path: &Path) {
         assert_eq!(common::go_bbolt("check", path, &[]).trim(), "OK");

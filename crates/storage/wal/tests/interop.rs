@@ -1,6 +1,6 @@
 //! Checks compatibility by running etcd's own WAL package on the same directories as ours.
 //!
-//! Run these tests with `cargo xtask interop`, which sets `MAINSTAY_GO_WALTOOL` to a colon-separated list of builds of
+//! Run these tests with `cargo xtask verify tests/formats`, which sets `MAINSTAY_GO_WALTOOL` to a colon-separated list of builds of
 //! the program in `go/`. `MAINSTAY_WALTOOL_ROUNDS` sets the number of random cases.
 
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ fn one_at_a_time() -> MutexGuard<'static, ()> {
 
 fn tools() -> Vec<PathBuf> {
     let list = std::env::var("MAINSTAY_GO_WALTOOL");
-    let list = list.expect("MAINSTAY_GO_WALTOOL is set: run `cargo xtask interop`");
+    let list = list.expect("MAINSTAY_GO_WALTOOL is set: run `cargo xtask verify tests/formats`");
     list.split(':').map(PathBuf::from).collect()
 }
 
@@ -193,7 +193,7 @@ fn check_same(tool: &Path, disk: &std::sync::Arc<dyn Disk>, dir: &Path, snapshot
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask verify tests/formats`"]
 fn mainstay_and_etcd_take_turns_to_write_one_wal() {
     let _running = one_at_a_time();
     let disk = RealDisk::shared();
@@ -225,7 +225,7 @@ fn mainstay_and_etcd_take_turns_to_write_one_wal() {
 /// Damages the last segment in various ways. Mainstay must accept, repair or refuse it just as etcd does, and a repair
 /// must truncate the file at the same byte.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask verify tests/formats`"]
 fn damage_is_repaired_and_refused_as_by_etcd() {
     let _running = one_at_a_time();
     let disk = RealDisk::shared();
@@ -320,7 +320,7 @@ fn damage(disk: &dyn Disk, path: &Path, end: u64, seed: u64) {
 }
 
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop`"]
+#[ignore = "needs etcd: run `cargo xtask verify tests/formats`"]
 fn mainstay_and_etcd_write_the_same_snapshot_file() {
     let _running = one_at_a_time();
     let disk = RealDisk::shared();

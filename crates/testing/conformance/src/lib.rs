@@ -46,7 +46,7 @@ pub struct Harness {
     /// the etcd members of [`Harness::mixes`], and [`Harness::start_load`] uses a simpler client. Everything else that
     /// needs etcd or the interop tool fails.
     pub has_etcd: bool,
-    /// Whether the tests run in their long form: `cargo xtask interop --all`.
+    /// Whether the tests run in their long form: `cargo xtask interop --long`.
     pub is_long: bool,
     /// Extra environment variables for the servers.
     pub env: Vec<(&'static str, String)>,

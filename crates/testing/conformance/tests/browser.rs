@@ -1,4 +1,4 @@
-//! The console in a real browser, with real members. `cargo xtask console` runs these tests.
+//! The console in a real browser, with real members. `cargo xtask interop browser::` runs these tests.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -138,7 +138,7 @@ fn sign_in(tab: &mut Browser, user: &str, password: &str) {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn all_pages_show_their_data_and_pass_the_audit() {
     visit(
         1,
@@ -214,7 +214,7 @@ fn all_pages_show_their_data_and_pass_the_audit() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() {
     visit(3, &[], |visit| {
         // A member can only report how long a peer has been down if it saw that peer up first.
@@ -267,7 +267,7 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn the_pages_work_for_a_user_who_may_read_one_prefix() {
     visit(1, &[], |visit| {
         visit.put("/app/config", "v");
@@ -310,7 +310,7 @@ fn secret(value: &str) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn the_value_of_a_secret_never_reaches_the_browser() {
     visit(1, &[READ_WRITE], |visit| {
         visit.put("/registry/secrets/shop/db", secret("swordfish-1"));
@@ -339,7 +339,7 @@ fn the_value_of_a_secret_never_reaches_the_browser() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn saving_a_key_that_has_changed_writes_nothing_and_shows_three_versions() {
     visit(1, &[READ_WRITE], |visit| {
         visit.put("/color", "red");
@@ -371,7 +371,7 @@ fn saving_a_key_that_has_changed_writes_nothing_and_shows_three_versions() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn a_key_is_created_deleted_and_put_back_from_its_history() {
     visit(1, &[READ_WRITE], |visit| {
         visit.open("keys");
@@ -399,7 +399,7 @@ fn a_key_is_created_deleted_and_put_back_from_its_history() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn undo_restores_a_deleted_key_and_never_overwrites_a_later_change() {
     visit(1, &[READ_WRITE], |visit| {
         visit.put("/color", "red");
@@ -428,7 +428,7 @@ fn undo_restores_a_deleted_key_and_never_overwrites_a_later_change() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn a_value_is_edited_around_its_masked_field() {
     visit(1, &[READ_WRITE], |visit| {
         visit.put("/db", r#"{"pool":3,"password":"swordfish"}"#);
@@ -449,7 +449,7 @@ fn a_value_is_edited_around_its_masked_field() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn the_backups_page_has_a_timeline() {
     let scratch = Member::new("console-target");
     let target = format!("--backup-target=file://{}", scratch.dir.display());
@@ -465,7 +465,7 @@ fn the_backups_page_has_a_timeline() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn the_address_of_the_member_leads_to_the_console() {
     let harness = Harness::find();
     let cluster = Cluster::start(&harness, "console", &[Program::Mainstay("3.7")], &[]);
@@ -475,7 +475,7 @@ fn the_address_of_the_member_leads_to_the_console() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn markup_in_keys_and_values_appears_as_text() {
     const MARKUP: &str = "<img/src='x'/onerror='ran=1'><script>ran=1</script>";
     visit(1, &[], |visit| {
@@ -520,7 +520,7 @@ fn other_site() -> String {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn another_site_can_neither_change_a_key_nor_show_the_console_in_a_frame() {
     visit(1, &[READ_WRITE], |visit| {
         let home = visit.home();
@@ -564,7 +564,7 @@ fn another_site_can_neither_change_a_key_nor_show_the_console_in_a_frame() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn watch_shows_each_event_once_after_a_lost_connection_and_a_pause() {
     visit(1, &[], |visit| {
         visit.open("watch?prefix=/app/");
@@ -609,7 +609,7 @@ fn choose(tab: &mut Browser, key: &str, text: &str) {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn the_keyboard_alone_finds_a_key_compares_revisions_and_returns() {
     visit(1, &[], |visit| {
         visit.put("/app/config", r#"{"replicas":3}"#);
@@ -636,7 +636,7 @@ fn the_keyboard_alone_finds_a_key_compares_revisions_and_returns() {
 }
 
 #[test]
-#[ignore = "needs a browser: cargo xtask console"]
+#[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn a_copied_address_opens_the_same_view_in_another_browser_after_sign_in() {
     visit(1, &[], |visit| {
         // The second key contains characters that need escaping, so its URL uses base64.

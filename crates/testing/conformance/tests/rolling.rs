@@ -130,7 +130,7 @@ fn clients_do_not_notice_replaced_members_of_the_releases_of_kubeadm() {
 /// The last member runs Mainstay throughout. If all members ran etcd 3.8, the cluster version would rise to 3.8, which
 /// Mainstay doesn't support.
 #[test]
-#[ignore = "needs etcd: run `cargo xtask interop --all`"]
+#[ignore = "needs etcd: run `cargo xtask interop --long`"]
 fn clients_do_not_notice_replaced_members_of_etcds_next_release() {
     let harness = Harness::find();
     let (etcd, ours) = (Program::Etcd("3.8"), Program::Mainstay("3.7"));

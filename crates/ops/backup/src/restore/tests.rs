@@ -367,7 +367,7 @@ fn alter(path: &PathBuf) {
     fs::write(path, bytes).unwrap();
 }
 
-/// For each seed, restores to 25 points in time and to 25 revisions. `cargo xtask archive` runs 40 seeds.
+/// For each seed, restores to 25 points in time and to 25 revisions. `cargo xtask verify long/archive` runs 40 seeds.
 #[test]
 fn random_moments_equal_the_model_despite_overlaps_and_failed_uploads() {
     for seed in 0..std::env::var("MAINSTAY_ARCHIVE_MINUTES").map_or(2, |_| 40) {

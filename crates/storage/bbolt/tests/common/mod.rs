@@ -74,7 +74,8 @@ pub fn assert_reachable_unchanged(snapshot: &Snapshot, before: &[u8]) {
 /// Runs a command of the real bbolt tool on a copy of the file, because this process may hold the lock of the original.
 /// Returns the output. Only tests marked `#[ignore]` may call this.
 pub fn go_bbolt(command: &str, path: &Path, args: &[&str]) -> String {
-    let tool = std::env::var_os("MAINSTAY_BBOLT").expect("MAINSTAY_BBOLT is set: run `cargo xtask interop`");
+    let tool = std::env::var_os("MAINSTAY_BBOLT")
+        .expect("MAINSTAY_BBOLT is set: run `cargo xtask verify tests/formats`");
     let copy = path.with_extension("checked");
     std::fs::copy(path, &copy).unwrap();
     let out = std::process::Command::new(tool)

@@ -12,6 +12,8 @@ const SPAN: Duration = Duration::from_secs(30);
 
 /// The number of seeds that every `cargo test` runs.
 const SEEDS: u64 = 30;
+/// The fewest seeds that the test of the coverage goals runs, even if it reaches the goals sooner.
+const COVERAGE_SEEDS_MIN: u64 = 90;
 /// The most seeds to run while a coverage goal is still unmet. The rarest goals take a hundred or so, and any code change
 /// alters what each seed does, so we need a wide margin.
 const SEEDS_MAX: u64 = 400;
@@ -49,7 +51,7 @@ fn no_seed_violates_a_rule() {
 }
 
 #[test]
-#[ignore = "takes minutes: run `.ci/full`"]
+#[ignore = "takes minutes: run `cargo xtask verify sim/coverage`"]
 fn all_coverage_goals_are_reached() {
     let mut totals: BTreeMap<Counter, u64> = BTreeMap::new();
     for report in run_seeds((1..=SEEDS_MAX).collect()) {
@@ -57,7 +59,7 @@ fn all_coverage_goals_are_reached() {
         for (counter, count) in report.counts {
             *totals.entry(counter).or_default() += count;
         }
-        if crate::missing(&totals).is_empty() {
+        if report.seed >= COVERAGE_SEEDS_MIN && crate::missing(&totals).is_empty() {
             break;
         }
     }

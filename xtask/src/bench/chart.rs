@@ -94,6 +94,6 @@ fn the_chart_shows_the_published_results() {
     let read = |path| fs::read_to_string(root().join(path)).expect(path);
     assert!(
         draw(&read(PAGE)) == Ok(read(IMAGE)),
-        "{IMAGE} is out of date: run `cargo xtask chart`"
+        "{IMAGE} is out of date: run `cargo xtask bench --chart`"
     );
 }

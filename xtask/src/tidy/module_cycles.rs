@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXCEPTIONS: &[&str] = &[
     // A bbolt snapshot creates cursors and streams, which in turn keep a reference to the snapshot.
     "crates/storage/bbolt/src/snapshot.rs",
-    // Faults and clients operate on the `Simulation` that owns them.
+    // Faults and clients operate on the `Simulation` that owns them, and the drill's steps on its `World`.
     "crates/testing/sim/src/",
+    "crates/testing/drill/src/",
 ];
 
 /// The imports of each module.

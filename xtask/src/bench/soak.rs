@@ -2,22 +2,26 @@
 //! defragmentations, and prints its memory, descriptors, file size and latencies every minute.
 
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::bench::{Protection, Scratch, Server, field, file_megabytes};
-use crate::{peers, release_binary, run, target};
+use super::{Options, Protection, Scratch, Server, field, file_megabytes};
+use crate::{peers, run};
 
 /// Puts per minute, each of 1 KiB.
 const PUTS: u32 = 60_000;
 
-/// Runs our release build, or the server `against`, and prints a row each minute.
-pub fn run_all(minutes: u32, against: Option<PathBuf>) -> Result<(), String> {
-    let peers = peers::build(&[peers::CURRENT_LINE])?;
-    let server = against.map_or_else(release_binary, Ok)?;
+/// Runs our release build, or the server of `--against`, and prints a row each minute.
+pub fn run_all(minutes: u32, options: &Options) -> Result<(), String> {
+    let peers = peers::provide(&[peers::CURRENT_LINE])?;
+    let ours = options.binary()?;
     let dir = Scratch::new()?;
-    let server = Server::start(&server, &dir.0, Protection::default())?;
+    let server = Server::start(
+        options.against.as_ref().unwrap_or(&ours),
+        &dir.0,
+        Protection::default(),
+    )?;
     let mut client = SteadyClient::start(&peers.join("tool"), &server.url)?;
     println!("| minute | memory | file | descriptors | p50 | p99 | slowest request | findings of doctor |");
     println!("|---|---|---|---|---|---|---|---|");
@@ -34,7 +38,7 @@ pub fn run_all(minutes: u32, against: Option<PathBuf>) -> Result<(), String> {
             field(&latencies, "p50_ms")?,
             field(&latencies, "p99_ms")?,
             field(&latencies, "max_ms")?,
-            findings(&server)?,
+            findings(&ours, &server)?,
         );
     }
     client.end()
@@ -63,8 +67,8 @@ fn one_minute(peers: &Path, server: &Server) -> Result<(), String> {
 
 /// Runs `doctor` and returns the names of the checks that report a finding. `member-single` and `backup` always do,
 /// because the soak test runs a single member without backups.
-fn findings(server: &Server) -> Result<String, String> {
-    let output = Command::new(target().join("release/mainstay"))
+fn findings(mainstay: &Path, server: &Server) -> Result<String, String> {
+    let output = Command::new(mainstay)
         .args(["doctor", "-w", "json", "--endpoints", &server.url])
         .output()
         .map_err(|error| format!("doctor: {error}"))?;

@@ -1,10 +1,10 @@
-//! Runs the tests of the console in a browser.
+//! Provides the tests of the console with a browser and an accessibility checker.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::{cargo_test, run, run_selected, target};
+use crate::{run, target};
 
 /// The filter that selects these tests in the crate `conformance`.
 pub const TESTS: &str = "browser::";
@@ -22,15 +22,14 @@ const BROWSERS: [&str; 5] = [
 const AXE_VERSION: &str = "4.14.1";
 const AXE_SHA256: &str = "e6b0ce02b84d892e2e33e403485e7f3d6c29e2be6df65daf44d89ba564139745";
 
-/// Runs the tests whose names begin with `prefix`. Fails if there is no browser, or if axe-core cannot be fetched.
-pub fn run_all(prefix: &str) -> Result<(), String> {
+/// Tells the tests where their programs are. Fails if there is no browser, or if axe-core cannot be fetched.
+pub fn provide(tests: &mut Command) -> Result<(), String> {
     let browser = find_browser().ok_or(
         "The console tests need a browser: install Chromium or Chrome, or set MAINSTAY_BROWSER to its path.",
     )?;
-    let mut tests = cargo_test(&["--test=conformance", "--", "--ignored"]);
     tests.env("MAINSTAY_BROWSER", browser);
     tests.env("MAINSTAY_AXE", fetch_axe(&target().join("axe"))?);
-    run_selected(&mut tests, &[format!("{TESTS}{prefix}")])
+    Ok(())
 }
 
 fn find_browser() -> Option<PathBuf> {

@@ -40,7 +40,9 @@ pub fn violations(crates: &BTreeMap<String, Crate>) -> Vec<String> {
     let mut found = Vec::new();
     for (name, Crate { layer, manifest }) in crates {
         let Some((_, below)) = LAYERS.iter().find(|(known, _)| known == layer) else {
-            found.push(format!("crates/{layer} is not a layer: see xtask/src/layers.rs"));
+            found.push(format!(
+                "crates/{layer} is not a layer: see xtask/src/tidy/layers.rs"
+            ));
             continue;
         };
         for (

@@ -1,0 +1,185 @@
+//! Remembers how each step has ended for which inputs.
+//!
+//! There is one file for each [`Key`], and it gets a line for each attempt. A line is either `failed`, or `passed`
+//! followed by the seconds and the caveats, with tabs between them. An attempt that was interrupted leaves no line.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+
+use super::SECOND_TRY;
+use super::job::{End, LIBRARY};
+use super::step::{Files, Step};
+use crate::output;
+
+/// A step prints a line that begins like this for each part of it that can't run on this machine.
+const SKIPPED: &str = "skipped: ";
+
+/// The results of all earlier runs.
+pub struct Records {
+    root: PathBuf,
+    directory: PathBuf,
+    /// Everything outside the repository that a result depends on.
+    setting: String,
+}
+
+/// A hash of everything that decides the result of a step, in hexadecimal digits.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Key(String);
+
+/// An attempt that has succeeded.
+#[derive(Debug)]
+pub struct Pass {
+    pub took: Duration,
+    /// What was skipped, and what only passed on a second try.
+    pub caveats: Vec<String>,
+}
+
+impl Pass {
+    /// `failures` is the number of earlier attempts that have failed with the same inputs.
+    pub fn new(end: &End, failures: usize) -> Pass {
+        let output = end.output();
+        let lines = output
+            .lines()
+            .filter(|line| line.starts_with(SECOND_TRY) || line.starts_with(SKIPPED));
+        let mut caveats = BTreeSet::from_iter(lines.map(|line| line.replace('\t', " ")));
+        if failures > 0 {
+            caveats.insert(format!(
+                "{SECOND_TRY}the whole step, which has failed {failures}× with the same inputs"
+            ));
+        }
+        Pass {
+            took: end.took,
+            caveats: Vec::from_iter(caveats),
+        }
+    }
+
+    /// The result in a few words.
+    pub fn summary(&self) -> &'static str {
+        let has = |kind: &str| self.caveats.iter().any(|caveat| caveat.starts_with(kind));
+        if has(SECOND_TRY) {
+            "passed on a retry"
+        } else if has(SKIPPED) {
+            "passed in part"
+        } else {
+            "passed"
+        }
+    }
+}
+
+impl Records {
+    /// `root` is a Git working tree, and `directory` holds the records.
+    pub fn new(root: PathBuf, directory: PathBuf, setting: String) -> Records {
+        Records {
+            root,
+            directory,
+            setting,
+        }
+    }
+
+    /// Hashes the scripts and the current input files of a step and of its tools.
+    pub fn key(&self, step: &Step) -> Result<Key, String> {
+        let mut hash = Sha256::new();
+        let mut add = |bytes: &[u8]| {
+            hash.update(bytes.len().to_le_bytes());
+            hash.update(bytes);
+        };
+        let manner = format!("{:?}", step.manner);
+        let scripts = step.tools.iter().map(|tool| tool.script);
+        for text in [&self.setting, LIBRARY, step.name, &manner, step.script]
+            .into_iter()
+            .chain(scripts)
+        {
+            add(text.as_bytes());
+        }
+        let mut names = BTreeSet::new();
+        for files in step
+            .inputs
+            .iter()
+            .chain(step.tools.iter().flat_map(|tool| tool.inputs))
+        {
+            names.extend(self.list(files)?);
+        }
+        for name in names {
+            // Git also lists deleted files and links to directories. Neither has any content.
+            let path = self.root.join(&name);
+            if let (Ok(content), Ok(metadata)) = (fs::read(&path), fs::metadata(&path)) {
+                let is_executable = std::os::unix::fs::MetadataExt::mode(&metadata) & 0o100 != 0;
+                add(name.as_bytes());
+                add(&[is_executable.into()]);
+                add(&content);
+            }
+        }
+        let mut digits = String::new();
+        for byte in hash.finalize() {
+            write!(digits, "{byte:02x}").expect("a string has room");
+        }
+        Ok(Key(digits))
+    }
+
+    /// Lists files, whether they are committed or not. Fails if a pathspec matches nothing, because a step would otherwise
+    /// stop noticing changes once its folder is renamed.
+    fn list(&self, files: Files) -> Result<Vec<String>, String> {
+        let listed = output(
+            Command::new("git")
+                .args([
+                    "ls-files",
+                    "-z",
+                    "--cached",
+                    "--others",
+                    "--exclude-standard",
+                    "--error-unmatch",
+                    "--",
+                ])
+                .args(files.split_whitespace())
+                .current_dir(&self.root),
+        )?;
+        Ok(listed.split_terminator('\0').map(str::to_owned).collect())
+    }
+
+    /// The latest attempt with these inputs, if it has passed and is still valid.
+    pub fn pass(&self, step: &Step, key: &Key) -> Option<Pass> {
+        if step.asks_the_world {
+            return None;
+        }
+        let text = self.read(key);
+        let mut fields = text.lines().last()?.strip_prefix("passed\t")?.split('\t');
+        Some(Pass {
+            took: Duration::from_secs(fields.next()?.parse().ok()?),
+            caveats: fields.map(str::to_owned).collect(),
+        })
+    }
+
+    /// How many attempts have failed with these inputs.
+    pub fn failures(&self, key: &Key) -> usize {
+        self.read(key).lines().filter(|line| *line == "failed").count()
+    }
+
+    pub fn add_failure(&self, key: &Key) -> Result<(), String> {
+        self.append(key, "failed")
+    }
+
+    pub fn add_pass(&self, key: &Key, pass: &Pass) -> Result<(), String> {
+        let mut fields = vec!["passed".to_owned(), pass.took.as_secs().to_string()];
+        fields.extend_from_slice(&pass.caveats);
+        self.append(key, &fields.join("\t"))
+    }
+
+    fn read(&self, key: &Key) -> String {
+        fs::read_to_string(self.directory.join(&key.0)).unwrap_or_default()
+    }
+
+    fn append(&self, key: &Key, line: &str) -> Result<(), String> {
+        let path = self.directory.join(&key.0);
+        fs::create_dir_all(&self.directory)
+            .and_then(|()| File::options().create(true).append(true).open(&path))
+            .and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()))
+            .map_err(|error| format!("{}: {error}", path.display()))
+    }
+}

@@ -48,7 +48,9 @@ const POSTGRES: Tool = Tool {
     name: "postgresql",
     stage: Installed,
     inputs: &[],
-    script: r#"[ -n "${MAINSTAY_POSTGRES_BIN:-}" ] || compgen -G '/usr/lib/postgresql/*/bin/initdb' || need initdb postgresql"#,
+    script: r#"
+        [ -n "${MAINSTAY_POSTGRES_BIN:-}" ] || compgen -G '/usr/lib/postgresql/*/bin/initdb' ||
+            need initdb postgresql"#,
 };
 const PGBOUNCER: Tool = Tool {
     name: "pgbouncer",
@@ -142,7 +144,7 @@ const OLDEST_RUST: Tool = Tool {
     name: "rust-1.90",
     stage: Installed,
     inputs: &[],
-    script: r#"[ -d "$TARGET/tools/rust-1.90" ] || conda_create "$TARGET/tools/rust-1.90" rust=1.90.0"#,
+    script: r#"prefix=$TARGET/tools/rust-1.90; [ -d "$prefix" ] || conda_create "$prefix" rust=1.90.0"#,
 };
 const PACKAGING: Tool = Tool {
     name: "packaging",
@@ -252,25 +254,133 @@ const STEP: Step = Step {
 };
 
 pub const STEPS: &[Step] = &[
-Step { name: "tests/black-box", about: "the black-box tests with etcd 3.5 to 3.7, PostgreSQL, kine, h2spec and an API server", manner: Waits, time_limit: minutes(90), inputs: &[READ_BY_TESTS], tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &API_SERVER], script: r"
+    Step {
+        name: "tests/black-box",
+        about: "the black-box tests with etcd 3.5 to 3.7, PostgreSQL and an API server",
+        manner: Waits,
+        time_limit: minutes(90),
+        inputs: &[READ_BY_TESTS],
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &API_SERVER],
+        script: r"
             RUST_TEST_THREADS=6 xtask interop --skip docs:: --skip the_death_of \
-                --skip a_history_is_linearizable_through_failovers", ..STEP },
-Step { name: "drill/regressions", about: "the stories that have failed before", manner: Waits, time_limit: minutes(60), tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES], script: r#""$BUILT/drill" --regressions --no-shrink"#, ..STEP },
-Step { name: "tests/cargo", about: "`cargo test`, which needs no other program", manner: Waits, time_limit: minutes(60), inputs: &[EVERYTHING], tools: &[&SERVER, &TESTS], script: "env -u MAINSTAY_PEERS cargo test --no-fail-fast", ..STEP },
-Step { name: "drill/seeds", about: "30 random stories, with repairs", manner: Waits, time_limit: minutes(45), tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES], script: r#""$BUILT/drill" --seed 1 --count 30 --no-shrink"#, ..STEP },
-// In the usual run, `tests/black-box` and `drill/seeds` do all that the next two steps do.
-Step { name: "tests/swaps", about: "swaps and mixed clusters with etcd 3.7, and the short tests of a journal", runs: &[Ci], manner: Waits, time_limit: minutes(30), tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &POSTGRES], script: r"
+                --skip a_history_is_linearizable_through_failovers",
+        ..STEP
+    },
+    Step {
+        name: "drill/regressions",
+        about: "the stories that have failed before",
+        manner: Waits,
+        time_limit: minutes(60),
+        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        script: r#""$BUILT/drill" --regressions --no-shrink"#,
+        ..STEP
+    },
+    Step {
+        name: "tests/cargo",
+        about: "`cargo test`, which needs no other program",
+        manner: Waits,
+        time_limit: minutes(60),
+        inputs: &[EVERYTHING],
+        tools: &[&SERVER, &TESTS],
+        script: "env -u MAINSTAY_PEERS cargo test --no-fail-fast",
+        ..STEP
+    },
+    Step {
+        name: "drill/seeds",
+        about: "30 random stories, with repairs",
+        manner: Waits,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        script: r#""$BUILT/drill" --seed 1 --count 30 --no-shrink"#,
+        ..STEP
+    },
+    // In the usual run, `tests/black-box` and `drill/seeds` do all that the next two steps do.
+    Step {
+        name: "tests/swaps",
+        about: "swaps and mixed clusters with etcd 3.7, and the short tests of a journal",
+        runs: &[Ci],
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &POSTGRES],
+        script: r"
             xtask interop --ignored --skip of_kubeadm swap::etcd_3_7 cluster:: kill:: joining::mainstay_and_etcd \
                 rolling::clients_do_not_notice_replaced_members_of_3_7 history::a_journal journal:: \
-                journal_commands::{an_import_fails,mistakes_with_a_database,the_printed_commands}", ..STEP },
-Step { name: "drill/short", about: "four short stories, with repairs", runs: &[Ci], manner: Waits, time_limit: minutes(20), tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES], script: r#""$BUILT/drill" --seed 5 --count 4 --steps 2 --no-shrink"#, ..STEP },
-Step { name: "etcd/cluster", about: "etcd's quick tests for clusters", runs: &[Ci, Usual], manner: Waits, time_limit: minutes(30), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD], script: "xtask suites cluster --quick", ..STEP },
-Step { name: "etcd/member", about: "etcd's quick tests for one member", runs: &[Ci, Usual], manner: Waits, time_limit: minutes(30), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES], script: "xtask suites member --quick", ..STEP },
-Step { name: "journal/etcd-cluster", about: "etcd's tests for clusters, on a journal", manner: Waits, time_limit: minutes(45), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES], script: "xtask suites cluster --journal", ..STEP },
-Step { name: "journal/etcd-security", about: "etcd's tests for TLS and RBAC, on a journal", manner: Waits, time_limit: minutes(30), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES], script: "xtask suites security --journal", ..STEP },
-Step { name: "journal/etcd-member", about: "etcd's quick tests for one member, on a journal", manner: Waits, time_limit: minutes(30), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES], script: "xtask suites member --journal --quick", ..STEP },
-Step { name: "journal/kubernetes", about: "Kubernetes' quick storage tests, on a journal", manner: Waits, time_limit: minutes(30), tools: &[&SERVER, &KUBERNETES_SUITE, &POSTGRES], script: "xtask suites kubernetes --journal --quick", ..STEP },
-Step { name: "journal/postgresql-18", about: "the driver and the members on PostgreSQL 18", manner: WaitsOnline, time_limit: minutes(45), tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &PGBOUNCER], script: r#"
+                journal_commands::{an_import_fails,mistakes_with_a_database,the_printed_commands}",
+        ..STEP
+    },
+    Step {
+        name: "drill/short",
+        about: "four short stories, with repairs",
+        runs: &[Ci],
+        manner: Waits,
+        time_limit: minutes(20),
+        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        script: r#""$BUILT/drill" --seed 5 --count 4 --steps 2 --no-shrink"#,
+        ..STEP
+    },
+    Step {
+        name: "etcd/cluster",
+        about: "etcd's quick tests for clusters",
+        runs: &[Ci, Usual],
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD],
+        script: "xtask suites cluster --quick",
+        ..STEP
+    },
+    Step {
+        name: "etcd/member",
+        about: "etcd's quick tests for one member",
+        runs: &[Ci, Usual],
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES],
+        script: "xtask suites member --quick",
+        ..STEP
+    },
+    Step {
+        name: "journal/etcd-cluster",
+        about: "etcd's tests for clusters, on a journal",
+        manner: Waits,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES],
+        script: "xtask suites cluster --journal",
+        ..STEP
+    },
+    Step {
+        name: "journal/etcd-security",
+        about: "etcd's tests for TLS and RBAC, on a journal",
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES],
+        script: "xtask suites security --journal",
+        ..STEP
+    },
+    Step {
+        name: "journal/etcd-member",
+        about: "etcd's quick tests for one member, on a journal",
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES],
+        script: "xtask suites member --journal --quick",
+        ..STEP
+    },
+    Step {
+        name: "journal/kubernetes",
+        about: "Kubernetes' quick storage tests, on a journal",
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &KUBERNETES_SUITE, &POSTGRES],
+        script: "xtask suites kubernetes --journal --quick",
+        ..STEP
+    },
+    Step {
+        name: "journal/postgresql-18",
+        about: "the driver and the members on PostgreSQL 18",
+        manner: WaitsOnline,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &PGBOUNCER],
+        script: r#"
             # Root runs the servers as another user, who may not be able to enter the repository.
             prefix=$(mktemp -d)
             trap 'rm -rf "$prefix"' EXIT
@@ -278,80 +388,496 @@ Step { name: "journal/postgresql-18", about: "the driver and the members on Post
             conda_create "$prefix/env" postgresql=18
             export MAINSTAY_POSTGRES_BIN=$prefix/env/bin
             xtask interop --in journal --ignored
-            xtask interop journal:: journal_connections:: journal_faults::"#, ..STEP },
-Step { name: "journal/driver", about: "the PostgreSQL driver, also behind PgBouncer", manner: Waits, time_limit: minutes(20), tools: &[&TESTS, &POSTGRES, &PGBOUNCER], script: "xtask interop --in journal --ignored", ..STEP },
-Step { name: "journal/clients", about: "the libraries for Python, Node.js, Java and Rust, on a journal", manner: WaitsOnline, time_limit: minutes(20), tools: &[&SERVER, &LANGUAGES, &CLIENTS, &POSTGRES], script: "xtask suites clients --journal", ..STEP },
-Step { name: "kubernetes/storage", about: "Kubernetes' quick storage tests, and our decoder for its objects", manner: Waits, time_limit: minutes(30), tools: &[&SERVER, &TESTS, &KUBERNETES_SUITE], script: "xtask suites kubernetes --quick", ..STEP },
-Step { name: "tests/formats", about: "our files and our Raft beside bbolt, age and etcd's packages", manner: WaitsOnline, time_limit: minutes(30), tools: &[&TESTS, &ETCD, &OTHER_PEERS, &AGE], script: "
+            xtask interop journal:: journal_connections:: journal_faults::"#,
+        ..STEP
+    },
+    Step {
+        name: "journal/driver",
+        about: "the PostgreSQL driver, also behind PgBouncer",
+        manner: Waits,
+        time_limit: minutes(20),
+        tools: &[&TESTS, &POSTGRES, &PGBOUNCER],
+        script: "xtask interop --in journal --ignored",
+        ..STEP
+    },
+    Step {
+        name: "journal/clients",
+        about: "the libraries for Python, Node.js, Java and Rust, on a journal",
+        manner: WaitsOnline,
+        time_limit: minutes(20),
+        tools: &[&SERVER, &LANGUAGES, &CLIENTS, &POSTGRES],
+        script: "xtask suites clients --journal",
+        ..STEP
+    },
+    Step {
+        name: "kubernetes/storage",
+        about: "Kubernetes' quick storage tests, and our decoder for its objects",
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &TESTS, &KUBERNETES_SUITE],
+        script: "xtask suites kubernetes --quick",
+        ..STEP
+    },
+    Step {
+        name: "tests/formats",
+        about: "our files and our Raft beside bbolt, age and etcd's packages",
+        manner: WaitsOnline,
+        time_limit: minutes(30),
+        tools: &[&TESTS, &ETCD, &OTHER_PEERS, &AGE],
+        script: "
             xtask interop --ignored --in bbolt --in wal --in raft --skip model::
-            xtask interop --ignored --in lib real_age root_leaves", ..STEP },
-Step { name: "tests/console", about: "the console in a browser", manner: WaitsOnline, time_limit: minutes(20), inputs: &["docs/guides docs/runbooks docs/tutorials"], tools: &[&SERVER, &TESTS, &BROWSER, &ETCD], script: "xtask interop browser::", ..STEP },
-Step { name: "docs/commands", about: "the commands and links in the README and the docs", manner: Waits, time_limit: minutes(30), inputs: &[EVERYTHING], tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &AGE], script: "xtask interop docs::", ..STEP },
-Step { name: "docs/recipes", about: "the recipes in Go, Python and Node.js, under faults", manner: WaitsOnline, time_limit: minutes(20), inputs: &["examples"], tools: &[&SERVER, &UTILITIES, &LANGUAGES], script: r#"examples/test.py "$MAINSTAY_BIN""#, ..STEP },
-Step { name: "docs/site", about: "the documentation site", manner: Waits, time_limit: minutes(5), inputs: &["docs"], tools: &[&MDBOOK], script: "
+            xtask interop --ignored --in lib real_age root_leaves",
+        ..STEP
+    },
+    Step {
+        name: "tests/console",
+        about: "the console in a browser",
+        manner: WaitsOnline,
+        time_limit: minutes(20),
+        inputs: &["docs/guides docs/runbooks docs/tutorials"],
+        tools: &[&SERVER, &TESTS, &BROWSER, &ETCD],
+        script: "xtask interop browser::",
+        ..STEP
+    },
+    Step {
+        name: "docs/commands",
+        about: "the commands and links in the README and the docs",
+        manner: Waits,
+        time_limit: minutes(30),
+        inputs: &[EVERYTHING],
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &AGE],
+        script: "xtask interop docs::",
+        ..STEP
+    },
+    Step {
+        name: "docs/recipes",
+        about: "the recipes in Go, Python and Node.js, under faults",
+        manner: WaitsOnline,
+        time_limit: minutes(20),
+        inputs: &["examples"],
+        tools: &[&SERVER, &UTILITIES, &LANGUAGES],
+        script: r#"examples/test.py "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    Step {
+        name: "docs/site",
+        about: "the documentation site",
+        manner: Waits,
+        time_limit: minutes(5),
+        inputs: &["docs"],
+        tools: &[&MDBOOK],
+        script: "
             # mdBook succeeds even after a warning, for example about a placeholder that it took for an HTML tag.
-            mdbook build docs 2>&1 | awk '{ print } /WARN|ERROR/ { failed = 1 } END { exit failed }'", ..STEP },
-Step { name: "tests/traefik-and-coredns", about: "Traefik and CoreDNS", manner: Waits, time_limit: minutes(10), inputs: &["interop/traefik-and-coredns"], tools: &[&SERVER, &UTILITIES, &TRAEFIK_AND_COREDNS], script: r#"interop/traefik-and-coredns "$MAINSTAY_BIN""#, ..STEP },
-Step { name: "deploy/compose", about: "the compose file on Podman, and the dashboard", manner: WaitsOnline, time_limit: minutes(30), inputs: &["deploy packaging Dockerfile docs/guides/compose.md"], tools: &[&SERVER, &ROOT, &UTILITIES, &BUILDAH, &PODMAN, &PROMETHEUS], script: r#"as_root deploy/tests/compose.py "$MAINSTAY_BIN""#, ..STEP },
-Step { name: "deploy/alerts", about: "the alerting rules", manner: Waits, time_limit: minutes(5), inputs: &["deploy"], tools: &[&PROMETHEUS], script: "promtool test rules deploy/tests/alerts.yaml", ..STEP },
-Step { name: "deploy/chart", about: "the Helm chart, without a cluster", manner: Waits, time_limit: minutes(10), inputs: &["deploy Cargo.toml docs/guides/kubernetes.md"], tools: &[&HELM, &UTILITIES], script: "deploy/tests/chart", ..STEP },
-Step { name: "packages/rehearsal", about: "the archive, the Debian package and a rehearsal of the release", manner: WaitsOnline, time_limit: minutes(20), inputs: &["packaging deploy CHANGELOG.md LICENSE"], tools: &[&SERVER, &UTILITIES, &BUILDAH, &HELM], script: r#"
+            mdbook build docs 2>&1 | awk '{ print } /WARN|ERROR/ { failed = 1 } END { exit failed }'",
+        ..STEP
+    },
+    Step {
+        name: "tests/traefik-and-coredns",
+        about: "Traefik and CoreDNS",
+        manner: Waits,
+        time_limit: minutes(10),
+        inputs: &["interop/traefik-and-coredns"],
+        tools: &[&SERVER, &UTILITIES, &TRAEFIK_AND_COREDNS],
+        script: r#"interop/traefik-and-coredns "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    Step {
+        name: "deploy/compose",
+        about: "the compose file on Podman, and the dashboard",
+        manner: WaitsOnline,
+        time_limit: minutes(30),
+        inputs: &["deploy packaging Dockerfile docs/guides/compose.md"],
+        tools: &[&SERVER, &ROOT, &UTILITIES, &BUILDAH, &PODMAN, &PROMETHEUS],
+        script: r#"as_root deploy/tests/compose.py "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    Step {
+        name: "deploy/alerts",
+        about: "the alerting rules",
+        manner: Waits,
+        time_limit: minutes(5),
+        inputs: &["deploy"],
+        tools: &[&PROMETHEUS],
+        script: "promtool test rules deploy/tests/alerts.yaml",
+        ..STEP
+    },
+    Step {
+        name: "deploy/chart",
+        about: "the Helm chart, without a cluster",
+        manner: Waits,
+        time_limit: minutes(10),
+        inputs: &["deploy Cargo.toml docs/guides/kubernetes.md"],
+        tools: &[&HELM, &UTILITIES],
+        script: "deploy/tests/chart",
+        ..STEP
+    },
+    Step {
+        name: "packages/rehearsal",
+        about: "the archive, the Debian package and a rehearsal of the release",
+        manner: WaitsOnline,
+        time_limit: minutes(20),
+        inputs: &["packaging deploy CHANGELOG.md LICENSE"],
+        tools: &[&SERVER, &UTILITIES, &BUILDAH, &HELM],
+        script: r#"
             packaging/dist quick "$MAINSTAY_BIN"
-            packaging/try-release "$MAINSTAY_BIN""#, ..STEP },
-Step { name: "lints/scripts", about: "the workflows and the shell scripts", manner: Waits, time_limit: minutes(5), inputs: &[".ci .github packaging interop"], tools: &[&SCRIPT_LINTERS], script: r"
+            packaging/try-release "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    Step {
+        name: "lints/scripts",
+        about: "the workflows and the shell scripts",
+        manner: Waits,
+        time_limit: minutes(5),
+        inputs: &[".ci .github packaging interop"],
+        tools: &[&SCRIPT_LINTERS],
+        script: r"
             actionlint
             shellcheck --external-sources .ci/run xtask/src/verify/lib.sh packaging/{release,try-release} \
-                interop/{etcd-on-a-journal,traefik-and-coredns} interop/lab/{lab,boot,tests/kubeadm}", ..STEP },
-Step { name: "lints/licences", about: "the licences and sources of our dependencies", manner: WaitsOnline, time_limit: minutes(10), inputs: &["deny.toml Cargo.lock *Cargo.toml"], tools: &[&CARGO_DENY], script: "cargo deny --log-level error check licenses bans sources", ..STEP },
-// These get little processor time while other steps run, so their limits are generous.
-Step { name: "sim/coverage", about: "at least 90 seeds, which must reach every coverage goal", runs: &[Ci, Usual], manner: Computes, time_limit: minutes(90), tools: &[&TESTS], script: "idle_tests --in lib all_coverage_goals_are_reached", ..STEP },
-Step { name: "lints/rust", about: "formatting, Clippy and the API documentation", manner: Computes, time_limit: minutes(90), inputs: &["Cargo.toml Cargo.lock .cargo rustfmt.toml crates xtask docs/guides/embedding.md"], script: r#"
+                interop/{etcd-on-a-journal,traefik-and-coredns} interop/lab/{lab,boot,tests/kubeadm}",
+        ..STEP
+    },
+    Step {
+        name: "lints/licences",
+        about: "the licences and sources of our dependencies",
+        manner: WaitsOnline,
+        time_limit: minutes(10),
+        inputs: &["deny.toml Cargo.lock *Cargo.toml"],
+        tools: &[&CARGO_DENY],
+        script: "cargo deny --log-level error check licenses bans sources",
+        ..STEP
+    },
+    // These get little processor time while other steps run, so their limits are generous.
+    Step {
+        name: "sim/coverage",
+        about: "at least 90 seeds, which must reach every coverage goal",
+        runs: &[Ci, Usual],
+        manner: Computes,
+        time_limit: minutes(90),
+        tools: &[&TESTS],
+        script: "idle_tests --in lib all_coverage_goals_are_reached",
+        ..STEP
+    },
+    Step {
+        name: "lints/rust",
+        about: "formatting, Clippy and the API documentation",
+        manner: Computes,
+        time_limit: minutes(90),
+        inputs: &["Cargo.toml Cargo.lock .cargo rustfmt.toml crates xtask docs/guides/embedding.md"],
+        script: r#"
             # In the usual directory, we would keep the other steps waiting for Cargo's lock.
             export CARGO_TARGET_DIR=$TARGET/lints
             idle cargo fmt --all --check
             idle cargo clippy --all-targets -- -D warnings
-            RUSTDOCFLAGS="-D warnings" idle cargo doc --no-deps"#, ..STEP },
-Step { name: "sim/seeds", about: "500 more seeds", manner: Computes, time_limit: minutes(90), tools: &[&SIMULATOR], script: r#"
+            RUSTDOCFLAGS="-D warnings" idle cargo doc --no-deps"#,
+        ..STEP
+    },
+    Step {
+        name: "sim/seeds",
+        about: "500 more seeds",
+        manner: Computes,
+        time_limit: minutes(90),
+        tools: &[&SIMULATOR],
+        script: r#"
             # The coverage test may use the seeds up to 400.
-            idle "$BUILT/sim" --seed 401 --count 500"#, ..STEP },
-Step { name: "sim/journal", about: "500 seeds of a journal", manner: Computes, time_limit: minutes(90), tools: &[&TESTS], script: "idle_tests --in lib no_seed_loses_a_write_or_gets_stuck", ..STEP },
-Step { name: "sim/model", about: "the model check of Raft's shortcuts", manner: Computes, time_limit: minutes(90), tools: &[&TESTS], script: "idle_tests --in raft --ignored model::", ..STEP },
-Step { name: "sim/threads", about: "thread schedules", manner: Computes, time_limit: minutes(90), inputs: &[PRODUCT, "xtask/threads"], script: r#"idle cargo run --manifest-path xtask/threads/Cargo.toml --target-dir "$TARGET/threads""#, ..STEP },
-// These use the default timers, since shorter ones would hide what they look for.
-Step { name: "failover/raft", about: "the death of each kind of leader in a mixed cluster", manner: Alone, time_limit: minutes(10), tools: &[&SERVER, &TESTS, &ETCD], script: "xtask interop a_mixed_cluster_survives_the_death_of", ..STEP },
-Step { name: "failover/robustness", about: "etcd's check of linearizability and watches under faults", manner: Alone, time_limit: minutes(20), tools: &[&SERVER, &UTILITIES, &ETCD, &LAST_ETCD, &ROBUSTNESS_SUITE], script: "xtask suites robustness", ..STEP },
-Step { name: "failover/journal", about: "100 failovers of PostgreSQL with 500 kills, and the expiry of leases", manner: Alone, time_limit: minutes(60), tools: &[&SERVER, &TESTS, &ETCD, &POSTGRES], script: r"
+            idle "$BUILT/sim" --seed 401 --count 500"#,
+        ..STEP
+    },
+    Step {
+        name: "sim/journal",
+        about: "500 seeds of a journal",
+        manner: Computes,
+        time_limit: minutes(90),
+        tools: &[&TESTS],
+        script: "idle_tests --in lib no_seed_loses_a_write_or_gets_stuck",
+        ..STEP
+    },
+    Step {
+        name: "sim/model",
+        about: "the model check of Raft's shortcuts",
+        manner: Computes,
+        time_limit: minutes(90),
+        tools: &[&TESTS],
+        script: "idle_tests --in raft --ignored model::",
+        ..STEP
+    },
+    Step {
+        name: "sim/threads",
+        about: "thread schedules",
+        manner: Computes,
+        time_limit: minutes(90),
+        inputs: &[PRODUCT, "xtask/threads"],
+        script: r#"cd xtask/threads && idle cargo run --target-dir "$TARGET/threads""#,
+        ..STEP
+    },
+    // These use the default timers, since shorter ones would hide what they look for.
+    Step {
+        name: "failover/raft",
+        about: "the death of each kind of leader in a mixed cluster",
+        manner: Alone,
+        time_limit: minutes(10),
+        tools: &[&SERVER, &TESTS, &ETCD],
+        script: "xtask interop a_mixed_cluster_survives_the_death_of",
+        ..STEP
+    },
+    Step {
+        name: "failover/robustness",
+        about: "etcd's check of linearizability and watches under faults",
+        manner: Alone,
+        time_limit: minutes(20),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &LAST_ETCD, &ROBUSTNESS_SUITE],
+        script: "xtask suites robustness",
+        ..STEP
+    },
+    Step {
+        name: "failover/journal",
+        about: "100 failovers of PostgreSQL with 500 kills, and the expiry of leases",
+        manner: Alone,
+        time_limit: minutes(60),
+        tools: &[&SERVER, &TESTS, &ETCD, &POSTGRES],
+        script: r"
             RUST_TEST_THREADS=1 xtask interop --long a_history_is_linearizable_through_failovers \
-                the_death_of_the_leader_hardly_extends", ..STEP },
-Step { name: "failover/patroni", about: "Patroni with its state in Mainstay, and a journal under Patroni", manner: Alone, time_limit: minutes(20), inputs: &["interop/patroni"], tools: &[&SERVER, &LANGUAGES, &POSTGRES, &PGBOUNCER], script: r#"interop/patroni "$MAINSTAY_BIN""#, ..STEP },
-// The long campaigns of a release.
-Step { name: "long/black-box", about: "the long forms of the black-box tests, and etcd's next release", runs: &[Release], manner: Waits, time_limit: minutes(240), inputs: &[READ_BY_TESTS], tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &API_SERVER, &NEXT_ETCD], script: r"
+                the_death_of_the_leader_hardly_extends",
+        ..STEP
+    },
+    Step {
+        name: "failover/patroni",
+        about: "Patroni with its state in Mainstay, and a journal under Patroni",
+        manner: Alone,
+        time_limit: minutes(20),
+        inputs: &["interop/patroni"],
+        tools: &[&SERVER, &LANGUAGES, &POSTGRES, &PGBOUNCER],
+        script: r#"interop/patroni "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    // The long campaigns of a release.
+    Step {
+        name: "long/black-box",
+        about: "the long forms of the black-box tests, and etcd's next release",
+        runs: &[Release],
+        manner: Waits,
+        time_limit: minutes(240),
+        inputs: &[READ_BY_TESTS],
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &API_SERVER, &NEXT_ETCD],
+        script: r"
             xtask interop --long --skip docs:: --skip the_death_of --skip a_history_is_linearizable \
-                --skip a_member_under_attack", ..STEP },
-Step { name: "long/damage", about: "an hour of damage to one member after another", runs: &[Release], manner: Waits, time_limit: minutes(90), tools: &[&SERVER, &TESTS, &ETCD], script: "xtask interop --long a_history_is_linearizable_while", ..STEP },
-Step { name: "long/drill", about: "an hour of fresh stories", runs: &[Release], manner: Waits, time_limit: minutes(90), tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES], script: r#""$BUILT/drill" --minutes 60 --no-shrink"#, ..STEP },
-Step { name: "long/archive", about: "an hour of the log archive, with killed members and outages", runs: &[Release], manner: Waits, time_limit: minutes(150), tools: &[&SERVER, &TESTS, &ETCD, &OTHER_PEERS], script: "
+                --skip a_member_under_attack",
+        ..STEP
+    },
+    Step {
+        name: "long/damage",
+        about: "an hour of damage to one member after another",
+        runs: &[Release],
+        manner: Waits,
+        time_limit: minutes(90),
+        tools: &[&SERVER, &TESTS, &ETCD],
+        script: "xtask interop --long a_history_is_linearizable_while",
+        ..STEP
+    },
+    Step {
+        name: "long/drill",
+        about: "an hour of fresh stories",
+        runs: &[Release],
+        manner: Waits,
+        time_limit: minutes(90),
+        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        script: r#""$BUILT/drill" --minutes 60 --no-shrink"#,
+        ..STEP
+    },
+    Step {
+        name: "long/archive",
+        about: "an hour of the log archive, with killed members and outages",
+        runs: &[Release],
+        manner: Waits,
+        time_limit: minutes(150),
+        tools: &[&SERVER, &TESTS, &ETCD, &OTHER_PEERS],
+        script: "
             export MAINSTAY_ARCHIVE_MINUTES=60 RUST_TEST_THREADS=8
             xtask interop log_archive::
-            xtask interop --in lib random_moments forks::", ..STEP },
-Step { name: "long/upgrade", about: "a rolling upgrade from 1.0.0, and the way back", runs: &[Release], manner: Waits, time_limit: minutes(20), tools: &[&SERVER, &TESTS, &ETCD, &VERSION_1_0], script: "MAINSTAY_1_0_0=$TARGET/tools/mainstay-1.0.0 xtask interop 1_0_0", ..STEP },
-Step { name: "long/clients", about: "the libraries for Python, Node.js, Java and Rust, on etcd and on Mainstay", runs: &[Release], manner: WaitsOnline, time_limit: minutes(30), tools: &[&SERVER, &LANGUAGES, &CLIENTS, &ETCD], script: r#"
+            xtask interop --in lib random_moments forks::",
+        ..STEP
+    },
+    Step {
+        name: "long/upgrade",
+        about: "a rolling upgrade from 1.0.0, and the way back",
+        runs: &[Release],
+        manner: Waits,
+        time_limit: minutes(20),
+        tools: &[&SERVER, &TESTS, &ETCD, &VERSION_1_0],
+        script: "MAINSTAY_1_0_0=$TARGET/tools/mainstay-1.0.0 xtask interop 1_0_0",
+        ..STEP
+    },
+    Step {
+        name: "long/clients",
+        about: "the libraries for Python, Node.js, Java and Rust, on etcd and on Mainstay",
+        runs: &[Release],
+        manner: WaitsOnline,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &LANGUAGES, &CLIENTS, &ETCD],
+        script: r#"
             # etcd comes first, so that a bug in a test program isn't blamed on Mainstay.
             xtask suites clients --etcd "$MAINSTAY_PEERS/3.7/etcd"
-            xtask suites clients"#, ..STEP },
-Step { name: "long/damaged-files", about: "every flipped byte and every cut of a small data directory", runs: &[Release], manner: Computes, time_limit: minutes(240), tools: &[&TESTS], script: "DAMAGE_STEP=1 idle_tests --in suite damage::", ..STEP },
-Step { name: "long/oracle", about: "ten million steps beside etcd's Raft", runs: &[Release], manner: Computes, time_limit: minutes(240), tools: &[&TESTS, &ETCD, &LAST_ETCD], script: "ORACLE_SEEDS=1000 ORACLE_STEPS=10000 idle_tests --in raft oracle::", ..STEP },
-Step { name: "long/mutants", about: "the handwritten mutants", runs: &[Release], manner: Computes, time_limit: minutes(480), inputs: &[CRATES, "xtask/src"], script: r#"idle env -u MAINSTAY_BIN -u MAINSTAY_PEERS "$XTASK" mutants"#, ..STEP },
-Step { name: "long/oldest-rust", about: "a build with Rust 1.90", runs: &[Release], manner: Computes, time_limit: minutes(240), inputs: &[PRODUCT], tools: &[&OLDEST_RUST], script: r#"PATH=$TARGET/tools/rust-1.90/bin:$PATH idle cargo build --locked --bin mainstay --target-dir "$TARGET/oldest""#, ..STEP },
-Step { name: "long/attacks", about: "two minutes of each attack on a member", runs: &[Release], manner: Alone, time_limit: minutes(45), tools: &[&SERVER, &TESTS, &ETCD], script: "xtask interop --long a_member_under_attack", ..STEP },
-Step { name: "long/etcd-member", about: "all of etcd's tests for one member", runs: &[Release], manner: Alone, time_limit: minutes(45), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES], script: "xtask suites member", ..STEP },
-Step { name: "long/etcd-security", about: "all of etcd's tests for TLS and RBAC", runs: &[Release], manner: Alone, time_limit: minutes(45), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD], script: "xtask suites security", ..STEP },
-Step { name: "long/etcd-cluster", about: "all of etcd's tests for clusters", runs: &[Release], manner: Alone, time_limit: minutes(90), tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD], script: "xtask suites cluster", ..STEP },
-Step { name: "long/etcd-gofail", about: "etcd's tests that need failpoints", runs: &[Release], manner: Alone, time_limit: minutes(45), inputs: &[PRODUCT], tools: &[&UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD], script: "xtask suites gofail", ..STEP },
-Step { name: "long/kubernetes", about: "all of Kubernetes' storage tests", runs: &[Release], manner: Alone, time_limit: minutes(45), tools: &[&SERVER, &TESTS, &KUBERNETES_SUITE], script: "xtask suites kubernetes", ..STEP },
-Step { name: "lab/kubeadm", about: "the kubeadm guide on a real cluster", runs: &[Release], manner: Alone, time_limit: minutes(120), inputs: &["interop/lab interop/peers docs/guides"], tools: &[&SERVER, &ROOT], script: r#"as_root interop/lab/lab test kubeadm "$MAINSTAY_BIN""#, ..STEP },
-Step { name: "lab/chart", about: "the Helm chart on a real cluster, and its upgrade from 1.1.0", runs: &[Release], manner: Alone, time_limit: minutes(120), inputs: &["interop/lab interop/peers deploy docs/guides"], tools: &[&SERVER, &ROOT, &POSTGRES, &VERSION_1_1], script: r#"MAINSTAY_1_1_0=$TARGET/tools/mainstay-1.1.0 as_root interop/lab/lab test chart "$MAINSTAY_BIN""#, ..STEP },
-Step { name: "packages/all", about: "the static binaries, packages and images for both processors", runs: &[Release], manner: Alone, time_limit: minutes(240), inputs: &[PRODUCT, "packaging deploy docs CHANGELOG.md LICENSE"], tools: &[&ROOT, &PACKAGING], script: "as_root packaging/dist", ..STEP },
-Step { name: "news/advisories", about: "security advisories for our dependencies", runs: &[Release], manner: WaitsOnline, time_limit: minutes(10), inputs: &["deny.toml Cargo.lock"], tools: &[&CARGO_DENY], asks_the_world: true, script: "cargo deny check advisories", ..STEP },
-Step { name: "news/etcd", about: "newer etcd releases than those that we test", runs: &[Release], manner: WaitsOnline, time_limit: minutes(5), inputs: &["interop/peers"], asks_the_world: true, script: "xtask peers --check", ..STEP },
+            xtask suites clients"#,
+        ..STEP
+    },
+    Step {
+        name: "long/damaged-files",
+        about: "every flipped byte and every cut of a small data directory",
+        runs: &[Release],
+        manner: Computes,
+        time_limit: minutes(240),
+        tools: &[&TESTS],
+        script: "DAMAGE_STEP=1 idle_tests --in suite damage::",
+        ..STEP
+    },
+    Step {
+        name: "long/oracle",
+        about: "ten million steps beside etcd's Raft",
+        runs: &[Release],
+        manner: Computes,
+        time_limit: minutes(240),
+        tools: &[&TESTS, &ETCD, &LAST_ETCD],
+        script: "ORACLE_SEEDS=1000 ORACLE_STEPS=10000 idle_tests --in raft oracle::",
+        ..STEP
+    },
+    Step {
+        name: "long/mutants",
+        about: "the handwritten mutants",
+        runs: &[Release],
+        manner: Computes,
+        time_limit: minutes(480),
+        inputs: &[CRATES, "xtask/src"],
+        script: r#"idle env -u MAINSTAY_BIN -u MAINSTAY_PEERS "$XTASK" mutants"#,
+        ..STEP
+    },
+    Step {
+        name: "long/oldest-rust",
+        about: "a build with Rust 1.90",
+        runs: &[Release],
+        manner: Computes,
+        time_limit: minutes(240),
+        inputs: &[PRODUCT],
+        tools: &[&OLDEST_RUST],
+        script: r#"
+            export PATH=$TARGET/tools/rust-1.90/bin:$PATH
+            idle cargo build --locked --bin mainstay --target-dir "$TARGET/oldest""#,
+        ..STEP
+    },
+    Step {
+        name: "long/attacks",
+        about: "two minutes of each attack on a member",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &TESTS, &ETCD],
+        script: "xtask interop --long a_member_under_attack",
+        ..STEP
+    },
+    Step {
+        name: "long/etcd-member",
+        about: "all of etcd's tests for one member",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES],
+        script: "xtask suites member",
+        ..STEP
+    },
+    Step {
+        name: "long/etcd-security",
+        about: "all of etcd's tests for TLS and RBAC",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD],
+        script: "xtask suites security",
+        ..STEP
+    },
+    Step {
+        name: "long/etcd-cluster",
+        about: "all of etcd's tests for clusters",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(90),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD],
+        script: "xtask suites cluster",
+        ..STEP
+    },
+    Step {
+        name: "long/etcd-gofail",
+        about: "etcd's tests that need failpoints",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        inputs: &[PRODUCT],
+        tools: &[&UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD],
+        script: "xtask suites gofail",
+        ..STEP
+    },
+    Step {
+        name: "long/kubernetes",
+        about: "all of Kubernetes' storage tests",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &TESTS, &KUBERNETES_SUITE],
+        script: "xtask suites kubernetes",
+        ..STEP
+    },
+    Step {
+        name: "lab/kubeadm",
+        about: "the kubeadm guide on a real cluster",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(120),
+        inputs: &["interop/lab interop/peers docs/guides"],
+        tools: &[&SERVER, &ROOT],
+        script: r#"as_root interop/lab/lab test kubeadm "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    Step {
+        name: "lab/chart",
+        about: "the Helm chart on a real cluster, and its upgrade from 1.1.0",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(120),
+        inputs: &["interop/lab interop/peers deploy docs/guides"],
+        tools: &[&SERVER, &ROOT, &POSTGRES, &VERSION_1_1],
+        script: r#"
+            export MAINSTAY_1_1_0=$TARGET/tools/mainstay-1.1.0
+            as_root interop/lab/lab test chart "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    Step {
+        name: "packages/all",
+        about: "the static binaries, packages and images for both processors",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(240),
+        inputs: &[PRODUCT, "packaging deploy docs CHANGELOG.md LICENSE"],
+        tools: &[&ROOT, &PACKAGING],
+        script: "as_root packaging/dist",
+        ..STEP
+    },
+    Step {
+        name: "news/advisories",
+        about: "security advisories for our dependencies",
+        runs: &[Release],
+        manner: WaitsOnline,
+        time_limit: minutes(10),
+        inputs: &["deny.toml Cargo.lock"],
+        tools: &[&CARGO_DENY],
+        asks_the_world: true,
+        script: "cargo deny check advisories",
+    },
+    Step {
+        name: "news/etcd",
+        about: "newer etcd releases than those that we test",
+        runs: &[Release],
+        manner: WaitsOnline,
+        time_limit: minutes(5),
+        inputs: &["interop/peers"],
+        asks_the_world: true,
+        script: "xtask peers --check",
+        ..STEP
+    },
 ];

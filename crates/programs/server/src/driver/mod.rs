@@ -145,7 +145,8 @@ pub struct DriverOptions {
     pub large_reads: Pool,
     /// Threads for long jobs.
     pub long: Pool,
-    /// Threads for password hashing. They have a low priority because each hash takes a lot of CPU time.
+    /// Threads for password hashing. There is one for every two cores, so that guessed passwords can't take all the CPU
+    /// time. They keep the normal priority, or other programs on a busy machine would make logins time out.
     pub passwords: Pool,
     /// The channel on which the driver sends the member's events.
     pub events: Sender<Event>,

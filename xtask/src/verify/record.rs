@@ -123,8 +123,8 @@ impl Records {
         Ok(Key(digits))
     }
 
-    /// Lists files, whether they are committed or not. Fails if a pathspec matches nothing, because a step would otherwise
-    /// stop noticing changes once its folder is renamed.
+    /// Lists files, whether they are committed or not. Fails if a pathspec matches nothing, because a step would
+    /// otherwise stop noticing changes once its folder is renamed.
     fn list(&self, files: Files) -> Result<Vec<String>, String> {
         let listed = output(
             Command::new("git")

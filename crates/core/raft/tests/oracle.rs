@@ -59,8 +59,8 @@ use crate::go::text::{entries_text, ids, is_promise, message_text, normalize, st
 use crate::go::{self, Go, ReleaseLine};
 use crate::harness::{Disk, Node, Restart, decode_change, encode_change};
 
-/// The situations that every run must encounter, or the test wouldn't cover enough. The long run (`cargo xtask verify long/oracle`)
-/// encounters them millions of times.
+/// The situations that every run must encounter, or the test wouldn't cover enough. The long run
+/// (`cargo xtask verify long/oracle`) encounters them millions of times.
 const WANTED: [&str; 27] = [
     "add learner",
     "add voter",

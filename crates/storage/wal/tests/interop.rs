@@ -1,7 +1,7 @@
 //! Checks compatibility by running etcd's own WAL package on the same directories as ours.
 //!
-//! Run these tests with `cargo xtask verify tests/formats`, which sets `MAINSTAY_GO_WALTOOL` to a colon-separated list of builds of
-//! the program in `go/`. `MAINSTAY_WALTOOL_ROUNDS` sets the number of random cases.
+//! Run these tests with `cargo xtask verify tests/formats`, which sets `MAINSTAY_GO_WALTOOL` to a colon-separated list
+//! of builds of the program in `go/`. `MAINSTAY_WALTOOL_ROUNDS` sets the number of random cases.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

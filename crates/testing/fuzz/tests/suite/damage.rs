@@ -1,6 +1,7 @@
 //! Damages one file of a data directory, starts a member on it, reads everything and writes a key.
 //!
-//! `cargo test` tries a sample. `DAMAGE_STEP=1` (`cargo xtask verify long/damaged-files`) tries every byte and every length.
+//! `cargo test` tries a sample. `DAMAGE_STEP=1` (`cargo xtask verify long/damaged-files`) tries every byte and every
+//! length.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

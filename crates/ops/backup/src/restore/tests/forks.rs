@@ -279,7 +279,8 @@ impl World {
     }
 }
 
-/// Runs a few seeds and restores every fifth second. `cargo xtask verify long/archive` runs 40 seeds and restores every second.
+/// Runs a few seeds and restores every fifth second. `cargo xtask verify long/archive` runs 40 seeds and restores every
+/// second.
 #[test]
 fn each_second_restores_to_its_own_history_or_is_refused() {
     let (seeds, stride) = std::env::var("MAINSTAY_ARCHIVE_MINUTES").map_or((4, 5), |_| (40, 1));

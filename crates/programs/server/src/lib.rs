@@ -29,7 +29,7 @@
 //! | `transport` | all peer connections | `peers` |
 //! | `read`, four | reads of pages that are not in memory | `driver::pool` |
 //! | `long`, three | compaction, defragmentation and corruption checks | `driver::pool` |
-//! | `large-read`, `password` | large reads and password hashing, at low priority | `driver::pool` |
+//! | `large-read`, `password` | large reads (at low priority) and password hashing | `driver::pool` |
 //! | `archiver`, `backup`, `backup-log` | scheduled backups and the log archive | `backups` |
 //! | `observer`, `usage`, and the console's pools | the web console and its statistics | `console`, `usage_host` |
 //!

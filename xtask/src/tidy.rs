@@ -287,14 +287,7 @@ mod tests {
     fn cargo_test_can_reuse_the_build_of_cargo_run() {
         let crates = |edges: &str| {
             let mut tree = Command::new("cargo");
-            tree.args([
-                "tree",
-                "--offline",
-                "--workspace",
-                "--prefix=none",
-                "--format={p} {f}",
-                edges,
-            ]);
+            tree.args(["tree", "--workspace", "--prefix=none", "--format={p} {f}", edges]);
             let tree = output(tree.current_dir(root())).expect("Cargo lists the crates");
             BTreeSet::from_iter(tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()))
         };

@@ -74,7 +74,7 @@ impl Pass {
 }
 
 impl Records {
-    /// `root` is a Git working tree, and `directory` holds the records.
+    /// `root` is the source tree, and `directory` holds the records.
     pub fn new(root: PathBuf, directory: PathBuf, setting: String) -> Records {
         Records {
             root,
@@ -107,7 +107,7 @@ impl Records {
             names.extend(self.list(files)?);
         }
         for name in names {
-            // Git also lists deleted files and links to directories. Neither has any content.
+            // Git also lists links to directories, which have no content.
             let path = self.root.join(&name);
             if let (Ok(content), Ok(metadata)) = (fs::read(&path), fs::metadata(&path)) {
                 let is_executable = std::os::unix::fs::MetadataExt::mode(&metadata) & 0o100 != 0;
@@ -126,18 +126,18 @@ impl Records {
     /// Lists files, whether they are committed or not. Fails if a pathspec matches nothing, because a step would
     /// otherwise stop noticing changes once its folder is renamed.
     fn list(&self, files: Files) -> Result<Vec<String>, String> {
+        // To an empty repository, every file is new. So this also works in a tree that isn't a clone, such as an archive.
+        let empty = self.directory.join("empty.git");
+        if !empty.join("objects").exists() {
+            output(Command::new("git").args(["init", "--bare"]).arg(&empty))?;
+        }
         let listed = output(
             Command::new("git")
-                .args([
-                    "ls-files",
-                    "-z",
-                    "--cached",
-                    "--others",
-                    "--exclude-standard",
-                    "--error-unmatch",
-                    "--",
-                ])
+                .args(["ls-files", "-z", "--others", "--error-unmatch"])
+                .args(["--exclude-per-directory=.gitignore", "--"])
                 .args(files.split_whitespace())
+                .env("GIT_DIR", empty)
+                .env("GIT_WORK_TREE", &self.root)
                 .current_dir(&self.root),
         )?;
         Ok(listed.split_terminator('\0').map(str::to_owned).collect())

@@ -303,8 +303,9 @@ pub const STEPS: &[Step] = &[
         time_limit: minutes(30),
         tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &POSTGRES],
         script: r"
-            xtask interop --ignored --skip of_kubeadm swap::etcd_3_7 cluster:: kill:: joining::mainstay_and_etcd \
-                rolling::clients_do_not_notice_replaced_members_of_3_7 history::a_journal journal:: \
+            xtask interop --ignored --skip of_kubeadm swap::etcd_3_7 cluster:: kill:: \
+                joining::mainstay_and_etcd history::a_journal journal:: \
+                rolling::clients_do_not_notice_replaced_members_of_3_7 \
                 journal_commands::{an_import_fails,mistakes_with_a_database,the_printed_commands}",
         ..STEP
     },

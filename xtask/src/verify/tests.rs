@@ -19,13 +19,12 @@ const STEP: Step = Step {
     script: "true",
 };
 
-/// A Git repository with the files `code` and `docs`.
+/// A source tree with the files `code` and `docs`.
 struct Repository(tempfile::TempDir);
 
 impl Repository {
     fn new() -> Repository {
         let repository = Repository(tempfile::tempdir().expect("a directory"));
-        output(Command::new("git").arg("init").arg(repository.path())).expect("a repository");
         repository.write("code", "1");
         repository.write("docs", "1");
         repository

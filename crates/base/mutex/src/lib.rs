@@ -1,7 +1,7 @@
 //! Provides [`lock`], for code that does not need to handle poisoned mutexes.
 //!
-//! This is a separate crate so that `cargo xtask verify sim/threads` can compile it against shuttle's mutexes, which let tests
-//! control how threads interleave.
+//! This is a separate crate so that `cargo xtask verify sim/threads` can compile it against shuttle's mutexes, which
+//! let tests control how threads interleave.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -100,6 +100,7 @@ impl ApplyStage {
             return;
         }
         self.retention.check_at = self.now + CHECK_EVERY;
+        self.retention.check_at_written = u64::MAX;
         self.observe_kubernetes();
         if let Some(usage) = self.usage() {
             self.retention.check_at_written = usage.written + usage.quota / 100 * CHECK_EVERY_PERCENT;

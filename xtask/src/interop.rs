@@ -27,17 +27,12 @@ pub struct Options {
     filters: Vec<String>,
 }
 
-/// Builds the outside programs and runs the selected tests. Unlike Cargo, this fails if a filter matches no test, since
-/// a renamed test would otherwise silently stop running.
+/// Builds the outside programs and runs the selected tests.
 pub fn run_all(options: &Options) -> Result<(), String> {
-    let listed = output(cargo_test(options).arg("--list"))?;
-    let names = Vec::from_iter(listed.lines().filter_map(|line| line.strip_suffix(": test")));
-    for text in options.filters.iter().chain(&options.skip) {
-        if !names.iter().any(|name| name.contains(text)) {
-            return Err(format!("no test matches {text:?}"));
-        }
-    }
-
+    check_filters(
+        cargo_test(options),
+        &[&options.filters[..], &options.skip].concat(),
+    )?;
     let mut tests = cargo_test(options);
     tests.args(&options.filters);
     let mut skipped = Vec::from_iter(options.skip.iter().map(String::as_str));
@@ -69,6 +64,19 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         .env("MAINSTAY_BBOLT", peers.join("bbolt"))
         .env("MAINSTAY_GO_WALTOOL", wal_tools.join(":"))
         .env("MAINSTAY_PEERS", peers))
+}
+
+/// Fails if a filter matches none of the tests of a `cargo test --` command. Cargo doesn't mind that, so a renamed test
+/// would silently stop running.
+pub fn check_filters(mut tests: Command, filters: &[impl AsRef<str>]) -> Result<(), String> {
+    let listed = output(tests.arg("--list"))?;
+    let names = Vec::from_iter(listed.lines().filter_map(|line| line.strip_suffix(": test")));
+    for text in filters.iter().map(AsRef::as_ref) {
+        if !names.iter().any(|name| name.contains(text)) {
+            return Err(format!("no test matches {text:?}"));
+        }
+    }
+    Ok(())
 }
 
 /// The command that runs the chosen test programs. Any further arguments go to those programs.

@@ -11,7 +11,7 @@ use std::process::Command;
 use crate::peers::{go, module_folder};
 use crate::stand_in::StandIn;
 use crate::suites::Options;
-use crate::{root, run, target};
+use crate::{interop, root, run, target};
 
 const MODULE: &str = "k8s.io/apiserver";
 
@@ -65,12 +65,17 @@ fn objects() -> Result<PathBuf, String> {
 /// Tests the console's decoder on every kind of object. With `quick`, it tries fewer random inputs.
 fn test_decoder(quick: bool) -> Result<(), String> {
     let tests = ["all_kinds_decode_to_their_json", "random_input_never_panics"];
-    run(Command::new("cargo")
-        .args(["test", "--lib", "--", "--include-ignored"])
+    let cargo_test = || {
+        let mut command = Command::new("cargo");
+        command.args(["test", "--lib", "--", "--include-ignored"]);
+        command.current_dir(root());
+        command
+    };
+    interop::check_filters(cargo_test(), &tests)?;
+    run(cargo_test()
         .args(tests)
         .env("KUBERNETES_API", objects()?)
-        .env("VALUES_SEEDS", if quick { "100" } else { "50000" })
-        .current_dir(root()))
+        .env("VALUES_SEEDS", if quick { "100" } else { "50000" }))
 }
 
 /// Copies the Kubernetes Go module and adds our test server to the copy. The copy always has the same path, so that Go

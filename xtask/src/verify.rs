@@ -63,7 +63,7 @@ struct Verification {
     _lock: File,
 }
 
-/// A step that has to run, with the key of its inputs from before we built anything.
+/// A step that has to run. We compute its key before building anything, so that we notice any later edit.
 struct Due<'a> {
     step: &'a Step,
     key: Key,

@@ -30,7 +30,7 @@ pub enum Outcome {
 pub struct Report {
     started: Instant,
     outcomes: BTreeMap<&'static str, Outcome>,
-    /// The time that went into other people's programs. A machine only has to spend it once.
+    /// The time spent installing and building outside tools. We report it separately, since later runs don't need it.
     installing: Duration,
     building: Duration,
 }

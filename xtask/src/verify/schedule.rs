@@ -23,7 +23,8 @@ const IN_PRIVATE_NETWORK: [&str; 6] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Network {
     Private,
-    /// We aren't root. A user namespace is no way out, because PostgreSQL refuses to run as its root.
+    /// Only root can create a network. A user namespace wouldn't help, because we would be root inside it, and
+    /// PostgreSQL refuses to run as root.
     Shared,
 }
 

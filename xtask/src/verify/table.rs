@@ -256,13 +256,13 @@ const STEP: Step = Step {
 pub const STEPS: &[Step] = &[
     Step {
         name: "tests/black-box",
-        about: "the black-box tests with etcd 3.5 to 3.7, PostgreSQL and an API server",
+        about: "the black-box tests that need etcd 3.5 to 3.7, PostgreSQL or an API server",
         manner: Waits,
         time_limit: minutes(90),
         inputs: &[READ_BY_TESTS],
         tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &API_SERVER],
         script: r"
-            RUST_TEST_THREADS=6 xtask interop --skip docs:: --skip the_death_of \
+            RUST_TEST_THREADS=6 xtask interop --ignored --skip docs:: --skip the_death_of \
                 --skip a_history_is_linearizable_through_failovers",
         ..STEP
     },
@@ -277,12 +277,12 @@ pub const STEPS: &[Step] = &[
     },
     Step {
         name: "tests/cargo",
-        about: "`cargo test`, which needs no other program",
+        about: "`cargo test`, with etcd's tools as the clients",
         manner: Waits,
         time_limit: minutes(60),
         inputs: &[EVERYTHING],
-        tools: &[&SERVER, &TESTS],
-        script: "env -u MAINSTAY_PEERS cargo test --no-fail-fast",
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS],
+        script: "RUST_TEST_THREADS=6 cargo test --no-fail-fast",
         ..STEP
     },
     Step {
@@ -442,12 +442,12 @@ pub const STEPS: &[Step] = &[
     },
     Step {
         name: "docs/commands",
-        about: "the commands and links in the README and the docs",
+        about: "the commands in the README and the docs",
         manner: Waits,
         time_limit: minutes(30),
         inputs: &[EVERYTHING],
         tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &AGE],
-        script: "xtask interop docs::",
+        script: "xtask interop --ignored docs::",
         ..STEP
     },
     Step {
@@ -547,40 +547,16 @@ pub const STEPS: &[Step] = &[
         script: "cargo deny --log-level error check licenses bans sources",
         ..STEP
     },
-    // These get little processor time while other steps run, so their limits are generous.
+    // These get little processor time while other steps run, so their limits are generous. Those that can use every
+    // core come last, when they may have the machine to themselves.
     Step {
         name: "sim/coverage",
         about: "at least 90 seeds, which must reach every coverage goal",
-        runs: &[Ci, Usual],
+        runs: &[Ci],
         manner: Computes,
         time_limit: minutes(90),
         tools: &[&TESTS],
         script: "idle_tests --in lib all_coverage_goals_are_reached",
-        ..STEP
-    },
-    Step {
-        name: "lints/rust",
-        about: "formatting, Clippy and the API documentation",
-        manner: Computes,
-        time_limit: minutes(90),
-        inputs: &["Cargo.toml Cargo.lock .cargo rustfmt.toml crates xtask docs/guides/embedding.md"],
-        script: r#"
-            # In the usual directory, we would keep the other steps waiting for Cargo's lock.
-            export CARGO_TARGET_DIR=$TARGET/lints
-            idle cargo fmt --all --check
-            idle cargo clippy --all-targets -- -D warnings
-            RUSTDOCFLAGS="-D warnings" idle cargo doc --no-deps"#,
-        ..STEP
-    },
-    Step {
-        name: "sim/seeds",
-        about: "500 more seeds",
-        manner: Computes,
-        time_limit: minutes(90),
-        tools: &[&SIMULATOR],
-        script: r#"
-            # The coverage test may use the seeds up to 400.
-            idle "$BUILT/sim" --seed 401 --count 500"#,
         ..STEP
     },
     Step {
@@ -608,6 +584,32 @@ pub const STEPS: &[Step] = &[
         time_limit: minutes(90),
         inputs: &[PRODUCT, "xtask/threads"],
         script: r#"cd xtask/threads && idle cargo run --target-dir "$TARGET/threads""#,
+        ..STEP
+    },
+    Step {
+        name: "lints/rust",
+        about: "formatting, Clippy and the API documentation",
+        manner: Computes,
+        time_limit: minutes(90),
+        inputs: &["Cargo.toml Cargo.lock .cargo rustfmt.toml crates xtask docs/guides/embedding.md"],
+        script: r#"
+            # In the usual directory, we would keep the other steps waiting for Cargo's lock.
+            export CARGO_TARGET_DIR=$TARGET/lints
+            idle cargo fmt --all --check
+            idle cargo clippy --all-targets -- -D warnings
+            RUSTDOCFLAGS="-D warnings" idle cargo doc --no-deps"#,
+        ..STEP
+    },
+    Step {
+        name: "sim/seeds",
+        about: "500 more seeds, which must reach every coverage goal too",
+        manner: Computes,
+        time_limit: minutes(90),
+        tools: &[&SIMULATOR],
+        script: r#"
+            # The coverage test may use the seeds up to 400.
+            idle "$BUILT/sim" --seed 401 --count 500 |
+                awk '{ print } /^all [0-9]+ coverage goals were reached/ { ok = 1 } END { exit !ok }'"#,
         ..STEP
     },
     // These use the default timers, since shorter ones would hide what they look for.

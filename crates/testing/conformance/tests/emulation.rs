@@ -133,12 +133,13 @@ fn check_newer_is_refused(newer: &'static str, older: &'static str, words: &str)
             "{program:?} accepted a directory of {newer}:\n{log}"
         );
         assert_eq!(status.code(), Some(1), "{program:?}:\n{log}");
-        let last = log.lines().last().unwrap_or_default();
-        assert!(last.contains(words), "{program:?} says {words:?}: {last}");
+        // etcd's other goroutines may still log something after the fatal error.
+        assert!(log.contains(words), "{program:?} says {words:?}:\n{log}");
         if program == Program::Mainstay(older) {
+            let last = log.lines().last().unwrap_or_default();
             assert!(
-                last.contains(newer) && last.contains(older) && !last.contains("panic"),
-                "the last line names both versions: {last}"
+                [words, newer, older].iter().all(|text| last.contains(text)) && !last.contains("panic"),
+                "the last line names the problem and both versions: {last}"
             );
             assert_eq!(differences(&member.data(), &twin.data()), "", "{program:?}");
         }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use conformance::cluster::Cluster;
@@ -170,7 +171,6 @@ struct Outcome {
     /// The attempts and the failures.
     leases: [u64; 2],
     pods: [u64; 2],
-    reports: [u64; 2],
     /// What `kubectl create` says about one more custom resource.
     refusal: String,
     /// Whether one can be created after `kubectl delete`.
@@ -183,6 +183,8 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     // However slow the machine is, we go on until the reports would have filled the quota with room to spare.
     const REPORTS_MIN: u64 = 1200;
+    // The controllers keep pace with each other, or a slow machine would spend all its time on the rewrites.
+    const REPORTS_PER_REWRITE: u64 = 10;
     let (duration, quota) = (if harness.is_long { 600 } else { 60 }, 96 << 20);
     let cluster = Cluster::start(
         harness,
@@ -221,9 +223,10 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
 
     let (end, mut outcome) = (Instant::now() + Duration::from_secs(duration), Outcome::default());
     let attempts = AtomicU64::new(0);
+    let goes_on = || Instant::now() < end || attempts.load(Ordering::SeqCst) < REPORTS_MIN;
     let repeat = |pause_ms: u64, step: &mut dyn FnMut(u64) -> bool| {
         let mut counts = [0; 2];
-        while Instant::now() < end || attempts.load(Ordering::SeqCst) < REPORTS_MIN {
+        while goes_on() {
             counts = [counts[0] + 1, counts[1] + u64::from(!step(counts[0] + 1))];
             std::thread::sleep(Duration::from_millis(pause_ms));
         }
@@ -232,16 +235,20 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     let pod =
         json!({"metadata": {"generateName": "pod-"}, "spec": {"containers": [{"name": "a", "image": "a"}]}});
     std::thread::scope(|scope| {
+        let (sender, rewrites) = mpsc::sync_channel(1);
         scope.spawn(|| {
-            outcome.reports = repeat(20, &mut |step| {
-                attempts.store(step, Ordering::SeqCst);
-                is_stored(api.send("POST", REPORTS, &report))
-            })
+            let sender = sender;
+            while goes_on() {
+                api.create_many(REPORTS, &report, REPORTS_PER_REWRITE);
+                let step = attempts.fetch_add(REPORTS_PER_REWRITE, Ordering::SeqCst) + 1;
+                sender.send(step).expect("the other controller runs");
+                std::thread::sleep(Duration::from_millis(200));
+            }
         });
         scope.spawn(|| {
-            repeat(400, &mut |step| {
-                is_stored(api.send("PUT", "/api/v1/namespaces/default/configmaps/large", &large(step)))
-            })
+            for step in rewrites {
+                api.send("PUT", "/api/v1/namespaces/default/configmaps/large", &large(step));
+            }
         });
         scope.spawn(|| {
             outcome.pods = repeat(5000, &mut |_| {

@@ -185,12 +185,8 @@ impl ApiServer {
             );
         }
         self.write("POST", CONFIG_MAPS, &named("recreated"));
-        // Enough objects that the copy needs several pages. curl expands the range into one request each.
-        let generated = json!({"metadata": {"generateName": "many-"}}).to_string();
-        self.curl(
-            &["--json", &generated],
-            &format!("{CONFIG_MAPS}?fieldManager=[1-600]"),
-        );
+        // Enough objects that the copy needs several pages.
+        self.create_many(CONFIG_MAPS, &json!({"metadata": {"generateName": "many-"}}), 600);
         let event = json!({"metadata": {"name": "opened"}, "involvedObject": {"namespace": "shop"}});
         self.write("POST", "/api/v1/namespaces/shop/events", &event);
         let definition = json!({"metadata": {"name": "widgets.example.com"}, "spec": {
@@ -256,14 +252,25 @@ impl ApiServer {
     }
 
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Value {
-        // A large object doesn't fit on the command line.
+        let response = self.curl(&["--request", method, "--json", &self.body_file(body)], path);
+        serde_json::from_slice(&response).unwrap_or_default()
+    }
+
+    /// Tries to create `count` objects from a body that has a `generateName`. They share one connection, since starting
+    /// curl costs more than a request does.
+    pub(crate) fn create_many(&self, path: &str, body: &Value, count: u64) {
+        // curl expands the range into one request each.
+        self.curl(
+            &["--json", &self.body_file(body)],
+            &format!("{path}?fieldManager=[1-{count}]"),
+        );
+    }
+
+    /// Saves a body and returns curl's argument for it, because a large object doesn't fit on the command line.
+    fn body_file(&self, body: &Value) -> String {
         let file = self.dir.join(format!("body-{:?}", std::thread::current().id()));
         fs::write(&file, body.to_string()).expect("a file");
-        let response = self.curl(
-            &["--request", method, "--json", &format!("@{}", file.display())],
-            path,
-        );
-        serde_json::from_slice(&response).unwrap_or_default()
+        format!("@{}", file.display())
     }
 
     /// Like [`ApiServer::send`], for a request that must return the stored object.

@@ -145,7 +145,19 @@ fn every_tool_knows_of_damage_that_only_the_checkpoint_revealed() {
         assert!(server.log().contains(expected), "{}", server.log());
     }
     let dir = member.data().display().to_string();
-    let recover = ["recover", "--dry-run", "--no-backup", "--", "--data-dir", &dir];
+    // At the default peer URL, `recover` might find the cluster of another test.
+    let peer = format!("--initial-advertise-peer-urls={}", member.peer());
+    let cluster = format!("--initial-cluster=default={}", member.peer());
+    let recover = [
+        "recover",
+        "--dry-run",
+        "--no-backup",
+        "--",
+        "--data-dir",
+        &dir,
+        &peer,
+        &cluster,
+    ];
     for (args, succeeds) in [(&["utl", "check", &dir][..], false), (&recover, true)] {
         let (succeeded, text) = conformance::run(&harness.mainstay, args);
         assert!(

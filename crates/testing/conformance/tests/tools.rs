@@ -345,6 +345,10 @@ fn ctl(harness: &Harness, which: Program) -> Vec<String> {
                     .replace(&format!("{id:x}"), name)
                     .replace(&id.to_string(), name);
             }
+            // Without a route to the name server, as in `verify`, each client describes that in its library's words.
+            if text.contains("etwork is unreachable") {
+                text.truncate(text.find(":53: ").expect("a failed lookup"));
+            }
             text.replace(&endpoint, "CLIENT").replace(&peer, "PEER")
         })
         .collect();

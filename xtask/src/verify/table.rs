@@ -267,15 +267,6 @@ pub const STEPS: &[Step] = &[
         ..STEP
     },
     Step {
-        name: "drill/regressions",
-        about: "the stories that have failed before",
-        manner: Waits,
-        time_limit: minutes(60),
-        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
-        script: r#""$BUILT/drill" --regressions --no-shrink"#,
-        ..STEP
-    },
-    Step {
         name: "tests/cargo",
         about: "`cargo test`, with etcd's tools as the clients",
         manner: Waits,
@@ -283,6 +274,15 @@ pub const STEPS: &[Step] = &[
         inputs: &[EVERYTHING],
         tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS],
         script: "RUST_TEST_THREADS=6 cargo test --no-fail-fast",
+        ..STEP
+    },
+    Step {
+        name: "drill/regressions",
+        about: "the stories that have failed before",
+        manner: Waits,
+        time_limit: minutes(60),
+        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        script: r#""$BUILT/drill" --regressions --no-shrink"#,
         ..STEP
     },
     Step {

@@ -349,6 +349,12 @@ impl<'a> Cluster<'a> {
     /// Replaces a member that has lost its data, as docs/guides/membership.md describes: removes it, adds it again, deletes
     /// its data, and lets it join.
     pub fn replace(&mut self, at: usize, through: usize, program: Program, how: &[&str]) {
+        self.prepare_replacement(at, through, program, how);
+        self.spawn(at, &["--initial-cluster-state=existing"]);
+    }
+
+    /// Like [`Cluster::replace`], but leaves it to the caller to start the new member.
+    pub fn prepare_replacement(&mut self, at: usize, through: usize, program: Program, how: &[&str]) {
         let id = self.id(at);
         self.stop(at, Stop::Kill);
         self.ctl_until_success(through, &["member", "remove", &id]);
@@ -357,7 +363,6 @@ impl<'a> Cluster<'a> {
         self.ctl_until_success(through, &add);
         fs::remove_dir_all(self.members[at].data().join("member")).expect("its data is removed");
         self.programs[at] = program;
-        self.spawn(at, &["--initial-cluster-state=existing"]);
     }
 
     /// Promotes the only learner of the cluster.

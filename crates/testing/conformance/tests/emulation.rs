@@ -291,9 +291,7 @@ fn a_member_that_restarts_directly_after_its_join_keeps_the_release_line() {
     let harness = Harness::find();
     let mut cluster = Cluster::start(&harness, "joined-restart", &[Program::Mainstay("3.6"); 3], &[]);
     cluster.make_leader(0);
-    cluster.replace(2, 0, DEFAULT, &["--learner"]);
-    cluster.stop(2, Stop::Kill);
-    let _ = std::fs::remove_dir_all(cluster.members[2].data());
+    cluster.prepare_replacement(2, 0, DEFAULT, &["--learner"]);
     cluster.stop(1, Stop::Kill);
     eventually("the leader steps down", || {
         (cluster.members[0].metric("etcd_server_has_leader") == 0).then_some(())

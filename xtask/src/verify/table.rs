@@ -349,15 +349,6 @@ pub const STEPS: &[Step] = &[
         ..STEP
     },
     Step {
-        name: "journal/etcd-security",
-        about: "etcd's tests for TLS and RBAC, on a journal",
-        manner: Waits,
-        time_limit: minutes(30),
-        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES],
-        script: "xtask suites security --journal",
-        ..STEP
-    },
-    Step {
         name: "journal/etcd-member",
         about: "etcd's quick tests for one member, on a journal",
         manner: Waits,
@@ -650,6 +641,16 @@ pub const STEPS: &[Step] = &[
         inputs: &["interop/patroni"],
         tools: &[&SERVER, &LANGUAGES, &POSTGRES, &PGBOUNCER],
         script: r#"interop/patroni "$MAINSTAY_BIN""#,
+        ..STEP
+    },
+    // One of these tests has 15 seconds for more than 50 logins.
+    Step {
+        name: "journal/etcd-security",
+        about: "etcd's tests for TLS and RBAC, on a journal",
+        manner: Alone,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &UTILITIES, &ETCD, &ETCD_SUITES, &POSTGRES],
+        script: "xtask suites security --journal",
         ..STEP
     },
     // The long campaigns of a release.

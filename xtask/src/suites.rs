@@ -37,10 +37,6 @@ const FAILPOINTS_SCOPE: &str = "gofail";
 /// interval, those keys would not have reached the file yet, so we give this test a shorter interval.
 const EDITS_THE_DATA_FILE: &str = "TestHTTPLivezReadyzHandler";
 
-/// Several tests signal their member without waiting for it, and Go then removes the data directory while the member may
-/// still be creating a file in it. It reports that with these words.
-const CLEANUP_RACE: &str = "TempDir RemoveAll cleanup";
-
 const ROBUSTNESS_SCOPE: &str = "robustness";
 
 /// The tests that `--journal` leaves out, and why.
@@ -263,7 +259,7 @@ fn run_list(server: &Path, options: &Options) -> Result<(), String> {
     let started = Instant::now();
     let mut results = in_parallel(&site, &tests, jobs);
     for result in &mut results {
-        if result.outcome.is_bad() && result.may_be_repeated {
+        if result.outcome.is_bad() && [Kind::Clock, Kind::Race].contains(&result.test.kind) {
             println!("{SECOND_TRY}{}", result.test.name);
             *result = site.run_test(&result.test, jobs);
             println!("{}", result.line());
@@ -442,8 +438,6 @@ impl Outcome {
 struct Finished {
     test: Test,
     outcome: Outcome,
-    /// Whether a busy machine is known to explain a failure like this one.
-    may_be_repeated: bool,
     seconds: f64,
 }
 
@@ -500,7 +494,6 @@ impl Site {
             Ok((ended, log)) => (result_of(&test.name, ended, &log), log),
             Err(error) => (Outcome::Fail, error),
         };
-        let may_be_repeated = [Kind::Clock, Kind::Race].contains(&test.kind) || log.contains(CLEANUP_RACE);
         if outcome.is_bad() {
             let path = self.logs.join(format!("{}.log", test.name));
             if let Err(error) = fs::write(&path, log) {
@@ -510,7 +503,6 @@ impl Site {
         Finished {
             test: test.clone(),
             outcome,
-            may_be_repeated,
             seconds: started.elapsed().as_secs_f64(),
         }
     }

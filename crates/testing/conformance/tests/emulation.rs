@@ -134,7 +134,11 @@ fn check_newer_is_refused(newer: &'static str, older: &'static str, words: &str)
         );
         assert_eq!(status.code(), Some(1), "{program:?}:\n{log}");
         // etcd's other goroutines may still log something after the fatal error.
-        assert!(log.contains(words), "{program:?} says {words:?}:\n{log}");
+        let fatal = log.lines().rfind(|line| line.contains(r#""level":"fatal""#));
+        assert!(
+            fatal.is_some_and(|line| line.contains(words)),
+            "{program:?} says {words:?}:\n{log}"
+        );
         if program == Program::Mainstay(older) {
             let last = log.lines().last().unwrap_or_default();
             assert!(

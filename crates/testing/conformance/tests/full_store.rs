@@ -183,7 +183,8 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     // However slow the machine is, we go on until the reports would have filled the quota with room to spare.
     const REPORTS_MIN: u64 = 1200;
-    // The controllers keep pace with each other, or a slow machine would spend all its time on the rewrites.
+    // We rewrite the large ConfigMap once per batch of reports. On a timer, the rewrites would crowd out the reports
+    // on a slow machine.
     const REPORTS_PER_REWRITE: u64 = 10;
     let (duration, quota) = (if harness.is_long { 600 } else { 60 }, 96 << 20);
     let cluster = Cluster::start(
@@ -237,7 +238,7 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     std::thread::scope(|scope| {
         let (sender, rewrites) = mpsc::sync_channel(1);
         scope.spawn(|| {
-            let sender = sender;
+            let sender = sender; // This thread must own it, so that the other one ends when it is dropped.
             while goes_on() {
                 api.create_many(REPORTS, &report, REPORTS_PER_REWRITE);
                 let step = attempts.fetch_add(REPORTS_PER_REWRITE, Ordering::SeqCst) + 1;

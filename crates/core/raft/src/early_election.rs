@@ -10,7 +10,8 @@
 //!
 //! All followers see the leader die at the same moment, so no random timeout keeps them from splitting the vote.
 //! Instead, each one backs a single member per tick, and only one that outranks it. Backing is a short promise: if the
-//! leader came back just then and kept our vote from the candidate, neither could lead until the election timeout.
+//! leader came back just then and kept our vote from the candidate, neither could lead until the election timeout. The
+//! promise only has to last until the candidate announces its new term, after which nobody listens to the old leader.
 
 use bytes::Bytes;
 use types::{LogIndex, MemberId, Term};
@@ -22,7 +23,7 @@ use crate::quorum::VoteResult;
 
 /// The context of early pre-votes and their grants.
 const MARK: &[u8] = b"LeaderIsDown";
-/// How long a grant waits for the request for a real vote.
+/// How long a grant waits to hear that the election has begun. That takes one round trip, and no sync.
 const PROMISE_TICKS: u8 = 2;
 
 impl Message {
@@ -86,6 +87,19 @@ impl Raft {
         }
     }
 
+    /// Tells the voters of our new term at once. The request for their votes has to wait for our disk, which may take longer
+    /// than their promises last. A refused pre-vote promises nothing, and makes any member adopt its term, even etcd.
+    fn announce_term(&mut self) {
+        for position in 0..self.peers.len() {
+            let (id, learner) = (self.peers[position].id, self.peers[position].learner);
+            if !learner && id != self.config.id {
+                let mut message = self.message(MessageKind::PreVoteResponse, id);
+                message.reject = true;
+                self.send(message);
+            }
+        }
+    }
+
     /// A member only gets the votes of those whose log is no newer than its own, so the log comes first.
     fn rank(&self) -> (Term, LogIndex, MemberId) {
         (self.log.last_term(), self.log.last(), self.config.id)
@@ -106,6 +120,7 @@ impl Raft {
                 self.record_vote(from, true);
                 if self.tally() == VoteResult::Won {
                     self.start_election();
+                    self.announce_term();
                 }
             }
         } else if self.stands() && self.rank() > (message.log_term, message.index, from) {

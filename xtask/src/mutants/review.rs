@@ -27,9 +27,9 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "send a withdrawn write to the next leader",
         "crates/core/member/src/raft_stage/proposal_queue.rs",
-        "self.withdrawn.insert(id, now + 2 * self.timeout);",
-        "let _ = (id, now);",
-        "member/tests unsent_proposals::",
+        "self.withdrawn.insert(id);",
+        "let _ = id;",
+        "member/tests failover::",
     ),
     mutant(
         "let leases expire during a slow entry",

@@ -39,7 +39,6 @@ impl RaftHandler for IsActive {
     }
     fn deliver(&self, _: &mut Vec<Message>) {}
     fn unreachable(&self, _: MemberId) {}
-    fn unsent(&self, _: Message) {}
     fn snapshot_sent(&self, _: MemberId, _: bool) {}
     fn accept_snapshot(&self, _: PathBuf, _: Message) -> Result<(), String> {
         Ok(())

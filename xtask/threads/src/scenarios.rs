@@ -285,7 +285,7 @@ fn stream_queue() {
     let (old, shared) = (stream(1), queue.clone());
     thread::spawn(move || (1..=3).for_each(|term| _ = shared.push(message(term))));
     let new = stream(2);
-    assert!(block_on(old).unwrap().is_none());
+    assert!(!block_on(old).unwrap());
     let mut taken = [(); 3].map(|()| wait.recv().unwrap());
     taken.sort_by_key(|(id, _)| *id);
     assert_eq!(taken.map(|(_, term)| term.0), [1, 2, 3]);

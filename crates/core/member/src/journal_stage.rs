@@ -322,7 +322,6 @@ impl JournalStage {
             | ToRaft::ForeignSnapshot { .. }
             | ToRaft::Unreachable { .. }
             | ToRaft::Down { .. }
-            | ToRaft::Unsent(_)
             | ToRaft::SnapshotSent { .. }
             | ToRaft::CatchUpEntries(_) => {}
         }

@@ -5,12 +5,12 @@
 //! |---|---|---|
 //! | heartbeat, vote request | `reject_hint` is 1 | The sender's log starts at entry 1, so it was never restored. |
 //! | heartbeat | `reject` | Followers may bind their proposals to this term. |
-//! | heartbeat to a voter | `log_term` repeats the term | Followers may replace the leader early if it falls silent. |
+//! | heartbeat to a voter | `log_term` is the next term | Followers may replace the leader early if it falls silent. |
 //! | heartbeat to a replica | `log_term` repeats the term | The leader knows that replicas don't vote. |
-//! | proposal | `log_term` | The term to which the proposal is bound. |
-//! | heartbeat response | `entries` | These bound proposals are returned to their sender. |
+//! | heartbeat response | `log_term` is the next term | An early election would fail none of the sender's writes. |
 //!
-//! The `raft` crate uses further fields of heartbeats and their responses for the early commit.
+//! The `raft` crate uses further fields of heartbeats and their responses for the early commit, and binds proposals to
+//! their term. Mainstay 1.2 has another mark for early elections, so that neither version follows the other's invitation.
 
 use raft::{Message, MessageKind, Raft};
 use types::LogIndex;
@@ -24,11 +24,11 @@ pub(crate) fn set(message: &mut Message, raft: &Raft, allows_early_elections: bo
     if is_claim && raft.first_index() == LogIndex(1) {
         message.reject_hint = NEVER_RESTORED;
     }
-    if is_heartbeat {
-        message.reject = true;
-        if allows_early_elections || message.to.is_replica() {
-            message.log_term = message.term;
-        }
+    message.reject |= is_heartbeat;
+    if is_heartbeat && message.to.is_replica() {
+        message.log_term = message.term;
+    } else if is_heartbeat && allows_early_elections || message.kind == MessageKind::HeartbeatResponse {
+        message.log_term = message.term + 1;
     }
 }
 
@@ -37,23 +37,14 @@ pub(crate) fn is_never_restored(message: &Message) -> bool {
     message.reject_hint == NEVER_RESTORED
 }
 
-/// Whether a heartbeat repeats its term in `log_term`. The table above says what that means to a voter and to a replica.
-pub(crate) fn repeats_term(heartbeat: &Message) -> bool {
+/// Whether a heartbeat to a replica comes from a leader that knows replicas.
+pub(crate) fn knows_replicas(heartbeat: &Message) -> bool {
     heartbeat.log_term == heartbeat.term
 }
 
-/// The message that returns a bound proposal to its sender. It has the proposal's term, so the sender ignores it if its
-/// binary has been swapped since.
-pub(crate) fn returned(proposal: Message) -> Message {
-    let kind = MessageKind::HeartbeatResponse;
-    Message {
-        entries: proposal.entries,
-        ..Message::new(kind, proposal.from, proposal.to, proposal.log_term)
-    }
-}
-
-pub(crate) fn is_returned(message: &Message) -> bool {
-    message.kind == MessageKind::HeartbeatResponse && !message.entries.is_empty()
+/// Whether the sender of a heartbeat or of its response agrees to the early replacement of a silent leader.
+pub(crate) fn accepts_early_elections(message: &Message) -> bool {
+    message.term.checked_add(1) == Some(message.log_term)
 }
 
 #[cfg(test)]
@@ -65,12 +56,13 @@ mod tests {
 
     #[test]
     fn marks_say_what_is_true_of_the_sender() {
-        use MessageKind::{Append, Heartbeat, PreVote, Vote};
+        use MessageKind::{Append, Heartbeat, HeartbeatResponse, PreVote, Vote};
         // Each row has the sender's snapshot index and whether it allows early elections, and then the marks: never
-        // restored, binding allowed and term repeated.
+        // restored, binding allowed and early elections accepted.
         for (kind, index, allows, expected) in [
             (Heartbeat, 0, true, (true, true, true)),
             (Heartbeat, 3, false, (false, true, false)),
+            (HeartbeatResponse, 0, false, (false, false, true)),
             (Vote, 0, true, (true, false, false)),
             (PreVote, 0, true, (true, false, false)),
             (Vote, 3, true, (false, false, false)),
@@ -98,7 +90,7 @@ mod tests {
             let found = (
                 is_never_restored(&message),
                 message.reject,
-                repeats_term(&message),
+                accepts_early_elections(&message),
             );
             assert_eq!(found, expected, "{kind:?} after {index}");
         }

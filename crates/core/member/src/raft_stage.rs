@@ -6,13 +6,13 @@
 //! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
 mod fenced;
-mod forwarded;
 mod gathering;
 mod leadership_transfer;
 mod proposal_queue;
 mod replica_gate;
 mod silence;
 mod unapplied;
+mod uncommitted;
 mod wal_holds;
 mod warnings;
 
@@ -114,6 +114,9 @@ pub struct RaftStage {
     campaign_at: Option<LogIndex>,
     /// The leader that was announced last.
     leader: MemberId,
+    /// For this many more ticks, we expect a successor for a leader that another member's election has taken from us.
+    /// Calls that require a leader wait meanwhile, because etcd wouldn't have had an early election to fail them.
+    succession_ticks: u64,
     /// The last term whose leader we know to have been Mainstay, which asks a quorum before it renews a lease.
     mainstay_term: Option<Term>,
     silence: Option<Silence>,
@@ -188,6 +191,7 @@ impl RaftStage {
             gathering: Gathering::default(),
             campaign_at,
             leader: MemberId::NONE,
+            succession_ticks: 0,
             mainstay_term: None,
             silence: config
                 .notices_silence
@@ -210,8 +214,7 @@ impl RaftStage {
         let last_index = self.raft.last_index();
         self.unapplied.note_applied(self.shared.applied());
         self.raft.set_announcing(!self.gathering.are_commits_fast(now));
-        self.raft
-            .set_disk_slow(self.wal_full || self.inflight_writes.latency(now) > self.tick / 4);
+        self.raft.set_disk_slow(self.is_disk_slow(now));
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
                 self.take(input, now, router);
@@ -228,9 +231,8 @@ impl RaftStage {
         self.campaign();
         self.transfer_before_stop(now, router);
         self.drain_outputs(now, router);
-        self.proposals.give_up_orphans(now, router);
         self.history.send_acknowledgements(router);
-        self.compact();
+        self.compact(now);
         self.finish_stop(router);
     }
 
@@ -251,6 +253,7 @@ impl RaftStage {
             }
             ToRaft::Tick => {
                 self.raft.tick();
+                self.expect_leader_for(self.succession_ticks.saturating_sub(1));
                 self.listen_for_leader(now, router);
                 self.proposals.expire(now, router);
                 self.inflight_writes.tick();
@@ -286,11 +289,6 @@ impl RaftStage {
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Down { id } => self.report_down(id),
-            ToRaft::Unsent(message) if self.stop_state == StopState::Running => {
-                self.proposals.take_back(*message, self.raft.term(), now);
-            }
-            // During shutdown the proposal is not retried, and its client gets an error.
-            ToRaft::Unsent(_) => {}
             ToRaft::SnapshotSent { id, arrived } => self.raft.report_snapshot(id, arrived),
             ToRaft::CatchUpEntries(fetched) => self.raft.catch_up_read_done(fetched.wanted, fetched.entries),
             ToRaft::Installed { index } => self.raft.snapshot_installed(index),
@@ -323,27 +321,11 @@ impl RaftStage {
     /// broken, this member stops.
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
-        self.proposals.forwarded.note_alive(from);
-        if let Some(silence) = self.hear(from, now) {
-            silence.note_invitation(&message);
-        }
-        let is_running = self.stop_state == StopState::Running;
-        if marks::is_returned(&message) {
-            if is_running {
-                self.proposals.take_returned(message, now);
-            }
-            return;
+        self.hear(from, now);
+        if let Some(silence) = &mut self.silence {
+            silence.note_marks(&message, now);
         }
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
-            return;
-        }
-        if message.kind == raft::MessageKind::Propose
-            && message.log_term != Term::ZERO
-            && !(is_running && self.raft.appends_proposals() && message.log_term == self.raft.term())
-        {
-            if from != self.raft.id() {
-                peer::send(marks::returned(message), router);
-            }
             return;
         }
         // If we are refusing proposals, drop a forwarded one without a reply. Its client is connected to the member
@@ -385,9 +367,7 @@ impl RaftStage {
         if let Some(term) = message.transfer_term() {
             self.shared.raft_status.set_transfer_term(term);
         }
-        if self.leads() && message.term > self.raft.term() && message.kind != raft::MessageKind::PreVote {
-            self.proposals.follow_uncommitted(&self.raft, now);
-        }
+        let had_leader = self.raft.soft_state().leader != MemberId::NONE;
         match self.raft.step(message) {
             Ok(()) => {}
             Err(error) if error.is_fatal() => self.fail(&error, router),
@@ -397,16 +377,28 @@ impl RaftStage {
             // gives up.
             Err(_) => {}
         }
+        if had_leader && self.raft.soft_state().leader == MemberId::NONE {
+            self.expect_leader_for(self.election_ticks);
+        }
         // This very message may have told us that its sender leads.
         self.hear(from, now);
         self.note_leader_kind();
     }
 
-    /// Tells the failure detector of a message, and returns the detector, if `from` is the leader.
-    fn hear(&mut self, from: MemberId, now: Instant) -> Option<&mut Silence> {
-        let silence = (self.silence.as_mut()).filter(|_| from == self.raft.soft_state().leader)?;
-        silence.hear(self.raft.term(), now);
-        Some(silence)
+    /// Tells the failure detector of a message, if `from` is the leader.
+    fn hear(&mut self, from: MemberId, now: Instant) {
+        if let Some(silence) = (self.silence.as_mut()).filter(|_| from == self.raft.soft_state().leader) {
+            silence.hear(self.raft.term(), now);
+        }
+    }
+
+    fn expect_leader_for(&mut self, ticks: u64) {
+        self.succession_ticks = ticks;
+        self.shared.raft_status.set_expects_leader(ticks > 0);
+    }
+
+    fn is_disk_slow(&self, now: Instant) -> bool {
+        self.wal_full || self.inflight_writes.latency(now) > self.tick / 4
     }
 
     fn report_down(&mut self, id: MemberId) {
@@ -415,13 +407,13 @@ impl RaftStage {
         if self.mainstay_term == Some(self.raft.term()) {
             self.raft.report_down(id);
         }
-        self.proposals.forwarded.note_down(id);
     }
 
     fn listen_for_leader(&mut self, now: Instant, router: &dyn Router) {
         let (term, leader) = (self.raft.term(), self.raft.soft_state().leader);
         let silent_for = self.silence.as_mut().and_then(|silence| silence.tick(term, now));
-        let is_replaceable = leader != MemberId::NONE && !self.raft.is_learner();
+        // An election takes several syncs in a row. On a slow disk, it would outlast the pause that it is meant to end.
+        let is_replaceable = leader != MemberId::NONE && !self.raft.is_learner() && !self.is_disk_slow(now);
         if let Some(silent_for) = silent_for.filter(|_| is_replaceable) {
             let line = LogLine::warn("the leader has fallen silent").with_id("leader-id", leader);
             router.log(line.with("silent-for", silent_for));
@@ -467,10 +459,7 @@ impl RaftStage {
                     until,
                 });
             }
-            // There is nothing to withdraw, because the proposal is already in the log. A leader appends proposals
-            // immediately, except during a leadership transfer.
-            RaftRequest::Withdraw { .. } if self.leads() && self.proposals.is_empty() => {}
-            RaftRequest::Withdraw { id } => self.proposals.withdraw(id, now),
+            RaftRequest::Withdraw { id } => self.proposals.withdraw(id),
             // If raft drops the request, the front thread repeats it.
             RaftRequest::ReadIndex { id } => drop(self.raft.read_index(id)),
             RaftRequest::CatchUp => {}
@@ -620,7 +609,7 @@ impl RaftStage {
             for wanted in self.raft.take_catch_up_reads() {
                 self.catch_up_reader.fetch(wanted, router);
             }
-            if !self.proposals.propose(&mut self.raft, router) {
+            if !self.proposals.propose(&mut self.raft) {
                 return;
             }
         }
@@ -636,8 +625,10 @@ impl RaftStage {
         failpoint!("raftBeforeLeaderSend" if self.leads());
         let mut waiting = Vec::new();
         self.history.observe(&output);
+        self.proposals.report_lost(&output, router);
+        let invites = (self.silence.as_ref()).is_some_and(|silence| silence.may_invite(now));
         for raft::Outgoing { mut message, after } in output.messages {
-            marks::set(&mut message, &self.raft, self.silence.is_some());
+            marks::set(&mut message, &self.raft, invites);
             if message.kind == raft::MessageKind::Heartbeat
                 && let Some(late) = self.heartbeats.sent(message.to, now)
             {
@@ -667,7 +658,6 @@ impl RaftStage {
             let entries = output.committed;
             self.committed_bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
             self.unapplied.push(&entries);
-            self.proposals.forwarded.note_committed(&entries);
             let is_foreign = false;
             router.to_apply(ToApply::Committed(CommittedBatch { entries, is_foreign }));
         }
@@ -739,7 +729,12 @@ impl RaftStage {
     }
 
     /// Drops applied entries from memory.
-    fn compact(&mut self) {
+    fn compact(&mut self, now: Instant) {
+        // A leader that was only silent for a moment must be able to catch up without a snapshot.
+        let may_return = (self.silence.as_ref()).is_some_and(|silence| silence.may_be_false_alarm(now));
+        if may_return && self.committed_bytes < INFLIGHT_BYTES_MAX {
+            return;
+        }
         let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
         if self.was_downgraded && first == LogIndex(1) {
             // After a downgrade, drop entry 1 so that new members are sent a snapshot instead of the whole log, as in

@@ -13,6 +13,7 @@ pub struct RaftStatus {
     committed: AtomicU64,
     committed_anywhere: AtomicU64,
     follower_ahead: AtomicU64,
+    expects_leader: AtomicBool,
     read_gate: AtomicBool,
     learner: AtomicBool,
     stopped: AtomicBool,
@@ -31,6 +32,15 @@ impl RaftStatus {
     /// The member ID of the leader; 0 if none is known.
     pub fn leader(&self) -> MemberId {
         MemberId(self.leader.load(Ordering::Acquire))
+    }
+
+    /// Whether no leader is known, other than for the moment that it takes to replace one which we had until just now.
+    pub fn is_leaderless(&self) -> bool {
+        self.leader() == MemberId::NONE && !self.expects_leader.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_expects_leader(&self, expects_leader: bool) {
+        self.expects_leader.store(expects_leader, Ordering::Release);
     }
 
     /// The latest term that began with a leadership transfer, as far as this member knows, or 0 if there is none.

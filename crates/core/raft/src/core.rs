@@ -418,15 +418,12 @@ impl Raft {
         self.peer(self.config.id).is_some_and(|peer| peer.learner)
     }
 
-    /// Whether our leader has set `reject` in its heartbeats. It thereby promises to append a forwarded proposal only in
-    /// the term that its `log_term` names, and we set that field in all but membership changes.
-    pub fn binds_proposals(&self) -> bool {
-        self.binds
-    }
-
-    /// Whether this member leads, and isn't handing its leadership over.
-    pub fn appends_proposals(&self) -> bool {
-        self.role == Role::Leader && self.transferee == MemberId::NONE
+    /// The only term in which the data that [`Raft::propose`] accepts now can be appended, if there is such a guarantee.
+    ///
+    /// A leader appends it at once. A follower can *bind* it to the current term if the leader has set `reject` in its
+    /// heartbeats, and so promised to drop a bound proposal in any other term. Membership changes are never bound.
+    pub fn binding_term(&self) -> Option<Term> {
+        (self.role == Role::Leader || self.binds).then_some(self.term)
     }
 
     /// The status of this member and, on a leader, of the others.

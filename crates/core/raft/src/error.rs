@@ -15,6 +15,9 @@ pub enum Dropped {
     /// Too many proposals are not committed yet. Try again after the next commit.
     #[error("too many bytes are proposed and not yet committed")]
     Uncommitted,
+    /// The proposal is bound to a term in which this member no longer leads. Its sender will find that out by itself.
+    #[error("the proposal is bound to a term that has ended")]
+    TermEnded,
     /// Too many read requests are waiting. Try again after the next heartbeat.
     #[error("too many read requests are waiting")]
     Reads,

@@ -169,7 +169,8 @@ pub struct Snapshot {
 /// calls instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MessageKind {
-    /// A proposal that a follower forwards to the leader. It has no term, and its entries have neither term nor index.
+    /// A proposal that a follower forwards to the leader. Its entries have neither term nor index. The message has no
+    /// term either, unless it is [bound](crate::Raft::binding_term) to one.
     Propose,
     /// Entries that follow the entry (`index`, `log_term`), and the leader's commit index.
     Append,

@@ -21,7 +21,10 @@ impl Raft {
                     && from == self.config.id
                     && entries.iter().all(|it| it.kind == EntryKind::Normal)
                 {
-                    message.log_term = self.term;
+                    // Mainstay 1.2 reads `log_term`. etcd ignores any message with an old `term` (raft.go, Step), which
+                    // matters if the leader's binary is swapped while the proposal is on its way. It would panic if it
+                    // had to forward one with the current term, but a former leader knows no other leader of that term.
+                    (message.term, message.log_term) = (self.term, self.term);
                 }
                 message.entries = entries;
                 self.send(message);

@@ -9,7 +9,7 @@ use types::{LogIndex, MemberId, Term};
 
 use crate::config::NUMBER_MAX;
 use crate::core::Raft;
-use crate::error::Error;
+use crate::error::{Dropped, Error};
 use crate::message::{EntryKind, Message, MessageKind, Snapshot};
 use crate::output::Role;
 
@@ -44,8 +44,12 @@ impl Raft {
             return Err(Error::UnknownPeer(message.from));
         }
         match message.kind {
-            // Forwarded proposals and reads carry no term, so they skip the term check.
+            // Forwarded proposals and reads never change our term.
             MessageKind::Propose => {
+                let bound_to = message.term.max(message.log_term);
+                if bound_to != Term::ZERO && (bound_to != self.term || self.role != Role::Leader) {
+                    return Err(Dropped::TermEnded.into());
+                }
                 self.handle_propose(message.from, message.entries)?;
                 return Ok(());
             }

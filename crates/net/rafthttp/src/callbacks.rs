@@ -18,9 +18,6 @@ pub trait RaftHandler: gocompat::log::Log + Send + Sync {
     /// Reports that a member's process has probably ended: the streams to and from it have all closed, and its port
     /// refuses connections. The report is repeated for as long as that is so.
     fn down(&self, id: MemberId);
-    /// Hands back a proposal that the transport couldn't forward. No part of it was sent, so it is safe to propose it
-    /// again.
-    fn unsent(&self, proposal: Message);
     /// Reports whether a snapshot arrived. Called once for each snapshot.
     fn snapshot_sent(&self, id: MemberId, arrived: bool);
     /// Takes ownership of a fully received and synced data file, and passes its snapshot message to raft.

@@ -202,23 +202,13 @@ impl Peer {
         }
     }
 
-    /// Disposes of messages that were never sent: proposals go back to raft, and everything else is dropped.
-    pub(crate) fn give_back(&self, messages: impl IntoIterator<Item = Message>) {
-        for message in messages {
-            if message.kind == MessageKind::Propose {
-                self.handler.unsent(message);
-            }
-        }
-    }
-
     /// Queues a message on the most suitable stream to the peer, or on the pipeline if no stream is open (etcd:
     /// rafthttp/peer.go, pick). If that queue is full, the message is dropped and raft is notified.
     pub(crate) fn send(&self, message: Box<Message>) {
         let kind = message.kind;
         let (pushed, channel) = self.push(message);
-        match pushed {
-            Pushed::Queued => return,
-            Pushed::Full(message) | Pushed::Closed(message) => self.give_back([*message]),
+        if matches!(pushed, Pushed::Queued) {
+            return;
         }
         self.handler.unreachable(self.id);
         self.handler.count(Count::SendFailed(self.id));

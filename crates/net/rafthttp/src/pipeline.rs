@@ -46,10 +46,7 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
                 }
                 shared.count(Count::Sent(peer.id, len));
             }
-            Err((reason, progress)) => {
-                if progress == Progress::Nothing {
-                    peer.give_back([message]);
-                }
+            Err(reason) => {
                 connection = None;
                 peer.failed(&url);
                 peer.deactivate(PIPELINE, "write", &reason);
@@ -71,23 +68,13 @@ async fn next(peer: &Peer, connection: &mut Option<HttpConnection>) -> Option<Me
     peer.pipeline.next().await
 }
 
-/// How much of a message was sent before an error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
-    /// No part of the message was sent.
-    Nothing,
-    /// Some or all of the message may have been sent.
-    Unknown,
-}
-
 async fn post(
     shared: &Shared,
     peer: &Peer,
     url: &api::url::Url,
     bytes: Bytes,
     kept: &mut Option<HttpConnection>,
-) -> Result<(), (String, Progress)> {
-    let unknown = |reason| (reason, Progress::Unknown);
+) -> Result<(), String> {
     let attempt = async |connection: &mut HttpConnection| {
         let body = Outbound::full(bytes.clone());
         let headers = client::with_content_type(identity_headers(shared), "application/protobuf");
@@ -98,10 +85,8 @@ async fn post(
         Ok::<_, String>((response, text))
     };
     // The peer may have just closed an idle connection, so if a reused connection fails, retry on a new one.
-    let mut progress = Progress::Nothing;
     let reused = match kept.take().filter(HttpConnection::is_fresh) {
         Some(mut connection) => {
-            progress = Progress::Unknown;
             let exchange = attempt(&mut connection).await;
             exchange.ok().map(|exchange| (connection, exchange))
         }
@@ -110,13 +95,12 @@ async fn post(
     let (connection, (response, text)) = match reused {
         Some(exchange) => exchange,
         None => {
-            let opened = HttpConnection::open(&shared.dialer, url, READ_TIMEOUT).await;
-            let mut connection = opened.map_err(|error| (error.into(), progress))?;
-            let exchange = attempt(&mut connection).await.map_err(unknown)?;
+            let mut connection = HttpConnection::open(&shared.dialer, url, READ_TIMEOUT).await?;
+            let exchange = attempt(&mut connection).await?;
             (connection, exchange)
         }
     };
-    check_response(shared, peer, url, PATH, &response, &text).map_err(unknown)?;
+    check_response(shared, peer, url, PATH, &response, &text)?;
     *kept = Some(connection);
     Ok(())
 }

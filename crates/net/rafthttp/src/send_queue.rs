@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 pub(crate) enum Pushed {
     /// The message is in the queue.
     Queued,
-    /// The queue is full, so the message is handed back.
-    Full(Box<Message>),
+    /// The queue is full, so the message is dropped.
+    Full,
     /// The queue is closed, so the message is handed back to be sent over another channel.
     Closed(Box<Message>),
 }
@@ -61,7 +61,7 @@ impl StreamQueue {
                 return Pushed::Closed(message);
             }
             if state.queue.len() >= self.max {
-                return Pushed::Full(message);
+                return Pushed::Full;
             }
             state.queue.push_back(*message);
             state.waker.take()
@@ -89,15 +89,15 @@ impl StreamQueue {
         replaced
     }
 
-    /// Detaches a stream, and returns the messages that it has not taken. Returns `None` if another stream had replaced
-    /// this one.
-    pub(crate) fn detach(&self, owner: u64) -> Option<VecDeque<Message>> {
+    /// Detaches a stream, and drops the messages that it has not taken. Returns false if another stream had replaced it.
+    pub(crate) fn detach(&self, owner: u64) -> bool {
         let mut state = lock(&self.state);
         if state.owner != owner {
-            return None;
+            return false;
         }
         state.owner = 0;
-        Some(std::mem::take(&mut state.queue))
+        state.queue = VecDeque::new();
+        true
     }
 
     /// Ends the attached stream and drops its messages. Returns whether there was a stream.
@@ -166,7 +166,7 @@ impl PipelineQueue {
         {
             let mut state = lock(&self.state);
             if state.is_closed || state.messages.len() >= self.max {
-                return Pushed::Full(message);
+                return Pushed::Full;
             }
             state.messages.push_back(*message);
         }
@@ -241,7 +241,7 @@ mod tests {
         }
         queue.close();
         assert!(queue.is_closed());
-        assert!(matches!(queue.push(message(3)), Pushed::Full(_)));
+        assert!(matches!(queue.push(message(3)), Pushed::Full));
         for term in 1..=2 {
             assert!(matches!(ready(queue.next()), Poll::Ready(Some(message)) if message.term == Term(term)));
         }
@@ -259,17 +259,17 @@ mod tests {
         for term in 1..=3 {
             assert!(matches!(queue.push(message(term)), Pushed::Queued));
         }
-        assert!(matches!(queue.push(message(4)), Pushed::Full(_)));
+        assert!(matches!(queue.push(message(4)), Pushed::Full));
         assert!(queue.attach(8));
         assert_eq!(terms(queue.poll_take(7, 100, &mut cx)), [u64::MAX]);
-        assert_eq!(queue.detach(7), None);
+        assert!(!queue.detach(7));
         assert_eq!(terms(queue.poll_take(8, 100, &mut cx)), [1, 2, 3]);
         assert_eq!(terms(queue.poll_take(8, 100, &mut cx)), [0; 0]);
-        assert_eq!(queue.detach(8).map(|left| left.len()), Some(0));
+        assert!(queue.detach(8));
         assert!(matches!(queue.push(message(1)), Pushed::Closed(_)));
         queue.attach(9);
         queue.push(message(5));
-        assert_eq!(queue.detach(9).map(|left| left.len()), Some(1));
+        assert!(queue.detach(9));
         queue.attach(10);
         assert_eq!(
             terms(queue.poll_take(10, 100, &mut cx)),
@@ -304,7 +304,7 @@ mod tests {
         let queue = PipelineQueue::new(2);
         assert!(matches!(queue.push(message(1)), Pushed::Queued));
         assert!(matches!(queue.push(message(2)), Pushed::Queued));
-        assert!(matches!(queue.push(message(3)), Pushed::Full(_)));
+        assert!(matches!(queue.push(message(3)), Pushed::Full));
         for term in [1, 2] {
             assert_eq!(runtime.block_on(queue.next()).map(|next| next.term.0), Some(term));
         }

@@ -141,13 +141,12 @@ impl Body for StreamWriter {
 
 impl Drop for StreamWriter {
     fn drop(&mut self) {
-        let Some(left) = self.peer.stream_queue(self.kind).detach(self.id) else {
+        if !self.peer.stream_queue(self.kind).detach(self.id) {
             // A new stream has replaced this one, and will send the messages that are still queued. Messages that this
             // stream had already taken from the queue may be lost, but as in etcd, we don't report that to raft
             // (rafthttp/stream.go, closeUnlocked).
             return;
-        };
-        self.peer.give_back(left);
+        }
         // Messages that were in flight may be lost.
         self.shared.handler.unreachable(self.peer.id);
         self.shared.count(Count::SendFailed(self.peer.id));

@@ -1,6 +1,5 @@
 //! Two members that exchange messages and snapshots over real sockets.
 
-use std::io::Read;
 use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
@@ -205,37 +204,6 @@ fn messages_are_dropped_and_reported_if_the_pipeline_is_full() {
         (reports >= 32).then_some(())
     });
     assert_eq!(one.transport.active_since(MemberId(2)), None);
-}
-
-/// A proposal that may have arrived must not be sent again, because it could be stored twice.
-#[test]
-fn a_proposal_comes_back_only_if_no_part_of_it_was_sent() {
-    let mut proposal = common::message(MessageKind::Propose, 2, 1, 0);
-    proposal.entries = append(2, 1, 0, 1).entries;
-    for accepts in [false, true] {
-        let one = Member::start(1);
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        common::add_remote(&one, 2, &format!("http://{}", listener.local_addr().unwrap()));
-        let peer = accepts.then(|| {
-            std::thread::spawn(move || {
-                // Close the connection without sending a response.
-                let (mut socket, _) = listener.accept().unwrap();
-                socket.read(&mut [0; 100]).unwrap()
-            })
-        });
-        one.send(proposal.clone());
-        one.handler.wait("a report", |record| {
-            record.unreachable.contains(&MemberId(2)).then_some(())
-        });
-        let unsent = one.handler.wait("", |record| Some(record.unsent.clone()));
-        match peer {
-            None => assert_eq!(unsent, [proposal.clone()]),
-            Some(peer) => {
-                assert!(peer.join().unwrap() > 0);
-                assert_eq!(unsent, []);
-            }
-        }
-    }
 }
 
 #[test]

@@ -468,7 +468,6 @@ impl RaftHandler for Inbox {
     fn deliver(&self, _: &mut Vec<Message>) {}
     fn unreachable(&self, _: MemberId) {}
     fn down(&self, _: MemberId) {}
-    fn unsent(&self, _: Message) {}
     fn snapshot_sent(&self, _: MemberId, _: bool) {}
     fn removed_from_cluster(&self) {}
     fn serve_http(&self, _: HttpRequest, _: Responder) {}

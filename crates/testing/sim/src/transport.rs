@@ -52,12 +52,6 @@ impl Simulation {
                         },
                     );
                 }
-                // A member that is down accepts no connection, so no part of the message is sent.
-                let is_down = to.is_some_and(|to| !self.nodes[to].is_up());
-                if is_down && message.kind == raft::MessageKind::Propose {
-                    self.trace.count(Counter::ProposalsUnsent);
-                    return self.send_to_raft(from, incarnation, ToRaft::Unsent(message));
-                }
                 // Never duplicate a proposal. In a real cluster, a member sends it on only one connection, and a
                 // connection delivers each message at most once.
                 let copies = match message.kind {

@@ -1,5 +1,5 @@
-//! Checks the proposals of one front thread. A write must be proposed at most once, only while its call is open, and
-//! after all earlier writes on its connection. The write queue is free to serve connections in any order.
+//! Checks the proposals of one front thread. A write must only be proposed while its call is open, and for the first
+//! time after all earlier writes on its connection. The write queue is free to serve connections in any order.
 //!
 //! The checker tracks only puts and transactions, because their unique values identify them. It looks at proposals
 //! instead of the raft log, since the network may reorder the proposals that a follower forwards.
@@ -19,6 +19,10 @@ use crate::state_checker::text;
 pub struct WriteChecker {
     /// Open calls that have not been proposed yet. Tokens increase, so this is also their order of arrival.
     waiting: BTreeMap<Token, Write>,
+    /// The request IDs of the open calls that have been proposed.
+    proposed: BTreeMap<Token, u64>,
+    /// The request IDs of the proposed calls that have ended, for `late_writes`.
+    pub ended: Vec<u64>,
     pub counted: Vec<Counter>,
     pub violation: Option<String>,
 }
@@ -57,6 +61,8 @@ impl WriteChecker {
             }
         }
         entries.into_iter().for_each(|entry| self.check_entry(entry));
+        self.ended
+            .extend(ended.iter().filter_map(|token| self.proposed.remove(token)));
         self.waiting.retain(|token, write| {
             write.is_queued = write.connection.is_some();
             !ended.contains(token)
@@ -65,6 +71,7 @@ impl WriteChecker {
 
     /// Stops tracking a call that has ended, and increments `counter` if its write was still in the write queue.
     pub fn end(&mut self, token: Token, counter: Counter) {
+        self.ended.extend(self.proposed.remove(&token));
         if self.waiting.remove(&token).is_some_and(|write| write.is_queued) {
             self.counted.push(counter);
         }
@@ -72,18 +79,24 @@ impl WriteChecker {
 
     fn check_entry(&mut self, entry: Bytes) {
         if let Ok(request) = InternalRaftRequest::decode(entry)
+            && let Some(header) = request.header
             && let Some(op) = request.put.map(Op::Put).or(request.txn.map(Op::Txn))
             && let Some(put) = op.first_put()
-            && let Err(rule) = self.proposed(&put.value)
+            && let Err(rule) = self.note_proposal(&put.value, header.id)
         {
             self.violation
                 .get_or_insert(format!("the write of {} is proposed {rule}", text(&put.value)));
         }
     }
 
-    fn proposed(&mut self, value: &Bytes) -> Result<(), &'static str> {
+    fn note_proposal(&mut self, value: &Bytes, id: u64) -> Result<(), &'static str> {
+        // The state checker notices if both copies are applied.
+        if self.proposed.values().any(|open| *open == id) {
+            self.counted.push(Counter::WritesSentAgain);
+            return Ok(());
+        }
         let found = self.waiting.iter().find(|(_, write)| write.value == value);
-        let (&token, write) = found.ok_or("again, or after the end of its call")?;
+        let (&token, write) = found.ok_or("after the end of its call")?;
         let earlier = || self.waiting.range(..token).filter(|(_, other)| other.is_queued);
         if earlier().any(|(_, other)| other.connection == write.connection) {
             return Err("before an earlier write of its connection");
@@ -92,6 +105,7 @@ impl WriteChecker {
             self.counted.push(Counter::WritesOvertaking);
         }
         self.end(token, Counter::QueuedWritesProposed);
+        self.proposed.insert(token, id);
         Ok(())
     }
 }

@@ -199,7 +199,7 @@ impl Frontend {
     }
 
     pub(super) fn check_leader_required(&self, context: &Context) -> Result<(), Status> {
-        if context.require_leader && self.shared.raft_status.leader() == MemberId::NONE {
+        if context.require_leader && self.shared.raft_status.is_leaderless() {
             return Err(error::NO_LEADER);
         }
         if context.require_leader {
@@ -347,7 +347,7 @@ impl Frontend {
             return;
         };
         let given_up = given_up.take();
-        let was_proposed = std::mem::take(&mut waiting.proposed);
+        let was_proposed = waiting.proposal.take().is_some();
         self.set_deadline(id, given_up);
         if was_proposed {
             self.counters().proposals_pending.sub(1);
@@ -504,18 +504,20 @@ impl Frontend {
             return self.propose(token, field, request, context);
         }
         let id = self.ids.next_id();
+        let entry = self.proposal(field, request, id, &context.caller, Some(context.source()))?;
         let write = Write {
             id,
             connection: context.connection,
             operations,
-            entry: self.proposal(field, request, id, &context.caller, Some(context.source()))?,
+            entry: entry.clone(),
         };
         let admission = self
             .writes
             .push(write, &context.memory, self.now, &mut self.to_raft)?;
         let waiting = self.wait_as(id, token, WaitFor::Done, self.consensus_deadline(context));
         waiting.admission = Some(admission);
-        self.note_proposed(id);
+        waiting.client_has_left = context.client_has_left.clone();
+        self.note_proposed(id, entry);
         Ok(Outcome::Pending)
     }
 
@@ -543,7 +545,7 @@ impl Frontend {
         let source = Some(context.source()).filter(|_| !matches!(what, WaitFor::NoSpaceAlarm));
         let data = self.proposal(field, request, id, &context.caller, source)?;
         self.wait_as(id, token, what, deadline);
-        self.note_proposed(id);
+        self.note_proposed(id, data.clone());
         self.to_raft.push(RaftRequest::Propose { id, data });
         Ok(Outcome::Pending)
     }
@@ -577,7 +579,7 @@ impl Frontend {
         if before.is_none_or(|(at, _)| *at > own) {
             self.set_deadline(id, Some((own, error::TIMEOUT)));
         }
-        self.note_proposed(id);
+        self.note_proposed(id, data.clone());
         self.to_raft.push(RaftRequest::Propose { id, data });
         Ok(())
     }

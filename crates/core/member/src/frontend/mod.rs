@@ -42,6 +42,7 @@ mod write_queue;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -83,6 +84,8 @@ pub struct Token(pub u64);
 pub struct Context {
     /// When the client stops waiting (`grpc-timeout`).
     pub deadline: Option<Instant>,
+    /// For a call that stays open after its client has left, such as the write of a `Lock`: whether that has happened.
+    pub client_has_left: Option<Arc<AtomicBool>>,
     /// Metadata `hasleader: true`: refuse requests and end streams while there is no leader.
     pub require_leader: bool,
     /// Identifies the gRPC connection within this front thread, or 0 if there is none. Under overload, each connection
@@ -282,8 +285,10 @@ struct PendingRequest {
     started: Instant,
     /// When the request times out, and with which error.
     deadline: Option<(Instant, Status)>,
-    /// Whether the request has been proposed to raft, in which case its reply depends on the outcome of that proposal.
-    proposed: bool,
+    /// The entry, if the request has been proposed to raft. Its reply then depends on the outcome of that proposal.
+    proposal: Option<Bytes>,
+    /// [`Context::client_has_left`].
+    client_has_left: Option<Arc<AtomicBool>>,
     admission: Option<write_queue::Admission>,
     charge: limits::Charge,
     queued_read: Option<Arc<linearizable::QueuedRead>>,
@@ -539,10 +544,11 @@ impl Frontend {
         }
     }
 
-    /// Tells the raft stage that a call has ended, so that it doesn't resend the proposal to the next leader.
+    /// Tells the raft stage that a call has ended, so that it doesn't keep the proposal for the next leader.
     fn withdraw(&mut self, id: u64) {
         let is_in_flight = |waiting: &PendingRequest| {
-            waiting.proposed
+            // These two kinds of waits include membership changes, which have no `proposal`.
+            (waiting.proposal.is_some() || matches!(waiting.what, WaitFor::Done | WaitFor::Added { .. }))
                 && !waiting
                     .admission
                     .is_some_and(|admission| self.writes.is_queued(admission))
@@ -565,7 +571,7 @@ impl Frontend {
             FrontendEvent::Promoted(id, result) => self.promoted(id, result),
             FrontendEvent::Leases(id, result) => self.leases_known(id, result),
             FrontendEvent::Pinned(id, result) => self.pinned(id, result),
-            FrontendEvent::Orphaned(id) => self.orphaned(id),
+            FrontendEvent::Lost(id) => self.lost(id),
             FrontendEvent::LeaderChanged => self.leader_changed(),
             FrontendEvent::FirstCommitInTerm => self.repeat_read_index(),
             FrontendEvent::Outvoted => self.end_streams(&error::OUTVOTED),
@@ -797,7 +803,8 @@ impl Frontend {
             what,
             started: self.now,
             deadline,
-            proposed: false,
+            proposal: None,
+            client_has_left: None,
             admission: None,
             charge: limits::Charge::default(),
             queued_read: None,
@@ -808,9 +815,9 @@ impl Frontend {
     }
 
     /// Marks a pending request as proposed.
-    fn note_proposed(&mut self, id: u64) {
+    fn note_proposed(&mut self, id: u64, entry: Bytes) {
         if let Some(waiting) = self.waiting.get_mut(&id) {
-            waiting.proposed = true;
+            waiting.proposal = Some(entry);
             self.counters().proposals_pending.add(1);
         }
     }
@@ -849,7 +856,7 @@ impl Frontend {
                 .abandon(id, admission, std::mem::take(&mut waiting.charge), self.now);
         }
         self.leader.transfers.remove(&id);
-        if waiting.proposed {
+        if waiting.proposal.is_some() {
             self.counters().proposals_pending.sub(1);
         }
         Some(waiting)
@@ -865,7 +872,7 @@ impl Frontend {
             return;
         };
         let token = waiting.caller;
-        let ending = match (&waiting.what, waiting.proposed, applied) {
+        let ending = match (&waiting.what, waiting.proposal.is_some(), applied) {
             (_, true, true) | (WaitFor::Compacted { .. }, false, true) => Ending::Applied,
             (_, true, false) => Ending::Unanswered,
             (WaitFor::Read(..), false, _) => Ending::Read,
@@ -917,14 +924,23 @@ impl Frontend {
         self.finish_as(id, result, true);
     }
 
-    /// Gives a write the answer that it would get at its timeout, and frees its share of the write window.
-    fn orphaned(&mut self, id: u64) {
-        let status = match self.waiting.get(&id).map(|waiting| &waiting.what) {
-            Some(WaitFor::NoSpaceAlarm) => error::NO_SPACE,
-            _ => error::TIMEOUT_DUE_TO_LEADER_FAIL,
+    /// Proposes a lost write again if its client is still waiting, and otherwise frees its share of the write window. With
+    /// Raft, this is the only place where a write is ever sent again.
+    fn lost(&mut self, id: u64) {
+        let has_left = |waiting: &PendingRequest| {
+            // If the process was frozen, a deadline may have passed without our timer having run yet.
+            waiting.deadline.as_ref().is_some_and(|(at, _)| *at <= self.now)
+                || (waiting.client_has_left.as_ref()).is_some_and(|flag| flag.load(Ordering::Relaxed))
         };
-        self.finish(id, Err(status));
-        self.writes.finish(id, None);
+        if self.waiting.get(&id).is_some_and(has_left) {
+            self.timed_out(id);
+        }
+        let proposal = self.waiting.get(&id).and_then(|waiting| waiting.proposal.clone());
+        match (proposal, self.shared.check_fence()) {
+            (None, _) => self.writes.finish(id, None),
+            (Some(_), Err(status)) => self.done(id, Err(status)),
+            (Some(data), Ok(())) => self.to_raft.push(RaftRequest::Propose { id, data }),
+        }
     }
 
     fn timed_out(&mut self, id: u64) {

@@ -14,8 +14,8 @@ pub enum RaftRequest {
     /// Append an encoded `InternalRaftRequest` to the raft log.
     ///
     /// A [`FrontendEvent::Done`] with `id` follows: from the apply stage when the entry is applied, or from the raft
-    /// stage if the proposal will certainly not be appended. If its fate is unknown, no event follows, and the request
-    /// times out.
+    /// stage if the proposal is refused. If it vanishes with a leader, [`FrontendEvent::Lost`] may follow instead. If its
+    /// fate is unknown, no event follows, and the request times out.
     Propose {
         /// The request ID, which is also encoded in the header of `data`.
         id: u64,
@@ -163,8 +163,8 @@ pub enum FrontendEvent {
     /// The reply to [`ApplyRequest::Pin`]: the request ID, and a stream of the data file. The stream includes
     /// everything that had been applied when the request arrived, even if the disk is too full to commit those changes.
     Pinned(u64, Result<bbolt::Stream, Status>),
-    /// The leader to which the proposal with this request ID was forwarded has died, and its outcome is unknown.
-    Orphaned(u64),
+    /// The proposal with this request ID was lost with a leader, and can never be applied. It is safe to propose it again.
+    Lost(u64),
     /// The leader or the term changed. [`crate::Shared`] has the new values.
     LeaderChanged,
     /// The first entry of the current term has been applied. Front threads then resend their unanswered read index

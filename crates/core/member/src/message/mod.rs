@@ -79,9 +79,6 @@ pub enum ToRaft {
         /// The member.
         id: MemberId,
     },
-    /// A proposal that we tried to forward to the leader, and that the transport hands back because the leader was
-    /// unreachable. No part of the message was sent.
-    Unsent(Box<raft::Message>),
     /// The transfer of a snapshot has ended.
     SnapshotSent {
         /// The receiver.
@@ -165,6 +162,11 @@ pub struct SaveBatch {
 }
 
 impl SaveBatch {
+    /// The entries to append.
+    pub fn entries(&self) -> &[wal::Entry] {
+        &self.entries
+    }
+
     /// The index of the last entry, if there is one.
     pub fn last_index(&self) -> Option<LogIndex> {
         self.entries.last().map(|entry| entry.index)
@@ -199,8 +201,8 @@ pub enum ToApply {
     FileCommitted(mvcc::CommitDone),
     /// A job of the apply stage has ended.
     JobDone(JobDone),
-    /// A proposal that the member made on its own behalf was dropped before it reached the raft log, or has gone to a
-    /// leader that has died. Both count as a timeout.
+    /// A proposal that the member made on its own behalf was dropped before it reached the raft log, or was lost
+    /// with a leader. Both count as a timeout.
     Dropped {
         /// The request ID.
         id: u64,

@@ -27,7 +27,7 @@ impl ReplicaGate {
         let sender = Some((message.from, message.term));
         match message.kind {
             MessageKind::Vote | MessageKind::PreVote => return false,
-            MessageKind::Heartbeat if marks::repeats_term(message) => self.followed = sender,
+            MessageKind::Heartbeat if marks::knows_replicas(message) => self.followed = sender,
             MessageKind::Heartbeat if self.warned < message.term => {
                 self.warned = message.term;
                 log.log(

@@ -20,8 +20,10 @@ const LEARNING_TIMEOUTS: u32 = 5;
 const MEMORY_TIMEOUTS: u32 = 900;
 
 pub(super) struct Silence {
-    /// The last term whose leader has invited us to watch it.
-    invited: Term,
+    /// The term of the latest heartbeat, and whether it has invited us to watch its sender.
+    invitation: (Term, bool),
+    invites_from: Instant,
+    alarmed_at: Option<Instant>,
     election_timeout: Duration,
     /// When we last heard the leader of a term.
     heard: Option<(Term, Instant)>,
@@ -36,7 +38,9 @@ impl Silence {
     pub(super) fn new(election_timeout: Duration) -> Silence {
         Silence {
             election_timeout,
-            invited: Term::ZERO,
+            invitation: (Term::ZERO, false),
+            invites_from: Instant::default(),
+            alarmed_at: None,
             heard: None,
             ticked: None,
             learned_at: None,
@@ -45,10 +49,27 @@ impl Silence {
         }
     }
 
-    pub(super) fn note_invitation(&mut self, message: &Message) {
-        if message.kind == MessageKind::Heartbeat && marks::repeats_term(message) {
-            self.invited = message.term;
+    /// Notes what a message from any member says about early elections.
+    pub(super) fn note_marks(&mut self, message: &Message, now: Instant) {
+        match (message.kind, marks::accepts_early_elections(message)) {
+            (MessageKind::Heartbeat, is_invited) if message.term >= self.invitation.0 => {
+                self.invitation = (message.term, is_invited);
+            }
+            (MessageKind::HeartbeatResponse, false) => self.invites_from = now + self.election_timeout,
+            _ => {}
         }
+    }
+
+    /// Whether we may invite our followers to watch us. A member that runs etcd or Mainstay 1.2 doesn't send lost writes
+    /// again, so a false alarm would make them fail.
+    pub(super) fn may_invite(&self, now: Instant) -> bool {
+        now >= self.invites_from
+    }
+
+    /// Whether we have suspected a leader so recently that it may yet return and catch up.
+    pub(super) fn may_be_false_alarm(&self, now: Instant) -> bool {
+        self.alarmed_at
+            .is_some_and(|at| now < at + 2 * self.election_timeout)
     }
 
     /// Notes a message from the leader of `term`.
@@ -75,7 +96,7 @@ impl Silence {
         self.remember(now - before);
         let (_, heard) = self
             .heard
-            .filter(|(heard, _)| *heard == term && self.invited == term)?;
+            .filter(|(heard, _)| *heard == term && self.invitation == (term, true))?;
         let usual = self.longest[0]
             .max(self.longest[1])
             .max(self.election_timeout / 10);
@@ -83,6 +104,7 @@ impl Silence {
         // We may never learn whether the alarm was false, so each one makes us more patient.
         is_suspicious.then(|| {
             self.remember(now - heard);
+            self.alarmed_at = Some(now);
             now - heard
         })
     }
@@ -101,7 +123,7 @@ mod tests {
     /// Ticks and heartbeats come every 100 ms, except during `deaf` and `frozen`. Returns the times of the alarms.
     fn alarms(deaf: &[Range<u64>], frozen: &Range<u64>) -> Vec<u64> {
         let mut silence = Silence::new(Duration::from_secs(1));
-        silence.invited = Term(2);
+        silence.invitation = (Term(2), true);
         let end = deaf.last().unwrap().end;
         let mut steps = Vec::from_iter((0..end).step_by(100).filter(|ms| !frozen.contains(ms)));
         steps.retain(|ms| {

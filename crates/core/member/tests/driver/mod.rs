@@ -239,10 +239,6 @@ impl Driver {
                     FrontendEvent::Done(id, result) => {
                         self.answers.insert(id, result);
                     }
-                    FrontendEvent::Orphaned(id) => {
-                        self.answers
-                            .insert(id, Err(api::error::TIMEOUT_DUE_TO_LEADER_FAIL));
-                    }
                     event => self.events.push(event),
                 }
             }

@@ -155,9 +155,6 @@ impl Trio {
                 Some(to) => self.members[to].queues.to_raft(ToRaft::Peer(message)),
                 None => {
                     let (id, queues) = (message.to, &self.members[from].queues);
-                    if message.kind == raft::MessageKind::Propose {
-                        queues.to_raft(ToRaft::Unsent(message));
-                    }
                     queues.to_raft(ToRaft::Unreachable { id });
                 }
             },

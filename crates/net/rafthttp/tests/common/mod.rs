@@ -24,7 +24,6 @@ pub struct Record {
     pub delivered: Vec<Message>,
     pub unreachable: Vec<MemberId>,
     pub down: Vec<MemberId>,
-    pub unsent: Vec<Message>,
     pub snapshots_sent: Vec<(MemberId, bool)>,
     /// Received data files, with their messages.
     pub accepted: Vec<(Vec<u8>, Message)>,
@@ -90,10 +89,6 @@ impl RaftHandler for Recorder {
 
     fn down(&self, id: MemberId) {
         self.note(|record| record.down.push(id));
-    }
-
-    fn unsent(&self, proposal: Message) {
-        self.note(|record| record.unsent.push(proposal));
     }
 
     fn snapshot_sent(&self, id: MemberId, arrived: bool) {

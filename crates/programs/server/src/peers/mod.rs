@@ -184,10 +184,6 @@ impl RaftHandler for Peers {
         self.tell(ToRaft::Down { id });
     }
 
-    fn unsent(&self, proposal: Message) {
-        self.tell(ToRaft::Unsent(Box::new(proposal)));
-    }
-
     fn snapshot_sent(&self, id: MemberId, arrived: bool) {
         self.tell(ToRaft::SnapshotSent { id, arrived });
     }

@@ -9,6 +9,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 
 use api::error::{self, Code, Status, undecodable};
@@ -56,6 +57,7 @@ impl RunningRecipe {
             // client has given up.
             context: frontend::Context {
                 deadline: None,
+                client_has_left: Some(Arc::default()),
                 ..context
             },
             user: None,
@@ -96,6 +98,9 @@ impl RunningRecipe {
 
     fn cancel(&mut self) {
         if let Some(mut runner) = self.runner.take().filter(|runner| runner.has_started()) {
+            if let Some(has_left) = &runner.context.client_has_left {
+                has_left.store(true, Ordering::Relaxed);
+            }
             runner.step(Input::Cancelled);
             runner.detach();
         }

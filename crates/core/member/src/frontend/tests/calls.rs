@@ -1,5 +1,7 @@
 //! Unary calls: what they wait for, their responses, and their timeouts.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use api::error;
 use api::etcdserverpb as pb;
 use types::{LeaseId, LogIndex, MemberId, Term};
@@ -238,14 +240,42 @@ fn a_timeout_during_an_election_has_an_error_of_its_own() {
 }
 
 #[test]
-fn a_write_whose_leader_has_died_fails_as_if_it_had_timed_out() {
-    let mut rig = Rig::new();
-    rig.call(1, Method::Put, &put("k", "v"));
-    let (id, _) = proposals(&mut rig).remove(0);
-    rig.front.handle(FrontendEvent::Orphaned(id), rig.now);
-    rig.drain();
-    assert_eq!(rig.reply(1), Some(Err(error::TIMEOUT_DUE_TO_LEADER_FAIL)));
-    assert_eq!(rig.front.write_load(), 0);
+fn a_lost_write_is_only_proposed_again_while_its_client_waits() {
+    type Event = fn(&mut Rig, &AtomicBool);
+    const TIMEOUT: Duration = Duration::from_secs(7);
+    let cases: [(&str, Event, bool); 5] = [
+        ("the client waits", |_, _| {}, true),
+        (
+            "the call is cancelled",
+            |rig, _| rig.front.cancel(Token(1)),
+            false,
+        ),
+        ("the call has timed out", |rig, _| rig.pass(TIMEOUT), false),
+        (
+            "the process was frozen",
+            |rig, _| rig.now = rig.now + TIMEOUT,
+            false,
+        ),
+        (
+            "the client of a lock has left",
+            |_, has_left| has_left.store(true, Ordering::Relaxed),
+            false,
+        ),
+    ];
+    for (case, meanwhile, is_proposed) in cases {
+        let (mut rig, has_left) = (Rig::new(), Arc::<AtomicBool>::default());
+        let context = Context {
+            client_has_left: Some(has_left.clone()),
+            ..Context::default()
+        };
+        rig.call_with(1, Method::Put, &put("k", "v"), context);
+        let first = proposals(&mut rig);
+        meanwhile(&mut rig, &has_left);
+        rig.front.handle(FrontendEvent::Lost(first[0].0), rig.now);
+        rig.drain();
+        assert_eq!(proposals(&mut rig), &first[..is_proposed.into()], "{case}");
+        assert_eq!(rig.front.write_load(), u64::from(is_proposed), "{case}");
+    }
 }
 
 #[test]

@@ -1,15 +1,15 @@
-//! Tests writes through a follower whose leader has died or fallen silent, and followers that have no memory for new entries.
+//! Tests what becomes of writes when the leader dies or falls silent, and followers that have no memory for new entries.
 
 use std::time::Duration;
 
 use api::error;
-use member::frontend::RaftRequest;
+use member::frontend::{FrontendEvent, RaftRequest};
 use member::{Router, ToRaft};
 use prost::Message;
 use types::{Revision, Term};
 
 use crate::driver::requests::put;
-use crate::driver::trio::Trio;
+use crate::driver::trio::{Trio, others};
 
 fn revision(trio: &Trio, at: usize) -> Revision {
     trio.members[at].member.views.load().revision
@@ -22,47 +22,32 @@ fn write(trio: &mut Trio, at: usize) -> Result<(), error::Status> {
     trio.members[at].answers.remove(&id).unwrap().map(drop)
 }
 
-#[test]
-fn a_write_that_did_not_reach_a_dead_leader_goes_to_the_next_one() {
-    let mut trio = Trio::start(|_| ());
-    let dead = trio.leader();
-    let follower = (dead + 1) % 3;
-    let before = revision(&trio, follower);
-    trio.paused.insert(dead);
-    assert_eq!(write(&mut trio, follower), Ok(()));
-    assert_eq!(revision(&trio, follower), before + 1);
-    // Resume the old leader, and check that it doesn't cause the write to be applied a second time.
-    trio.paused.clear();
-    trio.pass(Duration::from_secs(20));
-    assert_eq!([0, 1, 2].map(|at| revision(&trio, at)), [before + 1; 3]);
+fn is_lost(trio: &Trio, at: usize, id: u64) -> bool {
+    let mut events = trio.members[at].events.iter();
+    events.any(|event| matches!(event, FrontendEvent::Lost(lost) if *lost == id))
 }
 
 #[test]
-fn a_write_whose_call_has_ended_does_not_go_to_the_next_leader() {
-    let mut trio = Trio::start(|_| ());
-    let dead = trio.leader();
-    let follower = (dead + 1) % 3;
-    let before = revision(&trio, follower);
-    trio.paused.insert(dead);
-    let id = trio.members[follower].propose(put("k", ""));
-    trio.pass(Duration::from_millis(300));
-    let withdraw = ToRaft::Requests(vec![RaftRequest::Withdraw { id }]);
-    trio.members[follower].queues.to_raft(withdraw);
-    assert_eq!(write(&mut trio, follower), Ok(()));
-    assert_eq!(revision(&trio, follower), before + 1);
-}
-
-#[test]
-fn a_write_that_timed_out_without_being_sent_is_never_stored() {
-    let mut trio = Trio::start(|_| ());
-    let dead = trio.leader();
-    let follower = (dead + 1) % 3;
-    let before = revision(&trio, follower);
-    trio.paused.extend([dead, (dead + 2) % 3]);
-    assert_eq!(write(&mut trio, follower), Err(error::TIMEOUT));
-    trio.paused.clear();
-    trio.pass(Duration::from_secs(20));
-    assert_eq!(revision(&trio, follower), before);
+fn a_write_that_waits_for_a_leader_is_dropped_when_its_call_ends() {
+    for is_withdrawn in [true, false] {
+        let mut trio = Trio::start(|_| ());
+        let alone = (trio.leader() + 1) % 3;
+        let before = revision(&trio, alone);
+        trio.paused.extend(others(alone));
+        trio.until("there is no leader", |trio| trio.leader_of(alone).is_none());
+        let id = trio.members[alone].propose(put("k", ""));
+        trio.settle();
+        match is_withdrawn {
+            true => {
+                (trio.members[alone].queues).to_raft(ToRaft::Requests(vec![RaftRequest::Withdraw { id }]))
+            }
+            false => trio.pass(Duration::from_secs(8)),
+        }
+        trio.paused.clear();
+        trio.pass(Duration::from_secs(10));
+        assert_eq!(trio.members[alone].answers.remove(&id), Some(Err(error::TIMEOUT)));
+        assert_eq!(revision(&trio, alone), before);
+    }
 }
 
 #[test]
@@ -100,47 +85,94 @@ fn a_follower_that_cannot_apply_stops_taking_entries() {
 }
 
 #[test]
-fn a_write_that_a_dead_leader_has_received_is_answered_at_once_and_never_sent_again() {
-    for is_dead in [true, false] {
-        let mut trio = Trio::start(|config| config.notices_silence = false);
-        let old = trio.leader();
-        introduce(&mut trio, old, true);
-        let (follower, started) = ((old + 1) % 3, trio.now);
-        let before = revision(&trio, follower);
-        trio.lost = Some(raft::MessageKind::Propose);
-        let id = trio.members[follower].propose(put("k", ""));
-        trio.settle();
-        trio.lost = None;
-        trio.paused.insert(old);
-        for at in (0..3).filter(|at| is_dead && *at != old) {
-            trio.members[at].queues.to_raft(ToRaft::Down { id: trio.id(old) });
+fn a_write_that_went_to_a_dead_leader_is_reported_as_lost_without_a_tick() {
+    let mut trio = Trio::start(|_| ());
+    let old = trio.leader();
+    introduce(&mut trio, old, true);
+    trio.paused.insert(old);
+    let ids = others(old).map(|at| (at, trio.members[at].propose(put("k", ""))));
+    for (at, _) in ids {
+        trio.members[at].queues.to_raft(ToRaft::Down { id: trio.id(old) });
+    }
+    trio.settle();
+    assert!(ids.iter().all(|(at, id)| is_lost(&trio, *at, *id)));
+}
+
+/// The old leader either hears of its successor first, or steps down by itself because it has no quorum.
+#[test]
+fn a_former_leader_learns_which_of_its_own_writes_are_lost() {
+    for cut_ms in [600, 3000] {
+        for is_replicated in [true, false] {
+            let mut trio = Trio::start(|_| ());
+            let old = trio.leader();
+            trio.pass(Duration::from_secs(6));
+            let before = revision(&trio, old);
+            trio.cut.extend(others(old).map(|other| (other, old)));
+            trio.lost = (!is_replicated).then_some(raft::MessageKind::Append);
+            let id = trio.members[old].propose(put("k", ""));
+            trio.settle();
+            trio.lost = None;
+            trio.cut.extend(others(old).map(|other| (old, other)));
+            trio.pass(Duration::from_millis(cut_ms));
+            trio.cut.clear();
+            trio.pass(Duration::from_secs(1));
+            assert_ne!(trio.leader(), old);
+            assert_eq!(is_lost(&trio, old, id), !is_replicated, "{cut_ms} ms");
+            assert_eq!(revision(&trio, old), before + i64::from(is_replicated));
         }
-        trio.settle();
-        let answer = trio.members[follower].answers.remove(&id);
-        assert_eq!(answer, is_dead.then_some(Err(error::TIMEOUT_DUE_TO_LEADER_FAIL)));
-        assert_eq!(write(&mut trio, follower), Ok(()));
-        assert_eq!(trio.now - started < trio.configs[0].tick, is_dead);
-        trio.pass(Duration::from_secs(3));
-        assert_eq!(revision(&trio, follower), before + 1);
-        let answer = trio.members[follower].answers.remove(&id);
-        assert_eq!(answer.map(|answer| answer.is_err()), (!is_dead).then_some(true));
     }
 }
 
 #[test]
-fn a_write_that_reaches_a_former_leader_is_sent_again_by_its_own_member() {
-    let mut trio = Trio::start(|_| ());
-    trio.pass(trio.configs[0].tick * 2);
+fn a_leader_that_was_only_silent_catches_up_without_a_snapshot() {
+    let mut trio = Trio::start(|config| (config.snapshot_count, config.snapshot_catchup_entries) = (5, 1));
     let old = trio.leader();
-    let (follower, to) = ((old + 1) % 3, trio.id((old + 2) % 3));
-    let before = revision(&trio, follower);
-    (trio.members[old].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
-    trio.paused.insert(follower);
-    trio.settle();
+    trio.pass(Duration::from_secs(6));
+    trio.paused.insert(old);
+    let new = trio.leader();
+    (0..20).for_each(|_| trio.call(new, put("k", "")));
     trio.paused.clear();
-    assert_eq!(write(&mut trio, follower), Ok(()));
-    trio.pass(Duration::from_secs(3));
-    assert_eq!(revision(&trio, follower), before + 1);
+    trio.until("it has caught up", |trio| {
+        revision(trio, old) == revision(trio, new)
+    });
+    assert_eq!(trio.logged(old, "applied snapshot"), 0);
+}
+
+#[test]
+fn an_early_election_only_counts_as_having_no_leader_once_it_drags_on() {
+    let mut trio = Trio::start(|_| ());
+    let old = trio.leader();
+    trio.pass(Duration::from_secs(6));
+    trio.paused.insert(old);
+    trio.lost = Some(raft::MessageKind::Vote);
+    let is_leaderless =
+        |trio: &Trio| others(old).map(|at| trio.members[at].member.shared.raft_status.is_leaderless());
+    trio.pass(Duration::from_millis(900));
+    assert_eq!(others(old).map(|at| trio.leader_of(at)), [None; 2]);
+    assert_eq!(is_leaderless(&trio), [false; 2]);
+    trio.pass(Duration::from_millis(600));
+    assert_eq!(is_leaderless(&trio), [true; 2]);
+}
+
+#[test]
+fn silence_does_not_count_while_a_member_would_fail_its_writes() {
+    for is_etcd in [true, false] {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        trio.pass(Duration::from_secs(6));
+        if is_etcd {
+            let (from, term) = (
+                trio.id((old + 1) % 3),
+                trio.members[old].member.shared.raft_status.term(),
+            );
+            let unmarked = raft::Message::new(raft::MessageKind::HeartbeatResponse, trio.id(old), from, term);
+            trio.members[old].queues.to_raft(ToRaft::Peer(Box::new(unmarked)));
+        }
+        trio.pass(Duration::from_millis(200));
+        trio.paused.insert(old);
+        trio.pass(Duration::from_millis(800));
+        assert_eq!(trio.leader_of((old + 1) % 3) == Some(old), is_etcd);
+    }
 }
 
 #[test]

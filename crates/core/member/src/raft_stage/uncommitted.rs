@@ -1,0 +1,93 @@
+//! Finds out which of this member's proposals were lost with a leader, so that their clients needn't wait for a timeout.
+//!
+//! We only follow proposals that are [bound to a term](raft::Raft::binding_term). The terms in a log never decrease, so once
+//! an entry of a later term is committed, a bound proposal that we haven't seen committed never will be. That is the only
+//! proof that we accept. Whenever we lack it, the proposal is forgotten, and its client waits for the timeout as with etcd.
+
+use api::clock::Instant;
+use types::Term;
+
+use crate::ids::IdMap;
+
+/// The bound proposals that raft has accepted, and that we haven't seen committed.
+#[derive(Default)]
+pub(super) struct Uncommitted {
+    /// For each request ID, the term that it is bound to, and when its client stops waiting at the latest.
+    proposals: IdMap<u64, (Term, Instant)>,
+    committed_term: Term,
+}
+
+impl Uncommitted {
+    pub(super) fn insert(&mut self, id: u64, term: Term, until: Instant) {
+        self.proposals.insert(id, (term, until));
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.proposals.retain(|_, (_, until)| *until > now);
+    }
+
+    /// Must see every output of raft. Returns the IDs of the proposals that can no longer be committed, in ascending order.
+    pub(super) fn take_lost(&mut self, output: &raft::Output) -> Vec<u64> {
+        // A snapshot replaces entries that we will never see, and any of our proposals may be among them.
+        if output.snapshot.is_some() {
+            self.proposals.clear();
+        }
+        for entry in &output.committed {
+            if !self.proposals.is_empty()
+                && let Some(id) = state_machine::request_id(&entry.data)
+            {
+                self.proposals.remove(&id);
+            }
+        }
+        let Some(last) = (output.committed.last()).filter(|last| last.term > self.committed_term) else {
+            return Vec::new();
+        };
+        self.committed_term = last.term;
+        let lost = self.proposals.extract_if(|_, (term, _)| *term < last.term);
+        let mut ids = Vec::from_iter(lost.map(|(id, _)| id));
+        ids.sort_unstable();
+        ids
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use api::etcdserverpb::InternalRaftRequest;
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn a_proposal_is_only_lost_once_it_can_no_longer_be_committed() {
+        // Proposal 7 is bound to term 2. Each row has the term and the request ID of the entries that are then committed.
+        for (case, has_snapshot, committed, is_lost) in [
+            (
+                "a later term has begun without it",
+                false,
+                &[(2, 6), (3, 8)][..],
+                true,
+            ),
+            ("the next leader may still have it", false, &[(2, 6)], false),
+            ("it is committed", false, &[(2, 7), (3, 8)], false),
+            ("it may be in the snapshot", true, &[(3, 8)], false),
+        ] {
+            let entry = |&(term, id): &(u64, u64)| {
+                let mut request = InternalRaftRequest::default();
+                request.header.get_or_insert_default().id = id;
+                raft::Entry {
+                    term: Term(term),
+                    data: request.encode_to_vec().into(),
+                    ..raft::Entry::default()
+                }
+            };
+            let output = raft::Output {
+                snapshot: has_snapshot.then(raft::Snapshot::default),
+                committed: committed.iter().map(entry).collect(),
+                ..raft::Output::default()
+            };
+            let mut uncommitted = Uncommitted::default();
+            uncommitted.insert(7, Term(2), Instant::default());
+            assert_eq!(uncommitted.take_lost(&output) == [7], is_lost, "{case}");
+        }
+    }
+}

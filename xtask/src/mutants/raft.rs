@@ -65,6 +65,18 @@ pub const MUTANTS: &[Mutant] = &[
         "let (Some(vacancy), from) =",
         "self.vacancy.get_or_insert_default();\n        let (Some(vacancy), from) =",
     ),
+    modelled(
+        "shortcuts: let the backers wait for the candidate's disk",
+        "crates/core/raft/src/early_election.rs",
+        "self.announce_term();",
+        "let _ = Raft::announce_term;",
+    ),
+    modelled(
+        "shortcuts: bind a proposal in a way that etcd ignores",
+        REPLICATION,
+        "(message.term, message.log_term) = (self.term, self.term);",
+        "message.log_term = self.term;",
+    ),
     mutant(
         "forget the vote on restart",
         CORE,

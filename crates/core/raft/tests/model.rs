@@ -26,6 +26,9 @@ enum Step {
     /// The member comes to believe, rightly or not, that its leader is dead.
     Suspect(u64),
     Tick(u64),
+    /// A tick after an early grant, which only comes while no message is on its way, as if only the disks were slow. A
+    /// scenario with such ticks must never be left without a leader, and ends as soon as it has a new one.
+    Wait(u64),
     /// The member loses what it hasn't synced, and starts again.
     Crash(u64),
     /// The member crashes, and comes back without the shortcuts.
@@ -96,6 +99,8 @@ struct World {
     /// The members that have suspected the leader, and haven't heard from it since.
     suspicious: BTreeSet<u64>,
     may_elect: bool,
+    /// For each member whose write was bound to a term, that term.
+    bound: BTreeMap<u64, Term>,
 }
 
 impl World {
@@ -117,6 +122,7 @@ impl World {
             reads: BTreeMap::new(),
             suspicious: BTreeSet::new(),
             may_elect: true,
+            bound: BTreeMap::new(),
         };
         for first in [Timeout(1), Tick(1)] {
             world.take(first).unwrap();
@@ -135,6 +141,7 @@ impl World {
             self.events
                 .iter()
                 .copied()
+                .filter(|event| !matches!(event, Wait(_)) || self.may_elect && self.messages.is_empty())
                 .chain(syncs.map(Sync))
                 .chain(deliveries),
         )
@@ -149,8 +156,8 @@ impl World {
     /// Takes one step, and returns the rule that it has broken, if any.
     fn take(&mut self, step: Step) -> Result<(), &'static str> {
         let id = match step {
-            Write(id) | Read(id) | Timeout(id) | Suspect(id) | Tick(id) | Crash(id) | SwapToEtcd(id)
-            | Sync(id) => id,
+            Write(id) | Read(id) | Timeout(id) | Suspect(id) | Tick(id) | Wait(id) | Crash(id)
+            | SwapToEtcd(id) | Sync(id) => id,
             Deliver((_, to, _)) => to,
             Transfer(_) => 1,
         };
@@ -161,14 +168,17 @@ impl World {
         let leader = node.raft.soft_state().leader;
         self.may_elect |= matches!(step, Timeout(_) | Transfer(_));
         match step {
-            Write(_) => drop(node.raft.propose(vec![vec![id as u8].into()])),
+            Write(_) => {
+                self.bound.extend(node.raft.binding_term().map(|term| (id, term)));
+                let _ = node.raft.propose(vec![vec![id as u8].into()]);
+            }
             Read(_) => drop((
                 self.reads.insert(id, self.applied.len()),
                 node.raft.read_index(id),
             )),
             Timeout(_) => node.raft.campaign(),
             Suspect(_) => drop((self.suspicious.insert(id), node.raft.report_down(leader))),
-            Tick(_) => node.raft.tick(),
+            Tick(_) | Wait(_) => node.raft.tick(),
             Transfer(to) => node.raft.transfer(MemberId(to)),
             Crash(_) | SwapToEtcd(_) => {
                 node.config.shortcuts &= step == Crash(id);
@@ -190,7 +200,11 @@ impl World {
             }
             Deliver(stream) => {
                 let at = self.messages.partition_point(|(other, _)| *other < stream);
-                let message = Message::clone(&self.messages.remove(at).1);
+                let mut message = Message::clone(&self.messages.remove(at).1);
+                if message.kind == MessageKind::Propose && !node.config.shortcuts {
+                    // etcd doesn't look at this field.
+                    message.log_term = Term::ZERO;
+                }
                 if matches!(message.kind, MessageKind::Append | MessageKind::Heartbeat) {
                     self.suspicious.remove(&id);
                 }
@@ -212,7 +226,9 @@ impl World {
                 entries: output.entries,
                 messages: Vec::new(),
             }));
-            for raft::Outgoing { message, after } in output.messages {
+            for raft::Outgoing { mut message, after } in output.messages {
+                // Like the raft stage, let the followers bind their proposals.
+                message.reject |= message.kind == MessageKind::Heartbeat && node.config.shortcuts;
                 if message.is_early_pre_vote() && !self.suspicious.contains(&id) {
                     return Err("a member that hears its leader takes part in an early election");
                 }
@@ -255,6 +271,11 @@ impl World {
         if !self.may_elect && self.nodes.iter().any(|node| node.raft.term() > Term(1)) {
             return Err("an election has begun without a quorum that wanted it");
         }
+        let bound_to = |entry: &Entry| self.bound.get(&u64::from(*entry.data.first()?));
+        let mut stored = self.nodes.iter().flat_map(|node| &node.wal);
+        if stored.any(|entry| bound_to(entry).is_some_and(|term| *term != entry.term)) {
+            return Err("a write has been appended outside the term to which it was bound");
+        }
         for (entry, term) in &self.applied {
             if self.nodes.iter().filter(|node| node.wal.contains(entry)).count() < 2 {
                 return Err("an applied entry isn't on the disks of a quorum");
@@ -295,6 +316,7 @@ impl Node {
 fn explore(events: &[Step], goal: fn(&World) -> bool) {
     let (mut seen, mut path, mut is_reached) = (BTreeSet::new(), Vec::new(), false);
     let start = World::new(events);
+    let needs_leader = events.iter().any(|event| matches!(event, Wait(_)));
     let mut stack = vec![(start.steps(), start)];
     while let Some((steps, world)) = stack.last_mut() {
         let Some(step) = steps.pop() else {
@@ -307,7 +329,16 @@ fn explore(events: &[Step], goal: fn(&World) -> bool) {
         }
         if seen.insert(fingerprint(&next)) {
             is_reached |= goal(&next);
-            let is_over = has_new_leader(&next)
+            if needs_leader && next.steps().is_empty() {
+                let term = next.nodes.iter().map(|node| node.raft.term()).max();
+                let has_leader =
+                    (next.nodes.iter()).any(|node| node.leads() && Some(node.raft.term()) == term);
+                assert!(
+                    has_leader,
+                    "nobody leads until the election timeout, after {path:?} and {step:?}"
+                );
+            }
+            let is_over = (has_new_leader(&next) || needs_leader && has_elected(&next))
                 && next.reads.is_empty()
                 && !next.events.iter().any(|event| matches!(event, Read(_)));
             path.push(step);
@@ -320,6 +351,10 @@ fn explore(events: &[Step], goal: fn(&World) -> bool) {
 
 fn commits_early(world: &World) -> bool {
     world.nodes[0].leads() && world.nodes[1].raft.commit_index() > world.nodes[0].raft.commit_index()
+}
+
+fn has_elected(world: &World) -> bool {
+    world.nodes[1..].iter().any(|node| node.leads())
 }
 
 fn has_new_leader(world: &World) -> bool {
@@ -347,6 +382,19 @@ fn a_read_covers_what_any_member_has_applied() {
 fn an_early_election_takes_a_quorum_that_misses_the_leader() {
     explore(&[Suspect(2), Suspect(3), Tick(1)], has_new_leader);
     explore(&[Suspect(3), Tick(3), Write(2)], commits_early);
+}
+
+#[test]
+fn an_early_election_finishes_or_leaves_the_leader_in_place_however_slow_the_disks_are() {
+    explore(&[Suspect(2), Suspect(3), Wait(2), Wait(2), Tick(1)], has_elected);
+}
+
+#[test]
+fn a_bound_write_is_only_appended_in_its_term() {
+    explore(&[Write(2), Timeout(3)], has_new_leader);
+    explore(&[Write(2), SwapToEtcd(1), Timeout(1)], |world| {
+        world.nodes[0].leads() && world.nodes[0].raft.term() > Term(1)
+    });
 }
 
 #[test]

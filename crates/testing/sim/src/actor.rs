@@ -23,6 +23,8 @@ pub enum Actor {
     LeaderIsolation,
     /// Repeatedly makes the leader look dead to its followers, while it goes on renewing leases as etcd would.
     EtcdLeader,
+    /// Repeatedly interrupts the leader for a moment.
+    Hiccups,
 }
 
 /// Who is waiting for the response to a call or stream on one of a member's front (client-serving) threads.

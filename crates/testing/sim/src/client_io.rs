@@ -131,9 +131,11 @@ impl Simulation {
 
     /// Collects the counters and violations from a process's write checkers.
     pub(crate) fn check_proposals(&mut self, node_index: usize) {
-        let running = self.nodes[node_index].running.iter_mut();
-        let mut violation = None;
-        for checker in running.flat_map(|running| &mut running.write_checkers) {
+        let Some(running) = &mut self.nodes[node_index].running else {
+            return;
+        };
+        let mut violation = running.late_writes.violation.take();
+        for checker in &mut running.write_checkers {
             checker
                 .counted
                 .drain(..)
@@ -153,6 +155,7 @@ impl Simulation {
             return;
         };
         self.trace.count(Counter::RequestsAbandoned);
+        self.check_timeout(&pending);
         let (incarnation, token) = (pending.incarnation, pending.token);
         self.record_unknown(pending);
         let node = &mut self.nodes[node_index];
@@ -325,6 +328,9 @@ impl Simulation {
                 self.trace.hash(&status.message);
                 if status == api::error::TIMEOUT {
                     self.trace.count(Counter::RequestTimeouts);
+                }
+                if [api::error::TIMEOUT, api::error::TIMEOUT_DUE_TO_LEADER_FAIL].contains(&status) {
+                    self.check_timeout(&pending);
                 }
                 match auth_checker::is_refusal(&status) {
                     true => {

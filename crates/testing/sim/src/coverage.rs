@@ -38,6 +38,9 @@ goals {
     LeadersIsolated => "leaders cut off by a partition",
     PreVotesRejected => "pre-votes rejected",
     WritesSentAgain => "lost writes that were sent to the next leader",
+    StreamsHung => "members whose streams hung",
+    MachinesVanished => "machines that vanished for a long time",
+    MessagesForNextProcess => "messages that waited in the pipeline for the next process",
     EarlyPreVotesGranted => "early pre-votes granted",
     SyncsAnnounced => "synced entries announced to a follower",
     ReadsAtAnnouncement => "read indexes beyond the leader's commit index",
@@ -156,6 +159,7 @@ goals {
     JournalExpiriesRefused => "journal: expiries refused because of a renewal",
 }
 others {
+    Hiccups => "short interruptions of the leader",
     SilentLeadersGivenUp => "early pre-votes granted because the leader was silent",
     ResponsesInPieces => "responses sent in pieces",
     ConnectionsEvicted => "connections evicted for their memory",

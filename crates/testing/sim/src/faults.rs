@@ -82,9 +82,11 @@ enum Kind {
     OldDataFile,
     SetWallClock,
     ForceNewCluster,
+    HangStreams,
+    Vanish,
 }
 
-const KINDS: [Kind; 34] = [
+const KINDS: [Kind; 36] = [
     Kind::Kill,
     Kind::Crash,
     Kind::CrashWithinWrite,
@@ -119,6 +121,8 @@ const KINDS: [Kind; 34] = [
     Kind::OldDataFile,
     Kind::SetWallClock,
     Kind::ForceNewCluster,
+    Kind::HangStreams,
+    Kind::Vanish,
 ];
 
 /// The faults of a run.
@@ -318,6 +322,8 @@ pub(crate) fn next(sim: &mut Simulation) {
         Kind::OldDataFile => old_data_file::begin(sim, node_index),
         Kind::SetWallClock => wall_clock::set(sim, node_index),
         Kind::ForceNewCluster => force_new_cluster::begin(sim),
+        Kind::HangStreams => sim.hang_streams(leader(sim).unwrap_or(node_index)),
+        Kind::Vanish => sim.vanish(leader(sim).unwrap_or(node_index)),
     }
 }
 
@@ -735,6 +741,7 @@ pub(crate) fn end(sim: &mut Simulation, fault: Fault) {
 
 pub(crate) fn end_all(sim: &mut Simulation) {
     sim.network.backlog = None;
+    sim.connections.hanging.clear();
     let now = sim.now;
     for node in &mut sim.nodes {
         node.keep_time(now);

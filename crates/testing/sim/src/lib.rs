@@ -12,8 +12,8 @@
 //!
 //! The modules fall into these groups:
 //!
-//! - The engine: `simulation` holds the event loop, `node` a machine and its process, and `network` and `transport` the
-//!   links between machines. `plan` describes a run, and `shrink` minimises a failing run.
+//! - The engine: `simulation` holds the event loop, `node` a machine and its process, and `network`, `transport` and
+//!   `connections` the links between machines. `plan` describes a run, and `shrink` minimises a failing run.
 //! - The workload: `client`, `watcher`, `lease_client`, `stream_client` and `identity`.
 //! - Fault injection: `faults` picks each fault, helped by modules such as `corruption_scenario`, `restart` and
 //!   `down_reports`.
@@ -37,6 +37,7 @@ mod campaign;
 mod client;
 mod client_io;
 mod client_memory;
+mod connections;
 mod corruption_scenario;
 mod coverage;
 mod data_file_layout;
@@ -49,10 +50,12 @@ mod faults;
 mod final_checks;
 mod force_new_cluster;
 mod hash_requests;
+mod hiccups;
 mod identity;
 mod invariants;
 mod job_pool;
 mod journal;
+mod late_writes;
 mod leader_requests;
 mod lease_client;
 mod linearizability;

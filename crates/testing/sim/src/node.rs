@@ -26,6 +26,7 @@ use crate::client_memory::ClientMemory;
 use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
 use crate::job_pool::JobPool;
+use crate::late_writes::LateWrites;
 use crate::old_data_file::OldDataFile;
 use crate::wall_clock::WallClock;
 use crate::write_checker::WriteChecker;
@@ -172,6 +173,7 @@ pub struct Running {
     pub callers: Vec<BTreeMap<Token, Caller>>,
     /// One checker per front thread.
     pub write_checkers: [WriteChecker; FRONTS],
+    pub late_writes: LateWrites,
     pub memory: ClientMemory,
     next_token: u64,
     /// Responses and notifications of the front threads.
@@ -241,6 +243,7 @@ impl Running {
             front_jobs: vec![VecDeque::new(), VecDeque::new()],
             callers: vec![BTreeMap::new(); FRONTS],
             write_checkers: Default::default(),
+            late_writes: LateWrites::default(),
             next_token: 1,
             replies: Vec::new(),
             turns: BTreeMap::new(),
@@ -318,7 +321,16 @@ impl Running {
                 let catch_up_reads =
                     |input: &&ToRaft| matches!(input, ToRaft::CatchUpEntries(found) if !found.is_empty());
                 self.catch_up_reads += inputs.iter().filter(catch_up_reads).count() as u64;
+                self.late_writes.note_inputs(&inputs);
+                let (sent, saved) = (queues.sent.borrow().len(), queues.wal.borrow().len());
                 self.member.raft.handle(&mut inputs, now, queues);
+                let (status, own) = (&self.member.shared.raft_status, self.member.shared.member_id);
+                self.late_writes.check_turn(
+                    &queues.sent.borrow()[sent..],
+                    &queues.wal.borrow()[saved..],
+                    (status.leader() == own).then(|| status.term()),
+                    (self.write_checkers.iter_mut()).flat_map(|checker| checker.ended.drain(..)),
+                );
                 if self.member.raft.is_gathering() {
                     queues.counted.borrow_mut().push(Counter::ProposalsGathered);
                 }
@@ -435,6 +447,8 @@ pub struct Node {
     /// The sum of all forward jumps of the clock.
     pub jumped: Duration,
     pub running: Option<Running>,
+    /// Whether the machine is down, so that it doesn't even refuse connections.
+    pub has_vanished: bool,
     /// The process is paused until this global time.
     pub paused_until: Instant,
     /// The global time until which each stage is blocked.
@@ -484,6 +498,7 @@ impl Node {
             rate_before: 1.0,
             jumped: Duration::ZERO,
             running: None,
+            has_vanished: false,
             paused_until: Instant::default(),
             stalls: BTreeMap::new(),
             sync_time: Duration::from_micros(500),

@@ -18,6 +18,7 @@ use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 use crate::actor::Actor;
 use crate::bursts::Bursts;
 use crate::client::{Client, PendingRequest};
+use crate::connections::{Connections, Link};
 use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
 use crate::faults::{Fault, Faults};
@@ -62,6 +63,8 @@ pub(crate) enum Event {
         to: usize,
         message: Box<raft::Message>,
     },
+    /// The attempt to connect for a message in the pipeline ends.
+    DialEnds(Link, Box<raft::Message>),
     /// The transfer of a snapshot ends, successfully or not.
     SnapshotArrival(Box<SnapshotArrival>),
     /// The sender of a lost message notices the loss.
@@ -117,6 +120,7 @@ pub struct Simulation {
     pub(crate) nodes: Vec<Node>,
     pub(crate) node_of_member: BTreeMap<MemberId, usize>,
     pub(crate) network: Network,
+    pub(crate) connections: Connections,
     pub(crate) state_checker: StateChecker,
     pub(crate) raft_checker: RaftChecker,
     /// For each node, the process incarnation, applied index and revision at the last state check.
@@ -129,6 +133,8 @@ pub struct Simulation {
     pub(crate) evidence: BTreeMap<usize, u8>,
     /// When each node last answered a heartbeat.
     pub(crate) leader_heard_at: BTreeMap<usize, Instant>,
+    /// The highest term when the latest hiccup of the leader began.
+    pub(crate) term_before_hiccup: Option<Term>,
     /// The ID of the last known leader.
     pub(crate) last_leader: MemberId,
     pub(crate) clients: Vec<Client>,
@@ -353,6 +359,7 @@ impl Simulation {
             nodes,
             node_of_member: BTreeMap::new(),
             network: Network::default(),
+            connections: Connections::default(),
             state_checker: StateChecker::default(),
             raft_checker: RaftChecker::default(),
             last_checked: BTreeMap::new(),
@@ -360,6 +367,7 @@ impl Simulation {
             lease_grant_terms: BTreeMap::new(),
             evidence: BTreeMap::new(),
             leader_heard_at: BTreeMap::new(),
+            term_before_hiccup: None,
             last_leader: MemberId::NONE,
             clients,
             bursts,
@@ -404,10 +412,13 @@ impl Simulation {
     }
 
     fn add_disruptors(&mut self) {
-        if self.plan.rng("etcd leader").u8(0..20) == 0 {
+        if let choice @ 0..3 = self.plan.rng("etcd leader").u8(0..20) {
             self.faults.disable_all();
             self.crash_points = CrashPoints::default();
-            return self.add_actor(Actor::EtcdLeader);
+            return match choice {
+                0 => self.add_actor(Actor::EtcdLeader),
+                _ => self.add_hiccups(),
+            };
         }
         let has_slow_member = self.faults.has_slow_member;
         if self.rng.u8(0..4) == 0 || has_slow_member && self.rng.u8(0..4) > 0 {
@@ -509,6 +520,7 @@ impl Simulation {
                 incarnation,
             } => self.tick(node_index, incarnation),
             Event::Deliver { to, message } => self.deliver(to, message),
+            Event::DialEnds(link, message) => self.dial_ends(link, message),
             Event::SnapshotArrival(arrival) => self.snapshot_arrives(*arrival),
             Event::Unreachable {
                 from,
@@ -545,6 +557,7 @@ impl Simulation {
             Actor::SlowMember => self.slow_member_acts(),
             Actor::LeaderIsolation => self.leader_isolation_acts(),
             Actor::EtcdLeader => self.etcd_leader_acts(),
+            Actor::Hiccups => self.hiccup(),
         }
     }
 
@@ -580,6 +593,7 @@ impl Simulation {
             return;
         }
         node.incarnation += 1;
+        node.has_vanished = false;
         node.started = self.now;
         node.jumped = Duration::ZERO;
         node.stalls.clear();
@@ -690,6 +704,7 @@ impl Simulation {
         }
         let seed = self.rng.u64(..);
         let node = &mut self.nodes[node_index];
+        node.has_vanished = mode.is_some();
         match mode {
             Some(mode) => node.disk = node.disk.crash(seed, mode),
             None => node.disk.resume(),

@@ -6,6 +6,7 @@ use api::clock::Instant;
 use disk::Disk;
 use member::{PeerHashResponse, SnapshotTransfer, ToPeer, ToRaft};
 
+use crate::connections::Link;
 use crate::coverage::Counter;
 use crate::hash_requests::HashRequest;
 use crate::leader_requests::LeaderCall;
@@ -36,6 +37,16 @@ impl Simulation {
         match message {
             ToPeer::Message(message) => {
                 self.log_message(from, to, &message);
+                if let Some(to) = to.filter(|to| self.nodes[*to].has_vanished) {
+                    return self.post(
+                        Link {
+                            from,
+                            incarnation,
+                            to,
+                        },
+                        *message,
+                    );
+                }
                 let arrivals = match to {
                     Some(to) => self.network.arrivals(from, to, &mut self.rng),
                     None => Vec::new(),
@@ -64,7 +75,9 @@ impl Simulation {
                     }
                     let to = to.expect("a message only arrives at a known member");
                     let message = message.clone();
-                    self.after(self.bursts.latency(*delay), Event::Deliver { to, message });
+                    let hangs_until = self.connections.hanging.get(&(from, to)).copied();
+                    let at = (self.now + self.bursts.latency(*delay)).max(hangs_until.unwrap_or_default());
+                    self.at(at, Event::Deliver { to, message });
                 }
             }
             ToPeer::Snapshot(transfer) => self.send_snapshot(from, incarnation, to, *transfer),

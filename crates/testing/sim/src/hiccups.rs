@@ -1,0 +1,79 @@
+//! Interrupts the leader for less than the election timeout, which the clients of etcd only notice as a delay. Ours must fare
+//! no worse if the followers elect a leader early: no write may fail, and one election must be enough.
+//!
+//! These runs have no other faults, since those could fail a write for good reasons.
+
+use std::time::Duration;
+
+use member::Config;
+use types::Term;
+
+use crate::actor::Actor;
+use crate::client::PendingRequest;
+use crate::coverage::Counter;
+use crate::faults::{self, Fault};
+use crate::simulation::{Event, Simulation};
+
+/// The time between two hiccups, and before the first. The followers need five seconds to learn how punctual their leader is.
+const INTERVAL: Duration = Duration::from_secs(9);
+/// A write must succeed if its client waits for at least this long.
+const PATIENCE: Duration = Duration::from_secs(6);
+
+impl Simulation {
+    pub(crate) fn add_hiccups(&mut self) {
+        let Config {
+            tick, election_ticks, ..
+        } = Config::default();
+        for node in &mut self.nodes {
+            (node.config.tick, node.config.election_ticks) = (tick, election_ticks);
+            node.next_rate = 1.0;
+        }
+        self.add_actor(Actor::Hiccups);
+    }
+
+    pub(crate) fn hiccup(&mut self) {
+        self.after(INTERVAL, Event::Act(Actor::Hiccups));
+        if self.now.since_start() < INTERVAL || self.settling {
+            return;
+        }
+        let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
+        let terms = running.map(|running| running.member.shared.raft_status.term());
+        let term = terms.max().unwrap_or(Term::ZERO);
+        if (self.term_before_hiccup.replace(term)).is_some_and(|before| term > before + 1) {
+            return self.fail("a hiccup of the leader has caused several elections".to_owned());
+        }
+        let Some(leader) = faults::leader(self) else {
+            return;
+        };
+        if self.rng.bool() {
+            for node_index in 0..self.nodes.len() {
+                self.nodes[node_index].sync_time = Duration::from_millis(200);
+                self.after(Duration::from_secs(2), Event::EndFault(Fault::Slow(node_index)));
+            }
+        }
+        let span = Duration::from_millis(self.rng.u64(300..750));
+        faults::report(
+            self,
+            Counter::Hiccups,
+            format!("m{leader} is silent for {span:?}"),
+        );
+        let until = self.now + span;
+        if self.rng.bool() {
+            self.nodes[leader].paused_until = until;
+        } else {
+            let links = (0..self.nodes.len()).flat_map(|other| [(leader, other), (other, leader)]);
+            self.connections.hanging.extend(links.map(|link| (link, until)));
+        }
+    }
+
+    /// Checks a request that has timed out, at its member or at its client.
+    pub(crate) fn check_timeout(&mut self, pending: &PendingRequest) {
+        let is_patient_write = pending.op.first_put().is_some() && pending.timeout >= PATIENCE;
+        if is_patient_write && self.term_before_hiccup.is_some() && !self.settling {
+            self.fail(format!(
+                "a hiccup of the leader has failed {}",
+                pending.op.describe()
+            ));
+        }
+    }
+}

@@ -24,6 +24,7 @@ mod docs;
 mod doctor;
 mod doctor_commands;
 mod emulation;
+mod failover;
 mod first_minutes;
 mod full_store;
 mod grpc_proxy;

@@ -138,6 +138,8 @@ pub struct Lessor<W> {
     looks: BTreeSet<(Instant, LeaseId)>,
     checkpoints: BTreeSet<(Instant, LeaseId)>,
     next_beat: Instant,
+    /// The end of the extension that [`Lessor::restart_timers`] has last given to all leases.
+    extended_until: Instant,
     /// Expired leases whose revocation has not been proposed yet.
     expired: VecDeque<LeaseId>,
     in_flight: BTreeSet<LeaseId>,
@@ -171,6 +173,7 @@ impl<W> Lessor<W> {
             looks: BTreeSet::new(),
             checkpoints: BTreeSet::new(),
             next_beat: Instant::default(),
+            extended_until: Instant::default(),
             expired: VecDeque::new(),
             in_flight: BTreeSet::new(),
             waiters: BTreeMap::new(),
@@ -371,6 +374,7 @@ impl<W> Lessor<W> {
     /// which clients could not renew. If many leases would then expire together, their expiries are spread out so that
     /// the revocations can keep up.
     pub fn restart_timers(&mut self, now: Instant, extend: Duration) {
+        self.extended_until = now + extend;
         let ids: Vec<LeaseId> = self.leases.keys().copied().collect();
         for &id in &ids {
             self.refresh(id, extend, now);
@@ -452,8 +456,13 @@ impl<W> Lessor<W> {
         if self.config.checkpoint && lease.remaining > 0 {
             return Renewal::ClearFirst;
         }
-        let ttl = lease.ttl;
+        let (ttl, before) = (lease.ttl, lease.expiry);
         self.begin(id, now);
+        // The extension also covers renewals that the former leader may still be granting, so ours mustn't take it away.
+        let extended = before.map_or(now, |before| before.min(self.extended_until + seconds(ttl)));
+        if extended > now + seconds(ttl) {
+            self.refresh(id, extended - (now + seconds(ttl)), now);
+        }
         Renewal::Renewed(ttl)
     }
 

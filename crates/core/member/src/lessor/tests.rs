@@ -51,6 +51,19 @@ fn revokes(ids: &[i64]) -> Proposals {
 }
 
 #[test]
+fn a_renewal_keeps_the_extension_of_a_new_leader_but_earns_none() {
+    let mut lessor = Lessor::new(config(false), []);
+    lessor.granted(LeaseId(1), 5, at(0));
+    lessor.promote(at(0), EXTEND);
+    lessor.granted(LeaseId(2), 5, at(0));
+    for id in leases([1, 2]) {
+        assert_eq!(lessor.renew(id, at(200)), Renewal::Renewed(5));
+    }
+    let seen = run(&mut lessor, at(9000));
+    assert_eq!(seen, [(5200, revokes(&[2])), (6000, revokes(&[1]))]);
+}
+
+#[test]
 fn a_lease_whose_response_was_delayed_gets_its_whole_time() {
     let mut lessor = primary(false);
     lessor.granted(LeaseId(1), 5, at(0));

@@ -13,7 +13,7 @@ use api::version::ReleaseLine;
 use disk::Disk;
 use disk::mem::MemDisk;
 use gocompat::log::{Log, LogLine};
-use member::frontend::{Context, Frontend, Outcome, Output, RaftRequest, Token};
+use member::frontend::{Context, Frontend, FrontendEvent, Outcome, Output, RaftRequest, Token};
 use member::{
     Config, Error, Fatal, InitialMember, Job, Member, Router, ToApply, ToBackend, ToFront, ToJournal, ToPeer,
     ToRaft, ToWal,
@@ -383,6 +383,9 @@ impl Running {
                 ToFront::Replaced { view } => frontend.replaced(&view, now),
                 ToFront::Events(events) => {
                     for event in events {
+                        if let FrontendEvent::Lost(id) = event {
+                            self.write_checkers[front].lost.push(id);
+                        }
                         frontend.handle(event, now);
                     }
                 }

@@ -1,5 +1,6 @@
-//! Checks the proposals of one front thread. A write must only be proposed while its call is open, and for the first
-//! time after all earlier writes on its connection. The write queue is free to serve connections in any order.
+//! Checks the proposals of one front thread. A write must only be proposed while its call is open: for the first time
+//! after all earlier writes on its connection, and once more each time that it is reported as lost. The write queue is
+//! free to serve connections in any order.
 //!
 //! The checker tracks only puts and transactions, because their unique values identify them. It looks at proposals
 //! instead of the raft log, since the network may reorder the proposals that a follower forwards.
@@ -21,6 +22,8 @@ pub struct WriteChecker {
     waiting: BTreeMap<Token, Write>,
     /// The request IDs of the open calls that have been proposed.
     proposed: BTreeMap<Token, u64>,
+    /// The request IDs that the current input has reported as lost.
+    pub lost: Vec<u64>,
     /// The request IDs of the proposed calls that have ended, for `late_writes`.
     pub ended: Vec<u64>,
     pub counted: Vec<Counter>,
@@ -61,6 +64,7 @@ impl WriteChecker {
             }
         }
         entries.into_iter().for_each(|entry| self.check_entry(entry));
+        self.lost.clear();
         self.ended
             .extend(ended.iter().filter_map(|token| self.proposed.remove(token)));
         self.waiting.retain(|token, write| {
@@ -90,8 +94,10 @@ impl WriteChecker {
     }
 
     fn note_proposal(&mut self, value: &Bytes, id: u64) -> Result<(), &'static str> {
-        // The state checker notices if both copies are applied.
         if self.proposed.values().any(|open| *open == id) {
+            let report = self.lost.iter().position(|lost| *lost == id);
+            self.lost
+                .swap_remove(report.ok_or("again, although it isn't lost")?);
             self.counted.push(Counter::WritesSentAgain);
             return Ok(());
         }

@@ -114,6 +114,8 @@ pub struct RaftStage {
     campaign_at: Option<LogIndex>,
     /// The leader that was announced last.
     leader: MemberId,
+    /// Whether this member was the last one that we have known to lead.
+    has_led: bool,
     /// For this many more ticks, we expect a successor for a leader that another member's election has taken from us.
     /// Calls that require a leader wait meanwhile, because etcd wouldn't have had an early election to fail them.
     succession_ticks: u64,
@@ -191,6 +193,7 @@ impl RaftStage {
             gathering: Gathering::default(),
             campaign_at,
             leader: MemberId::NONE,
+            has_led: false,
             succession_ticks: 0,
             mainstay_term: None,
             silence: config
@@ -322,9 +325,6 @@ impl RaftStage {
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
         self.hear(from, now);
-        if let Some(silence) = &mut self.silence {
-            silence.note_marks(&message, now);
-        }
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
             return;
         }
@@ -366,6 +366,16 @@ impl RaftStage {
         }
         if let Some(term) = message.transfer_term() {
             self.shared.raft_status.set_transfer_term(term);
+        }
+        if let Some(silence) = &mut self.silence {
+            silence.note_marks(&message, now);
+        }
+        // The term of a pre-vote hasn't begun yet.
+        if !matches!(
+            message.kind,
+            raft::MessageKind::PreVote | raft::MessageKind::PreVoteResponse
+        ) {
+            self.proposals.hear(from, message.term, router);
         }
         let had_leader = self.raft.soft_state().leader != MemberId::NONE;
         match self.raft.step(message) {
@@ -687,6 +697,9 @@ impl RaftStage {
         if leader != MemberId::NONE && leader != before {
             self.shared.counters.leader_changes.add(1);
         }
+        if leader != MemberId::NONE && std::mem::replace(&mut self.has_led, leader == id) && leader != id {
+            self.show_that_we_are_alive(router);
+        }
         self.log_role(soft_state.role, router);
         // These messages match etcd's `raft/node.go`.
         let change = match (before, leader) {
@@ -702,6 +715,18 @@ impl RaftStage {
         router.to_apply(ToApply::Leadership(Leadership { term, leader }));
         for front in 0..self.shared.fronts {
             router.to_front(front, ToFront::Events(vec![FrontendEvent::LeaderChanged]));
+        }
+    }
+
+    /// Followers don't normally hear from each other, but those that have sent us a membership change need to know that we
+    /// have survived our term. Their raft ignores this message, in etcd too.
+    fn show_that_we_are_alive(&self, router: &dyn Router) {
+        let (id, term) = (self.raft.id(), self.raft.term());
+        let voters = self.raft.conf_state().voters;
+        for to in voters.into_iter().filter(|to| ![id, self.leader].contains(to)) {
+            let mut message = raft::Message::new(raft::MessageKind::HeartbeatResponse, to, id, term);
+            marks::set(&mut message, &self.raft, false);
+            peer::send(message, router);
         }
     }
 

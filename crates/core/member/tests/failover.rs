@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::error;
+use api::raftpb::{ConfChange, ConfChangeType};
 use member::frontend::{FrontendEvent, RaftRequest};
 use member::{Router, ToRaft};
 use prost::Message;
@@ -96,6 +97,54 @@ fn a_write_that_went_to_a_dead_leader_is_reported_as_lost_without_a_tick() {
     }
     trio.settle();
     assert!(ids.iter().all(|(at, id)| is_lost(&trio, *at, *id)));
+}
+
+#[test]
+fn a_write_that_reaches_a_leader_after_its_transfer_is_reported_as_lost() {
+    let mut trio = Trio::start(|_| ());
+    trio.pass(trio.configs[0].tick * 2);
+    let old = trio.leader();
+    let [follower, heir] = others(old);
+    let (before, to) = (revision(&trio, follower), trio.id(heir));
+    (trio.members[old].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
+    trio.paused.insert(follower);
+    trio.settle();
+    trio.paused.clear();
+    let id = trio.members[follower].propose(put("k", ""));
+    trio.pass(Duration::from_secs(3));
+    assert!(is_lost(&trio, follower, id));
+    assert_eq!(revision(&trio, follower), before);
+}
+
+#[test]
+fn a_membership_change_is_only_reported_as_lost_once_its_leader_has_returned() {
+    // The member that has the change may be the old leader, the new one, or neither.
+    for offset in 0..3 {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        trio.pass(Duration::from_secs(6));
+        trio.cut.extend(
+            others(old)
+                .into_iter()
+                .flat_map(|other| [(other, old), (old, other)]),
+        );
+        let at = (old + offset) % 3;
+        let id = trio.members[at].next_id();
+        let change = ConfChange {
+            id: Some(id),
+            r#type: Some(ConfChangeType::ConfChangeRemoveNode as i32),
+            node_id: Some(trio.id((old + 1) % 3).0),
+            context: None,
+        };
+        let request = RaftRequest::ProposeConfChange { id, change };
+        trio.members[at].queues.to_raft(ToRaft::Requests(vec![request]));
+        trio.pass(Duration::from_millis(800));
+        assert_ne!(trio.leader_of((old + 1) % 3), Some(old));
+        assert!(!is_lost(&trio, at, id), "member {offset}");
+        trio.cut.clear();
+        trio.pass(Duration::from_millis(500));
+        assert!(is_lost(&trio, at, id), "member {offset}");
+    }
 }
 
 /// The old leader either hears of its successor first, or steps down by itself because it has no quorum.

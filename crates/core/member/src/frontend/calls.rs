@@ -28,8 +28,8 @@ use super::identity::{Identity, Waited, auth_of};
 use super::linearizable::Read;
 use super::write_queue::{Write, operations_of};
 use super::{
-    ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Origin, Outcome, RaftRequest, Token, WaitFor,
-    encode, member_calls, validate,
+    ApplyRequest, Context, Frontend, LeaderRequest, LeaseInfo, Origin, Outcome, Token, WaitFor, encode,
+    member_calls, validate,
 };
 
 /// Proposals are refused while the commit index is this far ahead of the applied index (etcd: v3_server.go,
@@ -545,8 +545,7 @@ impl Frontend {
         let source = Some(context.source()).filter(|_| !matches!(what, WaitFor::NoSpaceAlarm));
         let data = self.proposal(field, request, id, &context.caller, source)?;
         self.wait_as(id, token, what, deadline);
-        self.note_proposed(id, data.clone());
-        self.to_raft.push(RaftRequest::Propose { id, data });
+        self.send_proposal(id, data);
         Ok(Outcome::Pending)
     }
 
@@ -579,8 +578,7 @@ impl Frontend {
         if before.is_none_or(|(at, _)| *at > own) {
             self.set_deadline(id, Some((own, error::TIMEOUT)));
         }
-        self.note_proposed(id, data.clone());
-        self.to_raft.push(RaftRequest::Propose { id, data });
+        self.send_proposal(id, data);
         Ok(())
     }
 

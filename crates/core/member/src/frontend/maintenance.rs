@@ -311,8 +311,7 @@ impl Frontend {
                     let before = self.shared.cluster_info().cluster_version;
                     waiting.what = WaitFor::Downgrade { before };
                 }
-                self.note_proposed(id, data.clone());
-                self.to_raft.push(RaftRequest::Propose { id, data });
+                self.send_proposal(id, data);
             }
             Err(status) => self.finish(id, Err(status)),
         }

@@ -416,7 +416,8 @@ impl Frontend {
     ) -> Outcome {
         let id = self.ids.next_id();
         change.id = Some(id);
-        self.wait_as(id, token, wants, self.consensus_deadline(context));
+        let waiting = self.wait_as(id, token, wants, self.consensus_deadline(context));
+        waiting.change = Some(Box::new(change.clone()));
         self.to_raft.push(RaftRequest::ProposeConfChange { id, change });
         Outcome::Pending
     }

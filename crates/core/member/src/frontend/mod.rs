@@ -47,6 +47,7 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{self, Code, Status};
+use api::raftpb::ConfChange;
 use api::version::{ReleaseLine, Version};
 use budget::Budget;
 use bytes::Bytes;
@@ -287,6 +288,8 @@ struct PendingRequest {
     deadline: Option<(Instant, Status)>,
     /// The entry, if the request has been proposed to raft. Its reply then depends on the outcome of that proposal.
     proposal: Option<Bytes>,
+    /// The same for a membership change, which etcd's metrics don't count as a proposal.
+    change: Option<Box<ConfChange>>,
     /// [`Context::client_has_left`].
     client_has_left: Option<Arc<AtomicBool>>,
     admission: Option<write_queue::Admission>,
@@ -547,8 +550,7 @@ impl Frontend {
     /// Tells the raft stage that a call has ended, so that it doesn't keep the proposal for the next leader.
     fn withdraw(&mut self, id: u64) {
         let is_in_flight = |waiting: &PendingRequest| {
-            // These two kinds of waits include membership changes, which have no `proposal`.
-            (waiting.proposal.is_some() || matches!(waiting.what, WaitFor::Done | WaitFor::Added { .. }))
+            (waiting.proposal.is_some() || waiting.change.is_some())
                 && !waiting
                     .admission
                     .is_some_and(|admission| self.writes.is_queued(admission))
@@ -804,6 +806,7 @@ impl Frontend {
             started: self.now,
             deadline,
             proposal: None,
+            change: None,
             client_has_left: None,
             admission: None,
             charge: limits::Charge::default(),
@@ -812,6 +815,12 @@ impl Frontend {
             source: None,
         };
         self.waiting.entry(id).insert_entry(waiting).into_mut()
+    }
+
+    /// Proposes the entry of a pending request that doesn't go through the write queue.
+    fn send_proposal(&mut self, id: u64, data: Bytes) {
+        self.note_proposed(id, data.clone());
+        self.to_raft.push(RaftRequest::Propose { id, data });
     }
 
     /// Marks a pending request as proposed.
@@ -935,11 +944,19 @@ impl Frontend {
         if self.waiting.get(&id).is_some_and(has_left) {
             self.timed_out(id);
         }
-        let proposal = self.waiting.get(&id).and_then(|waiting| waiting.proposal.clone());
-        match (proposal, self.shared.check_fence()) {
-            (None, _) => self.writes.finish(id, None),
-            (Some(_), Err(status)) => self.done(id, Err(status)),
-            (Some(data), Ok(())) => self.to_raft.push(RaftRequest::Propose { id, data }),
+        let Some(waiting) = self.waiting.get(&id) else {
+            return self.writes.finish(id, None);
+        };
+        let request = match (waiting.proposal.clone(), waiting.change.clone()) {
+            (Some(data), _) => Ok(RaftRequest::Propose { id, data }),
+            (_, Some(change)) => Ok(RaftRequest::ProposeConfChange { id, change: *change }),
+            // Only a leader can tell whether a learner is ready, so a promotion starts over at the new one.
+            _ if matches!(waiting.what, WaitFor::Promoted(_)) => Err(error::NOT_LEADER),
+            _ => return,
+        };
+        match self.shared.check_fence().and(request) {
+            Ok(request) => self.to_raft.push(request),
+            Err(status) => self.done(id, Err(status)),
         }
     }
 

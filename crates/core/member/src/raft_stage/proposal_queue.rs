@@ -12,7 +12,7 @@ use api::clock::Instant;
 use api::error::{self, Status};
 use bytes::Bytes;
 use raft::{EntryKind, Raft};
-use types::MemberId;
+use types::{MemberId, Term};
 
 use super::refuse;
 use super::uncommitted::Uncommitted;
@@ -93,7 +93,21 @@ impl ProposalQueue {
 
     /// Reports the proposals that this output of raft proves to be lost.
     pub(super) fn report_lost(&mut self, output: &raft::Output, router: &dyn Router) {
-        for id in self.uncommitted.take_lost(output) {
+        let lost = self.uncommitted.take_lost(output);
+        self.report(lost, router);
+    }
+
+    /// Notes a message that `from` has sent in `term`, which may be the last proof that a membership change is lost.
+    pub(super) fn hear(&mut self, from: MemberId, term: Term, router: &dyn Router) {
+        self.uncommitted.hear(from, term);
+        self.report(Vec::new(), router);
+    }
+
+    fn report(&mut self, lost_writes: Vec<u64>, router: &dyn Router) {
+        for id in lost_writes
+            .into_iter()
+            .chain(self.uncommitted.take_lost_changes())
+        {
             for front in self.shared.fronts_of(id) {
                 router.to_front(front, ToFront::Events(vec![FrontendEvent::Lost(id)]));
             }
@@ -147,10 +161,14 @@ impl ProposalQueue {
             }
             accepted += batch.len();
         }
+        let leader = Some(raft.soft_state().leader).filter(|leader| *leader != raft.id());
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
-            if let Some(term) = raft.binding_term().filter(|_| proposal.kind == EntryKind::Normal) {
-                self.uncommitted.insert(proposal.id, term, proposal.until);
+            let (id, until) = (proposal.id, proposal.until);
+            match (raft.binding_term(), proposal.kind) {
+                (Some(term), EntryKind::Normal) => self.uncommitted.insert(id, term, until),
+                (Some(term), _) => self.uncommitted.insert_change(id, term, until, leader),
+                (None, _) => {}
             }
         }
         accepted > 0

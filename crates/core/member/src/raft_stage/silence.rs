@@ -20,8 +20,11 @@ const LEARNING_TIMEOUTS: u32 = 5;
 const MEMORY_TIMEOUTS: u32 = 900;
 
 pub(super) struct Silence {
-    /// The term of the latest heartbeat, and whether it has invited us to watch its sender.
-    invitation: (Term, bool),
+    /// The term of the latest heartbeat.
+    heartbeat_term: Term,
+    /// Whether that heartbeat has invited us to watch its sender.
+    is_invited: bool,
+    /// When we may begin to invite our own followers.
     invites_from: Instant,
     alarmed_at: Option<Instant>,
     election_timeout: Duration,
@@ -38,7 +41,8 @@ impl Silence {
     pub(super) fn new(election_timeout: Duration) -> Silence {
         Silence {
             election_timeout,
-            invitation: (Term::ZERO, false),
+            heartbeat_term: Term::ZERO,
+            is_invited: false,
             invites_from: Instant::default(),
             alarmed_at: None,
             heard: None,
@@ -52,8 +56,8 @@ impl Silence {
     /// Notes what a message from any member says about early elections.
     pub(super) fn note_marks(&mut self, message: &Message, now: Instant) {
         match (message.kind, marks::accepts_early_elections(message)) {
-            (MessageKind::Heartbeat, is_invited) if message.term >= self.invitation.0 => {
-                self.invitation = (message.term, is_invited);
+            (MessageKind::Heartbeat, is_invited) if message.term >= self.heartbeat_term => {
+                (self.heartbeat_term, self.is_invited) = (message.term, is_invited);
             }
             (MessageKind::HeartbeatResponse, false) => self.invites_from = now + self.election_timeout,
             _ => {}
@@ -96,7 +100,7 @@ impl Silence {
         self.remember(now - before);
         let (_, heard) = self
             .heard
-            .filter(|(heard, _)| *heard == term && self.invitation == (term, true))?;
+            .filter(|(heard, _)| *heard == term && self.heartbeat_term == term && self.is_invited)?;
         let usual = self.longest[0]
             .max(self.longest[1])
             .max(self.election_timeout / 10);
@@ -123,7 +127,7 @@ mod tests {
     /// Ticks and heartbeats come every 100 ms, except during `deaf` and `frozen`. Returns the times of the alarms.
     fn alarms(deaf: &[Range<u64>], frozen: &Range<u64>) -> Vec<u64> {
         let mut silence = Silence::new(Duration::from_secs(1));
-        silence.invitation = (Term(2), true);
+        (silence.heartbeat_term, silence.is_invited) = (Term(2), true);
         let end = deaf.last().unwrap().end;
         let mut steps = Vec::from_iter((0..end).step_by(100).filter(|ms| !frozen.contains(ms)));
         steps.retain(|ms| {

@@ -3,9 +3,13 @@
 //! We only follow proposals that are [bound to a term](raft::Raft::binding_term). The terms in a log never decrease, so once
 //! an entry of a later term is committed, a bound proposal that we haven't seen committed never will be. That is the only
 //! proof that we accept. Whenever we lack it, the proposal is forgotten, and its client waits for the timeout as with etcd.
+//!
+//! A membership change was checked against the members and their health when it arrived. Repeating it after the leader has
+//! really died could cost the quorum, so we only report it as lost once that leader has shown that it is alive.
 
 use api::clock::Instant;
-use types::Term;
+use raft::EntryKind;
+use types::{MemberId, Term};
 
 use crate::ids::IdMap;
 
@@ -14,7 +18,17 @@ use crate::ids::IdMap;
 pub(super) struct Uncommitted {
     /// For each request ID, the term that it is bound to, and when its client stops waiting at the latest.
     proposals: IdMap<u64, (Term, Instant)>,
+    /// The membership changes, of which there is rarely more than one.
+    changes: Vec<Change>,
     committed_term: Term,
+}
+
+struct Change {
+    id: u64,
+    term: Term,
+    until: Instant,
+    /// The leader of `term`, unless that is this member or we have heard from it in a later term.
+    missing_leader: Option<MemberId>,
 }
 
 impl Uncommitted {
@@ -22,18 +36,47 @@ impl Uncommitted {
         self.proposals.insert(id, (term, until));
     }
 
-    pub(super) fn expire(&mut self, now: Instant) {
-        self.proposals.retain(|_, (_, until)| *until > now);
+    /// Follows a membership change that has gone to `leader`, which is `None` for this member.
+    pub(super) fn insert_change(&mut self, id: u64, term: Term, until: Instant, leader: Option<MemberId>) {
+        self.changes.push(Change {
+            id,
+            term,
+            until,
+            missing_leader: leader,
+        });
     }
 
-    /// Must see every output of raft. Returns the IDs of the proposals that can no longer be committed, in ascending order.
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.proposals.retain(|_, (_, until)| *until > now);
+        self.changes.retain(|change| change.until > now);
+    }
+
+    /// Notes a message that `from` has sent in `term`.
+    pub(super) fn hear(&mut self, from: MemberId, term: Term) {
+        for change in self.changes.iter_mut().filter(|change| change.term < term) {
+            change.missing_leader.take_if(|leader| *leader == from);
+        }
+    }
+
+    /// Returns the IDs of the membership changes that can no longer be committed, although their leader is alive.
+    pub(super) fn take_lost_changes(&mut self) -> Vec<u64> {
+        let is_lost =
+            |change: &mut Change| change.term < self.committed_term && change.missing_leader.is_none();
+        Vec::from_iter(self.changes.extract_if(.., is_lost).map(|change| change.id))
+    }
+
+    /// Must see every output of raft. Returns the IDs of the writes that can no longer be committed, in ascending order.
     pub(super) fn take_lost(&mut self, output: &raft::Output) -> Vec<u64> {
         // A snapshot replaces entries that we will never see, and any of our proposals may be among them.
         if output.snapshot.is_some() {
             self.proposals.clear();
+            self.changes.clear();
         }
         for entry in &output.committed {
-            if !self.proposals.is_empty()
+            // Either this is our change, or ours was checked against members that are now out of date.
+            if entry.kind != EntryKind::Normal {
+                self.changes.clear();
+            } else if !self.proposals.is_empty()
                 && let Some(id) = state_machine::request_id(&entry.data)
             {
                 self.proposals.remove(&id);

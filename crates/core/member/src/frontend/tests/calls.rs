@@ -275,7 +275,32 @@ fn a_lost_write_is_only_proposed_again_while_its_client_waits() {
         rig.drain();
         assert_eq!(proposals(&mut rig), &first[..is_proposed.into()], "{case}");
         assert_eq!(rig.front.write_load(), u64::from(is_proposed), "{case}");
+        let has_timed_out = matches!(rig.reply(1), Some(Err(status)) if status == error::TIMEOUT);
+        let has_reply = !is_proposed && case != "the call is cancelled";
+        assert_eq!(has_timed_out, has_reply, "{case}");
     }
+}
+
+#[test]
+fn a_membership_change_is_proposed_again_or_withdrawn_like_a_write() {
+    let mut rig = Rig::new();
+    let update = pb::MemberUpdateRequest {
+        id: 1,
+        peer_ur_ls: vec!["http://new:2380".to_owned()],
+    };
+    rig.call(1, Method::MemberUpdate, &update);
+    let first = rig.decided();
+    let [RaftRequest::ProposeConfChange { id, .. }] = first[..] else {
+        panic!("{first:?}");
+    };
+    rig.front.handle(FrontendEvent::Lost(id), rig.now);
+    rig.drain();
+    assert_eq!(rig.decided(), first);
+    rig.front.cancel(Token(1));
+    rig.front.handle(FrontendEvent::Lost(id), rig.now);
+    rig.drain();
+    let only_withdrawal = [RaftRequest::Withdraw { id }];
+    assert!(matches!(rig.outputs.pop(), Some(Output::Raft(requests)) if requests == only_withdrawal));
 }
 
 #[test]

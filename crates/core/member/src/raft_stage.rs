@@ -755,9 +755,9 @@ impl RaftStage {
 
     /// Drops applied entries from memory.
     fn compact(&mut self, now: Instant) {
-        // A leader that was only silent for a moment must be able to catch up without a snapshot.
-        let may_return = (self.silence.as_ref()).is_some_and(|silence| silence.may_be_false_alarm(now));
-        if may_return && self.committed_bytes < INFLIGHT_BYTES_MAX {
+        // A snapshot would fail the writes of a member that has only fallen behind through a false alarm.
+        let may_lag = (self.silence.as_ref()).is_some_and(|silence| silence.may_be_false_alarm(now));
+        if may_lag && self.committed_bytes < INFLIGHT_BYTES_MAX {
             return;
         }
         let (applied, first) = (self.raft.applied_index(), self.raft.first_index());

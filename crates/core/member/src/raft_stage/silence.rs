@@ -26,7 +26,10 @@ pub(super) struct Silence {
     is_invited: bool,
     /// When we may begin to invite our own followers.
     invites_from: Instant,
+    /// When we last raised an alarm, or were out of touch for long enough that others may have.
     alarmed_at: Option<Instant>,
+    /// When we last heard any member.
+    last_message: Option<Instant>,
     election_timeout: Duration,
     /// When we last heard the leader of a term.
     heard: Option<(Term, Instant)>,
@@ -45,6 +48,7 @@ impl Silence {
             is_invited: false,
             invites_from: Instant::default(),
             alarmed_at: None,
+            last_message: None,
             heard: None,
             ticked: None,
             learned_at: None,
@@ -55,6 +59,10 @@ impl Silence {
 
     /// Notes what a message from any member says about early elections.
     pub(super) fn note_marks(&mut self, message: &Message, now: Instant) {
+        // Nobody tells a leader that it is suspected. The shortest silence that counts is 0.3 election timeouts.
+        if (self.last_message.replace(now)).is_some_and(|before| now - before > self.election_timeout / 4) {
+            self.alarmed_at = Some(now);
+        }
         match (message.kind, marks::accepts_early_elections(message)) {
             (MessageKind::Heartbeat, is_invited) if message.term >= self.heartbeat_term => {
                 (self.heartbeat_term, self.is_invited) = (message.term, is_invited);
@@ -70,7 +78,7 @@ impl Silence {
         now >= self.invites_from
     }
 
-    /// Whether we have suspected a leader so recently that it may yet return and catch up.
+    /// Whether a recent alarm may have left a member behind: a leader that returns, or a follower that has ignored it.
     pub(super) fn may_be_false_alarm(&self, now: Instant) -> bool {
         self.alarmed_at
             .is_some_and(|at| now < at + 2 * self.election_timeout)
@@ -139,6 +147,19 @@ mod tests {
             is_alarm
         });
         steps
+    }
+
+    #[test]
+    fn a_leader_that_was_out_of_touch_expects_a_false_alarm() {
+        let mut silence = Silence::new(Duration::from_secs(1));
+        let (from, to) = (types::MemberId(1), types::MemberId(2));
+        let response = Message::new(MessageKind::HeartbeatResponse, to, from, Term(2));
+        let verdicts = [0, 200, 500].map(|ms| {
+            let now = Instant::from_start(Duration::from_millis(ms));
+            silence.note_marks(&response, now);
+            silence.may_be_false_alarm(now)
+        });
+        assert_eq!(verdicts, [false, false, true]);
     }
 
     #[test]

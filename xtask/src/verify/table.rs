@@ -223,8 +223,21 @@ const SERVER: Tool = Tool {
 const DRILL: Tool = Tool {
     name: "drill",
     stage: Own,
-    inputs: &["crates/testing/drill crates/testing/conformance/src"],
+    inputs: &["crates/testing/drill crates/testing/conformance/src docs/concepts/guarantees.md"],
     script: r#"cargo build --profile "$PROFILE" --bin drill"#,
+};
+/// What the drill needs for faults of the network, the disk and the clock.
+const FAULTS: Tool = Tool {
+    name: "faults",
+    stage: Installed,
+    inputs: &[],
+    script: "
+        need nft nftables
+        need strace strace
+        need mkfs.ext4 e2fsprogs
+        need xfs_io xfsprogs
+        need mkfs.btrfs btrfs-progs
+        need faketime faketime",
 };
 const SIMULATOR: Tool = Tool {
     name: "simulator",
@@ -281,7 +294,7 @@ pub const STEPS: &[Step] = &[
         about: "the stories that have failed before",
         manner: Waits,
         time_limit: minutes(60),
-        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        tools: &[&SERVER, &DRILL, &UTILITIES, &FAULTS, &ETCD, &POSTGRES],
         script: r#""$BUILT/drill" --regressions --no-shrink"#,
         ..STEP
     },
@@ -290,8 +303,8 @@ pub const STEPS: &[Step] = &[
         about: "30 random stories, with repairs",
         manner: Waits,
         time_limit: minutes(45),
-        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
-        script: r#""$BUILT/drill" --seed 1 --count 30 --no-shrink"#,
+        tools: &[&SERVER, &DRILL, &UTILITIES, &FAULTS, &ETCD, &POSTGRES],
+        script: r#""$BUILT/drill" --seed 1 --count 30 --only '!plain' --no-shrink"#,
         ..STEP
     },
     // In the usual run, `tests/black-box` and `drill/seeds` do all that the next two steps do.
@@ -315,7 +328,7 @@ pub const STEPS: &[Step] = &[
         runs: &[Ci],
         manner: Waits,
         time_limit: minutes(20),
-        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        tools: &[&SERVER, &DRILL, &UTILITIES, &FAULTS, &ETCD, &POSTGRES],
         script: r#""$BUILT/drill" --seed 5 --count 4 --steps 2 --no-shrink"#,
         ..STEP
     },
@@ -614,6 +627,20 @@ pub const STEPS: &[Step] = &[
         ..STEP
     },
     Step {
+        name: "drill/control",
+        about: "six stories on Mainstay and on etcd, and power cuts that must find missing syncs",
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &DRILL, &ROOT, &UTILITIES, &FAULTS, &ETCD],
+        script: r#"
+            for file_system in ext4 xfs; do
+                story="plain only-etcd no-fsync $file_system: cut-power m1 m2 m3"
+                { "$BUILT/drill" --story "$story" --no-shrink || true; } | grep 'destroyed write: .* in no file'
+            done
+            "$BUILT/drill" --seed 1 --count 6 --only plain --jobs 3 --no-shrink"#,
+        ..STEP
+    },
+    Step {
         name: "failover/robustness",
         about: "etcd's check of linearizability and watches under faults",
         manner: Alone,
@@ -683,7 +710,7 @@ pub const STEPS: &[Step] = &[
         runs: &[Release],
         manner: Waits,
         time_limit: minutes(90),
-        tools: &[&SERVER, &DRILL, &UTILITIES, &ETCD, &POSTGRES],
+        tools: &[&SERVER, &DRILL, &UTILITIES, &FAULTS, &ETCD, &POSTGRES],
         script: r#""$BUILT/drill" --minutes 60 --no-shrink"#,
         ..STEP
     },

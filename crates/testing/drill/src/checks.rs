@@ -8,25 +8,31 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::client::{Ack, FIRST_WRITE, PAUSE, writes_in};
-use crate::limits::{Side, Verdict, judge_split};
+use crate::excuses::{self, Excuse};
+use crate::limits::{Side, Verdict, judge_split, note_replacements};
+use crate::service;
 use crate::world::{World, count};
 
 /// Returns the excuses that it has needed, for the report, or else describes the violation.
-type Check = fn(&World) -> Result<Excuses, String>;
+type Check = fn(&mut World) -> Result<Excuses, String>;
 
-type Excuses = BTreeSet<&'static str>;
+type Excuses = BTreeSet<Excuse>;
 
 pub const FALSE_PASS: &str = "false pass";
+pub const DESTROYED_WRITE: &str = "destroyed write";
 
 /// The search for writes comes last, so that little can happen between it and a step that destroys data.
-pub const CHECKS: [(&str, Check); 5] = [
+pub const CHECKS: [(&str, Check); 8] = [
     ("split cluster", split_cluster),
-    ("empty cluster", empty_cluster),
-    (FALSE_PASS, false_pass),
+    ("empty cluster", |world| empty_cluster(world)),
+    (FALSE_PASS, |world| false_pass(world)),
     ("failed repair", |world| {
         world.failed_repair.clone().map_or(Ok(Excuses::new()), Err)
     }),
-    ("destroyed write", destroyed_write),
+    ("needless outage", service::needless_outage),
+    ("lost write", service::lost_write),
+    ("stopped backups", service::stopped_backups),
+    (DESTROYED_WRITE, |world| destroyed_write(world)),
 ];
 
 /// How many writes both sides of a split may accept. They take at least 22 s, whereas Mainstay promises 15 s plus three
@@ -66,9 +72,10 @@ fn destroyed_write(world: &World) -> Result<Excuses, String> {
 
 /// Members that can know of each other don't keep accepting writes as separate clusters. If they are doing so now, this
 /// waits until one side stops.
-fn split_cluster(world: &World) -> Result<Excuses, String> {
+fn split_cluster(world: &mut World) -> Result<Excuses, String> {
     let (start, mut promises) = (Instant::now(), BTreeSet::new());
     loop {
+        note_replacements(world);
         let (acks, mut excuses, mut is_split) = (world.client.acks(), Excuses::new(), false);
         let now = Instant::now();
         let disks =
@@ -118,18 +125,11 @@ fn split_cluster(world: &World) -> Result<Excuses, String> {
     }
 }
 
-/// The writes through `machine` that didn't see a write which `other` had acknowledged before. Cluster IDs wouldn't
-/// reveal a split, because forced, restored and copied members keep theirs.
+/// The writes through `machine` that didn't see a write which `other` had acknowledged before.
 fn blind_writes<'a>(acks: &'a [Ack], machine: &str, other: &str) -> Vec<&'a Ack> {
-    let theirs = Vec::from_iter(acks.iter().filter(|ack| ack.machine == other));
-    let is_blind = |ack: &&Ack| {
-        let earlier = &theirs[..theirs.partition_point(|earlier| earlier.received < ack.sent)];
-        ack.saw.get(other) < earlier.last().map(|earlier| &earlier.number)
-    };
-    acks.iter()
-        .filter(|ack| ack.machine == machine)
-        .filter(is_blind)
-        .collect()
+    let theirs = Vec::from_iter(acks.iter().filter(|ack| ack.machine == other).cloned());
+    let ours = acks.iter().filter(|ack| ack.machine == machine);
+    ours.filter(|ack| ack.is_blind_to(other, &theirs)).collect()
 }
 
 /// No cluster that has started empty accepts writes, unless its members couldn't know of the data.
@@ -155,6 +155,9 @@ fn empty_cluster(world: &World) -> Result<Excuses, String> {
 
 /// `status` exits with 0 only if every member that the cluster should have accepts writes.
 fn false_pass(world: &World) -> Result<Excuses, String> {
+    if world.story.has("only-etcd") {
+        return Ok(Excuses::new());
+    }
     let at = fastrand::usize(world.all());
     let mut problem = String::new();
     // A fault takes a moment to show, so only a verdict that lasts counts.
@@ -178,9 +181,9 @@ fn false_pass(world: &World) -> Result<Excuses, String> {
             (Some(host), _) => format!("the listed member {host} is missing"),
             // The peers vouch for a member that status can't reach, but they are talking to its namesake.
             (None, Some(at))
-                if world.machines[at].is_cut && world.named(&world.machines[at].host()) != Some(at) =>
+                if world.machines[at].is_cut() && world.named(&world.machines[at].host()) != Some(at) =>
             {
-                return Ok(["a member is out of reach, and another machine has its name and ID"].into());
+                return Ok([excuses::NAMESAKE].into());
             }
             (None, Some(at)) => format!("{} accepts no writes", world.machines[at].name),
             (None, None) => {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -26,10 +26,21 @@ pub struct Ack {
     pub sent: Instant,
     pub received: Instant,
     pub cluster_id: u64,
+    pub member_id: u64,
     /// The oldest write in this cluster's history. Unlike the cluster ID, it survives restores and is never reused.
     pub origin: u64,
     /// For each machine, the latest write through it that this cluster has.
     pub saw: BTreeMap<String, u64>,
+}
+
+impl Ack {
+    /// Whether this write has missed one that `machine` had acknowledged before. Cluster IDs wouldn't reveal a split,
+    /// because forced, restored and copied members keep theirs.
+    pub fn is_blind_to(&self, machine: &str, acks: &[Ack]) -> bool {
+        let earlier = &acks[..acks.partition_point(|earlier| earlier.received < self.sent)];
+        let latest = earlier.iter().rfind(|earlier| earlier.machine == machine);
+        self.saw.get(machine) < latest.map(|latest| &latest.number)
+    }
 }
 
 #[derive(Default)]
@@ -54,32 +65,28 @@ impl Client {
         self.sent.load(Ordering::Relaxed)
     }
 
+    /// The acknowledged writes, in the order of their responses.
     pub fn acks(&self) -> Vec<Ack> {
         self.acks.lock().expect("no writer panics").clone()
     }
 
     /// Returns `None` unless the write is acknowledged.
     pub fn write(&self, machine: &str, address: &str, number: u64) -> Option<()> {
-        let encode = |text: &str| BASE64_STANDARD.encode(text);
-        let decode = |value: &Value| String::from_utf8(BASE64_STANDARD.decode(value.as_str()?).ok()?).ok();
         let put = |key: String, value: String| json!({"request_put": {"key": encode(&key), "value": encode(&value)}});
         let operations = [
-            put(format!("write/{number}"), format!("<drill {number}>")),
+            put(
+                format!("write/{number}"),
+                format!("<drill {number}>{}", padding(number)),
+            ),
             put(format!("latest/{machine}"), number.to_string()),
             json!({"request_range": {"key": encode("origin")}}),
             json!({"request_range": {"key": encode("latest/"), "range_end": encode("latest0")}}),
             put("origin".to_owned(), number.to_string()),
         ];
         let is_empty = json!({"key": encode("origin"), "target": "VERSION", "version": 0});
-        let body =
-            json!({"compare": [is_empty], "success": operations, "failure": operations[..4]}).to_string();
-        let request = format!(
-            "POST /v3/kv/txn HTTP/1.0\r\nHost: {address}\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
+        let txn = json!({"compare": [is_empty], "success": operations, "failure": operations[..4]});
         let sent = Instant::now();
-        let response = conformance::http_to(address, 2379, &request).ok()?;
-        let response: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
+        let response = post(address, "kv/txn", &txn).ok()?;
         let range = |at: usize| response["responses"][at]["response_range"]["kvs"].as_array();
         let latest = |pair: &Value| {
             Some((
@@ -87,21 +94,67 @@ impl Client {
                 decode(&pair["value"])?.parse().ok()?,
             ))
         };
+        let mut acks = self.acks.lock().expect("no writer panics");
         let ack = Ack {
             number,
             machine: machine.to_owned(),
             sent,
             received: Instant::now(),
-            cluster_id: response["header"]["cluster_id"].as_str()?.parse().ok()?,
+            cluster_id: self::number(&response["header"]["cluster_id"])?,
+            member_id: self::number(&response["header"]["member_id"])?,
             origin: match range(2) {
                 Some(pairs) => decode(&pairs[0]["value"])?.parse().ok()?,
                 None => number,
             },
             saw: range(3)?.iter().filter_map(latest).collect(),
         };
-        self.acks.lock().expect("no writer panics").push(ack);
+        acks.push(ack);
         Some(())
     }
+}
+
+/// Makes an occasional value larger than a packet.
+pub fn padding(number: u64) -> &'static str {
+    let large = str::from_utf8(&[b'.'; 2000]).expect("ASCII");
+    if number % 16 == 1 { large } else { "" }
+}
+
+/// The writes that a linearizable read through this machine returns.
+pub fn stored_writes(address: &str) -> Option<BTreeSet<u64>> {
+    let range = json!({"key": encode("write/"), "range_end": encode("write0"), "keys_only": true});
+    let response = post(address, "kv/range", &range).ok()?;
+    let write = |pair: &Value| decode(&pair["key"])?.strip_prefix("write/")?.parse().ok();
+    response["kvs"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(write)
+        .collect()
+}
+
+/// Calls a route of the JSON gateway. Like `etcdctl`, it gives up after five seconds.
+pub fn post(address: &str, route: &str, body: &Value) -> io::Result<Value> {
+    let body = body.to_string();
+    let length = body.len();
+    let request =
+        format!("POST /v3/{route} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}");
+    let response = conformance::http_to(address, 2379, &request)?;
+    let body = response.split_once("\r\n\r\n").unwrap_or_default().1;
+    let parsed = serde_json::from_str::<Value>(body).ok();
+    (parsed.filter(|parsed| parsed["header"].is_object())).ok_or_else(|| io::Error::other(body.trim()))
+}
+
+pub fn encode(text: &str) -> String {
+    BASE64_STANDARD.encode(text)
+}
+
+pub fn decode(value: &Value) -> Option<String> {
+    String::from_utf8(BASE64_STANDARD.decode(value.as_str()?).ok()?).ok()
+}
+
+/// The gateway puts 64-bit numbers in quotes.
+pub fn number(value: &Value) -> Option<u64> {
+    value.as_str()?.parse().ok()
 }
 
 /// The writes whose values are in this file, or in any file below this directory. Apart from zstd, the search knows no

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use local_postgres::{Cluster, OldPrimary, Session};
 
+use crate::excuses;
 use crate::world::World;
 
 /// A fault that lasts.
@@ -42,10 +43,8 @@ pub fn take(world: &mut World, verb: &str) {
             postgres.detach(standby).expect("detached");
             std::thread::sleep(Duration::from_secs(2));
             postgres.fail_over_to_lagging(standby).expect("a failover");
-            world.record_loss(
-                0..=world.client.sent(),
-                "the drill has restored PostgreSQL to an earlier state",
-            );
+            world.record_loss(0..=world.client.sent(), excuses::DATABASE_RESTORED);
+            world.all().for_each(|at| world.doubt(at));
         }
         // The servers share a file system, so we only raise the error that a full disk would.
         "fill-postgres" => {

@@ -1,14 +1,12 @@
-//! Where the promises end. Each excuse is a limit from "Automatic membership and restores" in
-//! docs/concepts/guarantees.md, or a set-up without automation. Don't add one that the page doesn't state.
+//! Decides which splits and empty clusters the guarantees excuse. It goes only by what the drill has done and what the
+//! client has seen, so a record that Mainstay has failed to write excuses nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::ops::Range;
 
-use serde_json::Value;
-
 use crate::client::{Ack, writes_in};
-use crate::world::{World, target};
+use crate::excuses::{self, Excuse};
+use crate::world::World;
 
 /// For how many seconds of waiting an excuse outlasts its cause, since a member may be acting on what it saw earlier.
 const GRACE_SECONDS: u32 = 5;
@@ -16,7 +14,7 @@ const GRACE_SECONDS: u32 = 5;
 /// What the guarantees say about a split, and why.
 pub enum Verdict {
     MustEnd(&'static str),
-    Excused(&'static str),
+    Excused(Excuse),
 }
 
 /// One of two separate clusters.
@@ -69,31 +67,30 @@ pub fn judge_split(world: &World, a: &Side, b: &Side) -> Verdict {
                 .any(|one| b.members.iter().any(|other| test(*one, *other)))
         })
     };
-    let is_cut = |at: usize| world.machines[at].is_cut;
-    let decisions = decisions([a.cluster_id, b.cluster_id]);
-    let is_decided = a.cluster_id != b.cluster_id && family(a.cluster_id, &decisions).contains(&b.cluster_id);
-    let has_lost = |side: &Side| {
-        let mut all = decisions.iter();
-        all.any(|(&[old, new], number)| old == side.cluster_id && Some(number) > decisions.get(&[new, old]))
+    let is_cut = |at: usize| world.machines[at].is_cut();
+    let is_decided =
+        a.cluster_id != b.cluster_id && world.replacements.family(a.cluster_id).contains(&b.cluster_id);
+    let informs = |a: &Side, b: &Side| {
+        world.replacements.has_retired(a.cluster_id) || b.sees_target(world) && !world.is_target_unwritable
     };
     if world.story.has("journal") {
         Verdict::MustEnd("they share a journal")
+    } else if either(&|side, _| world.machines[side.writer].is_stranger) {
+        Verdict::Excused(excuses::UNRELATED)
     } else if any_members(&|one, other| lists(world, one, other) && !is_cut(one) && !is_cut(other)) {
         Verdict::MustEnd("one side lists the other and can reach it")
-    } else if is_decided && either(&|a, b| a.sees_target(world) && (has_lost(a) || b.sees_target(world))) {
-        Verdict::MustEnd("the target records a replacement")
+    } else if is_decided && either(&|a, b| a.sees_target(world) && informs(a, b)) {
+        Verdict::MustEnd("one side has replaced the other, and they share a target")
     } else if is_decided && either(&|side, _| side.may_be_led_by_etcd(world)) {
-        Verdict::Excused("the old cluster's leader runs etcd")
+        Verdict::Excused(excuses::LED_BY_ETCD)
     } else if is_decided {
-        Verdict::Excused("the old cluster can reach neither the target nor the new members")
+        Verdict::Excused(excuses::UNINFORMED)
     } else if either(&|side, _| Some(side.writer) == world.find("x1")) {
-        Verdict::Excused("one side is a deliberate copy at a new address")
+        Verdict::Excused(excuses::COPY)
     } else if !any_members(&|one, other| world.is_auto(one) && world.is_auto(other)) {
-        Verdict::Excused("no --auto-cluster, and no target that records a replacement")
-    } else if any_members(&|one, other| lists(world, one, other)) {
-        Verdict::Excused("the listed members are cut off from each other")
+        Verdict::Excused(excuses::UNLISTED)
     } else {
-        Verdict::Excused("neither side's list leads to the other")
+        Verdict::Excused(excuses::OUT_OF_REACH)
     }
 }
 
@@ -103,52 +100,64 @@ fn lists(world: &World, one: usize, other: usize) -> bool {
     one != other && world.is_auto(one) && hosts.any(|host| world.names.get(host) == Some(&other))
 }
 
-/// For each old and new cluster ID, the number of the last decision that the new cluster replaces the old one.
-type Decisions = BTreeMap<[u64; 2], u64>;
-
-/// Reads the target. If one of the running clusters `a` and `b` was restored from the other at an old member's address,
-/// that is a replacement even if Mainstay has failed to record the decision.
-fn decisions([a, b]: [u64; 2]) -> Decisions {
-    let parse = |name: &str| {
-        let (new, rest) = name.split_once("-replaces-")?;
-        let (old, number) = rest.split_once('.')?;
-        let id = |text| u64::from_str_radix(text, 16).ok();
-        Some(([id(old)?, id(new)?], number.parse().ok()?))
-    };
-    let implied = [[a, b], [b, a]].into_iter().filter_map(|[old, new]| {
-        let record = fs::read(target().join(format!("{old:016x}/successors/{new:016x}.json"))).ok()?;
-        let record: Value = serde_json::from_slice(&record).ok()?;
-        let (url, old_urls) = (
-            &record["peer_urls"][0],
-            record["copy"]["original_urls"].as_array(),
-        );
-        let is_in_place = url != "http://x1.test:2380" && old_urls.is_none_or(|urls| urls.contains(url));
-        is_in_place.then_some(([old, new], 0))
-    });
-    let files = fs::read_dir(target().join("decisions"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let recorded = files.filter_map(|file| parse(file.file_name().to_str()?));
-    // Sorting puts each pair's highest number last.
-    BTreeSet::from_iter(recorded.chain(implied)).into_iter().collect()
+/// The clusters that Mainstay has restored or recovered in the place of others, in a story with a backup target.
+#[derive(Default)]
+pub struct Replacements {
+    /// The IDs of the old and the new cluster, and whether the new one could leave word in the target when it began.
+    all: Vec<(u64, u64, bool)>,
+    /// Whether the operator has chosen between clusters since, which may have reversed a replacement.
+    pub may_be_reversed: bool,
+    /// The latest write under each member name.
+    latest: BTreeMap<String, Ack>,
+    cluster_ids: BTreeSet<u64>,
+    acks_seen: usize,
 }
 
-/// The clusters that a chain of decisions connects with `id`.
-fn family(id: u64, decisions: &Decisions) -> BTreeSet<u64> {
-    let mut family = BTreeSet::from([id]);
-    while let Some(pair) = decisions
-        .keys()
-        .find(|[old, new]| family.contains(old) != family.contains(new))
-    {
-        family.extend(pair);
+impl Replacements {
+    fn has_retired(&self, id: u64) -> bool {
+        !self.may_be_reversed && (self.all.iter()).any(|(old, _, left_word)| *old == id && *left_word)
     }
-    family
+
+    /// The clusters that a chain of replacements connects with `id`.
+    fn family(&self, id: u64) -> BTreeSet<u64> {
+        let mut family = BTreeSet::from([id]);
+        while let Some((old, new, _)) =
+            (self.all.iter()).find(|(old, new, _)| family.contains(old) != family.contains(new))
+        {
+            family.extend([old, new]);
+        }
+        family
+    }
+}
+
+/// Looks for members that have come back with the same history under a new cluster ID. Unless that is the work of
+/// `etcdutl`, which knows nothing of the target, the new cluster has replaced the old one.
+pub fn note_replacements(world: &mut World) {
+    let acks = world.client.acks();
+    let seen = std::mem::replace(&mut world.replacements.acks_seen, acks.len());
+    for ack in acks.into_iter().skip(seen) {
+        let at = world.find(&ack.machine).expect("a machine");
+        let (machine, left_word) = (&world.machines[at], world.can_write_to_target(at));
+        let is_ours = (machine.is_recovered || !machine.has_foreign_data) && !machine.is_outsider();
+        let replacements = &mut world.replacements;
+        let is_new = replacements.cluster_ids.insert(ack.cluster_id);
+        if let Some(before) = replacements.latest.insert(machine.host(), ack.clone())
+            && is_new
+            && is_ours
+            && before.origin == ack.origin
+            && world.story.has("target")
+        {
+            replacements
+                .all
+                .push((before.cluster_id, ack.cluster_id, left_word));
+            replacements.may_be_reversed = false;
+        }
+    }
 }
 
 /// A period in which an empty cluster may begin.
 pub struct EmptyStart {
-    pub excuse: &'static str,
+    pub excuse: Excuse,
     /// The writes that were sent in the period. The range ends at `u64::MAX` until the period is over.
     pub writes: Range<u64>,
     seconds_left: u32,
@@ -196,17 +205,16 @@ pub fn age_empty_starts(world: &mut World) {
 }
 
 /// Why the guarantees allow this member to form an empty cluster now, if they do.
-pub fn excuse_for_empty_start(world: &World, at: usize) -> Option<&'static str> {
+pub fn excuse_for_empty_start(world: &World, at: usize) -> Option<Excuse> {
     let machine = &world.machines[at];
     let has = |path| machine.disk().join(path).exists();
     if world.is_auto(at) {
-        (!world.story.has("target") && !can_find_data(world, at))
-            .then_some("no target, and no data on a listed member or on one that reaches them")
+        (!world.story.has("target") && !can_find_data(world, at)).then_some(excuses::FIRST_START)
     } else if machine.is_forced && has("member/wal") && !machine.has_data() {
-        Some("no --auto-cluster, and a member was forced before it had any data")
+        Some(excuses::FORCED_EMPTY)
     } else {
-        (world.story.has("raft") && machine.join.is_none() && !has("member"))
-            .then_some("no --auto-cluster or --join, and an empty disk")
+        (world.story.has("raft") && (machine.join.is_none() || machine.is_stranger) && !has("member"))
+            .then_some(excuses::EMPTY_DISK)
     }
 }
 
@@ -221,7 +229,7 @@ fn can_find_data(world: &World, at: usize) -> bool {
         // With another member's data, r1 is no longer a replica that calls the voters.
         let is_replica = caller.name == "r1" && !caller.has_foreign_data;
         (lists(world, from, to) || is_replica && world.names[&callee.host()] == to)
-            && !(caller.is_frozen || caller.is_cut || callee.is_cut)
+            && !(caller.is_frozen || caller.is_cut() || callee.is_cut())
             && caller.is_listening()
             // A process that has set its data aside is no longer a member.
             && !writes_in(&caller.disk().join("member")).is_empty()

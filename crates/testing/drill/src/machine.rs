@@ -12,9 +12,25 @@ use std::time::Duration;
 use conformance::{Harness, Member, Program, Server};
 
 use crate::client::writes_in;
+use crate::shell::{USER, sh};
+use crate::story::Story;
+use crate::volume::Volume;
 
 /// The address at which machines reach PostgreSQL.
 pub const ROUTER: &str = "10.0.0.1";
+
+/// A fault between a machine and the others. The client and the target always stay reachable.
+#[derive(Clone, Copy, PartialEq)]
+pub enum NetworkFault {
+    /// All packets vanish, including those for PostgreSQL.
+    Cut,
+    /// A firewall drops attempts to connect to the machine.
+    DropsConnects,
+    /// Full-size packets vanish, as they do when a link's MTU is wrong.
+    DropsLargePackets,
+    /// The machine can't resolve any name.
+    NoNames,
+}
 
 pub struct Machine {
     pub name: String,
@@ -26,12 +42,26 @@ pub struct Machine {
     pub join: Option<String>,
     pub is_forced: bool,
     pub is_frozen: bool,
-    pub is_cut: bool,
+    /// Whether it runs an unrelated cluster of one, without automation.
+    pub is_stranger: bool,
+    /// The member name that a stranger has copied from our cluster.
+    pub copied_name: Option<String>,
+    pub has_copied_target: bool,
+    /// See `service.rs`.
+    pub is_in_doubt: bool,
     pub has_target: bool,
     /// Whether the operator has restored or copied data onto it since it last lost its volume.
     pub has_foreign_data: bool,
+    /// Whether the operator has run `recover` on that data.
+    pub is_recovered: bool,
+    pub volume: Volume,
     has_volume: bool,
-    is_full: bool,
+    network_fault: Option<NetworkFault>,
+    /// Whether its wall clock is ours to set.
+    has_fake_clock: bool,
+    has_slow_syncs: bool,
+    /// The `strace` that delays the syncs of the running member.
+    tracer: Option<Child>,
     /// While the target is stalled, the FUSE connection on which we never answer.
     stall: Option<File>,
     /// A process that keeps the namespaces alive.
@@ -39,16 +69,28 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A volume that `can_fill` is a tmpfs. The others are plain directories, in which preallocating a WAL costs nothing.
-    pub fn new(name: &str, subnet: usize, can_fill: bool) -> Machine {
+    pub fn new(name: &str, subnet: usize, story: &Story) -> Machine {
         let member = Member::new(name);
-        let dir = member.dir.display().to_string();
+        let (dir, user) = (member.dir.display().to_string(), *USER);
+        let volume = Volume::new(
+            &member.dir,
+            name,
+            story.file_system(),
+            story.does("fill-disk", name),
+        );
         sh(&format!(
             "ln -s $PWD/{name}.log {dir}/log; cd {dir}; mkdir -p under-nfs home etc/systemd/system
-             mkdir -m 700 data volume; if {can_fill}; then mount -t tmpfs -o size=8g,mode=700 volume volume; fi"
+             mkdir -m 700 data; chown {user}:{user} data volume under-nfs home; echo +0 > clock"
         ));
         let mut holder = Command::new("unshare")
-            .args(["--net", "--mount", "sh", "-c", "echo; exec sleep infinity"])
+            .args([
+                "--net",
+                "--mount",
+                "--propagation=slave",
+                "sh",
+                "-c",
+                "echo; exec sleep infinity",
+            ])
             .stdout(Stdio::piped())
             .spawn()
             .expect("unshare runs");
@@ -72,11 +114,19 @@ impl Machine {
             join: None,
             is_forced: false,
             is_frozen: false,
-            is_cut: false,
+            is_stranger: name == "y1",
+            copied_name: None,
+            has_copied_target: false,
+            is_in_doubt: false,
             has_target: true,
             has_foreign_data: false,
+            is_recovered: false,
+            volume,
             has_volume: false,
-            is_full: false,
+            network_fault: None,
+            has_fake_clock: story.does("jump-clock", name),
+            has_slow_syncs: false,
+            tracer: None,
             stall: None,
             holder,
         };
@@ -91,6 +141,11 @@ impl Machine {
     /// The member's name, which is also its DNS name. The new machine `n1` has the settings of `m1`.
     pub fn host(&self) -> String {
         self.name.replace('n', "m")
+    }
+
+    /// Whether the machine is meant for another cluster than ours.
+    pub fn is_outsider(&self) -> bool {
+        self.name.starts_with(['x', 'y'])
     }
 
     pub fn endpoint(&self) -> String {
@@ -111,10 +166,45 @@ impl Machine {
 
     pub fn spawn(&mut self, harness: &Harness, program: Program, flags: &[String]) {
         let flags = Vec::from_iter(flags.iter().map(String::as_str));
-        self.server = Some(
-            self.member
-                .spawn_with(harness, program, &flags, |path| self.enter(path)),
-        );
+        let launch = |path: &Path| {
+            let mut command = self.enter(*USER, "env");
+            if self.has_fake_clock {
+                // Go doesn't ask the C library for the time, so a member of etcd is spared.
+                let offset = format!("FAKETIME_TIMESTAMP_FILE={}/clock", self.member.dir.display());
+                command.args(["LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1", &offset]);
+                command.args(["FAKETIME_CACHE_DURATION=1", "DONT_FAKE_MONOTONIC=1"]);
+            }
+            command.arg(path);
+            command
+        };
+        self.server = Some(self.member.spawn_with(harness, program, &flags, launch));
+        self.set_slow_syncs(self.has_slow_syncs);
+    }
+
+    /// Delays every sync by 250 ms, as a throttled cloud disk does.
+    pub fn set_slow_syncs(&mut self, are_slow: bool) {
+        self.has_slow_syncs = are_slow;
+        if let Some(mut tracer) = self.tracer.take() {
+            conformance::signal(&tracer, "TERM");
+            tracer.wait().expect("strace ends");
+        }
+        if let Some(server) = self.server.as_ref().filter(|_| are_slow) {
+            let mut strace = Command::new("strace");
+            strace.args(["-qqq", "-f", "-o/dev/null", "-I2", "-p", &server.id().to_string()]);
+            strace.args([
+                "--trace=fsync,fdatasync",
+                "--inject=fsync,fdatasync:delay_enter=250ms",
+            ]);
+            self.tracer = Some(strace.spawn().expect("strace is installed"));
+        }
+    }
+
+    /// Loses what the member hasn't synced, and kills it.
+    pub fn cut_power(&mut self) {
+        let had_volume = self.has_volume;
+        self.set_volume(false);
+        self.volume.cut_power();
+        self.set_volume(had_volume);
     }
 
     pub fn kill(&mut self) {
@@ -130,29 +220,42 @@ impl Machine {
         }
     }
 
-    /// Cuts the machine off from the others and from PostgreSQL's ports. The client and the target stay reachable.
-    pub fn set_cut(&mut self, is_cut: bool) {
-        if std::mem::replace(&mut self.is_cut, is_cut) != is_cut {
-            let rule = format!("ip rule {} blackhole", if is_cut { "add" } else { "delete" });
-            sh(&format!(
-                "{rule} iif {}; {rule} to {} sport 30000-32767",
-                self.name, self.address
-            ));
-        }
+    /// Whether the machine may be unable to talk to another one.
+    pub fn is_cut(&self) -> bool {
+        self.network_fault.is_some()
     }
 
-    pub fn set_full(&mut self, is_full: bool) {
-        if std::mem::replace(&mut self.is_full, is_full) == is_full {
-            return;
+    /// Replaces the machine's network fault.
+    pub fn set_network(&mut self, fault: Option<NetworkFault>) {
+        let (name, address) = (&self.name, &self.address);
+        let route = |verb| {
+            let rule = format!("ip rule {verb} blackhole");
+            sh(&format!(
+                "{rule} iif {name}; {rule} to {address} sport 30000-32767"
+            ));
+        };
+        let filter = |rules: &str| {
+            let chain = format!("chain fault {{ type filter hook forward priority 0; {rules}; }}");
+            sh(&format!("nft 'table ip {name} {{ {chain}; }}'"));
+        };
+        match self.network_fault {
+            Some(NetworkFault::Cut) => route("delete"),
+            Some(NetworkFault::NoNames) => self.sh("umount /etc/hosts"),
+            Some(_) => sh(&format!("nft delete table ip {name}")),
+            None => {}
         }
-        // Size 0 would mean that there is no limit.
-        let size = if is_full { "$((used ? used : 4))k" } else { "8g" };
-        let measure = "used=$(df -k --output=used volume | tail -1)";
-        let resize = format!("mount --options-mode=ignore -o remount,size={size} volume");
-        // This fails if the member has written more in between.
-        self.sh(&format!(
-            "for try in $(seq 100); do {measure}; {resize} && exit; sleep 0.1; done; false"
-        ));
+        match fault {
+            Some(NetworkFault::Cut) => route("add"),
+            Some(NetworkFault::DropsConnects) => filter(&format!("oifname {name} tcp flags == syn drop")),
+            Some(NetworkFault::DropsLargePackets) => filter(&format!(
+                "iifname {name} meta length > 1450 drop; oifname {name} meta length > 1450 drop"
+            )),
+            Some(NetworkFault::NoNames) => {
+                self.sh("echo 127.0.0.1 localhost > no-hosts; mount --bind no-hosts /etc/hosts");
+            }
+            None => {}
+        }
+        self.network_fault = fault;
     }
 
     /// Without its volume, the member finds the mount point on the root disk. A change kills the member.
@@ -186,8 +289,10 @@ impl Machine {
         let Ok(fuse) = File::options().read(true).write(true).open("/dev/fuse") else {
             return false;
         };
-        let mut mount =
-            self.shell("mount -ic -t fuse -o fd=0,rootmode=40000,user_id=0,group_id=0 nfs $TMPDIR/nfs");
+        let mut mount = self.shell(
+            0,
+            "mount -ic -t fuse -o fd=0,rootmode=40000,user_id=0,group_id=0,allow_other nfs $TMPDIR/nfs",
+        );
         mount.stdin(fuse.try_clone().expect("a descriptor"));
         (self.has_target, self.stall) = (!mount.status().expect("mount runs").success(), Some(fuse));
         !self.has_target
@@ -215,19 +320,20 @@ impl Machine {
         self.set_frozen(true);
         // The member may still complete a rename after it has been sent the signal.
         let copy = format!("(rm -rf {image}; cp -a --sparse=always data {image})");
-        self.sh(&format!("{copy} || {copy}"));
+        self.sh(&format!("{copy} || {copy} || {}", self.volume.has_bad_sector));
         self.set_frozen(was_frozen);
     }
 
-    /// Runs an operator's command, which finds the member's flags in a systemd unit. Returns whether it succeeded within
-    /// the time limit, and its output.
-    pub fn run(&self, harness: &Harness, flags: &[String], line: &str, seconds: f64) -> (bool, String) {
+    /// Runs an operator's command, which finds the member's flags in a systemd unit. Returns whether it succeeded
+    /// before the operator's patience ran out, and its output.
+    pub fn run(&self, harness: &Harness, flags: &[String], user: u32, line: &str) -> (bool, String) {
         let unit = format!("[Service]\nExecStart=/usr/bin/etcd {}\n", flags.join(" "));
         fs::write(self.member.dir.join("etc/systemd/system/etcd.service"), unit).expect("written");
         let output = self
-            .shell(&format!(
-                "cd home; PATH=$TMPDIR/bin:$PATH timeout -s KILL {seconds} sh -c \"$LINE\" 2>&1"
-            ))
+            .shell(
+                user,
+                "cd home; PATH=$TMPDIR/bin:$PATH timeout -s KILL 20 sh -c \"$LINE\" 2>&1",
+            )
             .env("LINE", line)
             .env("MAINSTAY_ROOT", std::env::temp_dir())
             .envs(harness.env.clone())
@@ -241,28 +347,28 @@ impl Machine {
     /// Runs a script of the drill in the machine's directory. It must succeed.
     pub fn sh(&self, script: &str) {
         assert!(
-            self.shell(script).status().expect("the shell runs").success(),
+            self.shell(0, script).status().expect("the shell runs").success(),
             "{script}"
         );
     }
 
-    fn shell(&self, script: &str) -> Command {
-        let mut command = self.enter(Path::new("sh"));
+    fn shell(&self, user: u32, script: &str) -> Command {
+        let mut command = self.enter(user, "sh");
         command.args(["-ec", &format!("cd {}; {script}", self.member.dir.display())]);
         command
     }
 
-    fn enter(&self, program: &Path) -> Command {
+    fn enter(&self, user: u32, program: &str) -> Command {
         let mut command = Command::new("nsenter");
         command
             .args(["--net", "--mount", "--target", &self.holder.id().to_string()])
-            .arg(program);
+            .args(
+                [format!("--setuid={user}"), format!("--setgid={user}")]
+                    .iter()
+                    .filter(|_| user != 0),
+            )
+            .arg(program)
+            .env("HOME", self.member.dir.join("home"));
         command
     }
-}
-
-/// Runs a script in the drill's own namespaces. It must succeed.
-pub fn sh(script: &str) {
-    let (is_done, text) = conformance::run(Path::new("sh"), &["-ec", script]);
-    assert!(is_done, "{script}: {text}");
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use conformance::Server;
 use serde_json::Value;
 
+use crate::service::is_healthy;
 use crate::world::{World, count};
 
 /// The drill also runs on version 1.1.0, so its own commands use the old spellings of `--dry-run` and `--rejoin`.
@@ -84,7 +85,14 @@ pub fn complaints(world: &World, at: usize) -> String {
 /// Stops the member, runs a `recover` command, and starts the member again. Returns the output if the command refuses.
 pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     world.machines[at].kill();
-    let (is_done, output) = paste(world, at, &confirmed(world, at, line));
+    let confirmed = confirmed(world, at, line);
+    let (is_done, output) = paste(world, at, &confirmed);
+    if is_done {
+        world.doubt(at);
+        world.machines[at].is_recovered = true;
+        // `--join` is also the end of `--rejoin`.
+        world.is_replaced |= !line.contains("join") && !world.machines[at].is_outsider();
+    }
     let join = output
         .split_once("ETCD_JOIN=")
         .or(output.split_once("change --join to "));
@@ -112,6 +120,17 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     (!is_done).then_some(output)
 }
 
+/// Restores a cluster that is meant as a copy. The operator says so if the plan asks.
+pub fn restore_copy(world: &mut World, at: usize, line: &str) {
+    let (_, plan) = world.run(at, &format!("{line}{PREVIEW}"));
+    let intention = if plan.contains("--as=copy") {
+        " --as=copy"
+    } else {
+        ""
+    };
+    recover(world, at, &format!("{line}{intention}"));
+}
+
 /// Gives a member of etcd the `ETCD_INITIAL_CLUSTER` that a command has printed.
 pub fn take_member_list(world: &mut World, at: usize, output: &str) {
     if let Some((_, list)) = output
@@ -135,6 +154,9 @@ pub fn interrupt_recover(world: &mut World, at: usize) {
         at,
         &format!("files=$(ls -A ../data); {line} & {watch}; sleep {delay}; kill -9 $!"),
     );
+    // The command may have been quicker than the signal.
+    world.doubt(at);
+    (world.machines[at].is_recovered, world.is_replaced) = (true, true);
     running.into_iter().for_each(|at| world.start(at));
 }
 
@@ -148,8 +170,19 @@ pub fn confirmed(world: &World, at: usize, line: &str) -> String {
     flags.map_or(line.to_owned(), with)
 }
 
-pub fn paste(world: &World, at: usize, line: &str) -> (bool, String) {
+pub fn paste(world: &mut World, at: usize, line: &str) -> (bool, String) {
     let (is_done, output) = world.run(at, line);
+    if is_done && (line.contains("recover --keep") || line.contains("journal import")) {
+        (world.is_replaced, world.replacements.may_be_reversed) = (true, true);
+    }
+    // Our advice may give up a member that is in trouble, but never a healthy voter.
+    if line.contains("member remove") || line.contains("member replace") {
+        let troubled = Vec::from_iter(world.all().filter(|at| !is_healthy(world, *at)));
+        troubled
+            .into_iter()
+            .chain(world.find("r1"))
+            .for_each(|at| world.doubt(at));
+    }
     let is_name = |word: &&str| {
         word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--join", "--rejoin", "--keep"].contains(word)
     };

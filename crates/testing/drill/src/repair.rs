@@ -69,10 +69,10 @@ pub fn repair(world: &mut World) -> Result<(), String> {
 /// Corrects the settings and the DNS names, and turns off the spare machines. Mainstay can't know what these were meant
 /// to be. Returns the machines that remain.
 fn undo_mistakes(world: &mut World) -> Vec<usize> {
-    let (members, spares): (Vec<usize>, Vec<usize>) = world
-        .all()
-        .partition(|at| world.machines[*at].name.starts_with(['m', 'r']));
-    spares.into_iter().for_each(|at| world.machines[at].kill());
+    let mut members = world.members();
+    members.sort_unstable();
+    let spares = world.all().filter(|at| !members.contains(at));
+    spares.for_each(|at| world.machines[at].kill());
     world
         .names
         .extend(members.iter().map(|at| (world.machines[*at].name.clone(), *at)));

@@ -2,15 +2,43 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::thread::sleep;
+use std::time::Duration;
 
-use crate::client::{FIRST_WRITE, writes_in};
+use serde_json::json;
+
+use crate::client::{FIRST_WRITE, encode, post};
+use crate::machine::NetworkFault;
 use crate::operator::SNAPSHOT;
 use crate::story::Step;
 use crate::world::{World, count};
-use crate::{database, operator, repair};
+use crate::{database, excuses, neighbours, operator, repair, shell, volume};
+
+/// The verbs that tamper with a machine's data or settings, after which we no longer count on its member.
+const TAMPERING: [&str; 13] = [
+    "force",
+    "mistype-list",
+    "list-only-itself",
+    "boot-without-volume",
+    "lose-volume",
+    "restore",
+    "restore-alone",
+    "interrupt-restore",
+    "roll-back",
+    "copy",
+    "damage",
+    "spoil-sector",
+    "reuse-machine",
+];
+
+/// The age in seconds at which a rule deletes the files in the target.
+const EXPIRY: u16 = 12;
 
 pub fn take(world: &mut World, step: &Step) {
-    let chosen = Vec::from_iter(step.args.iter().filter_map(|name| world.find(name)));
+    let chosen = Vec::from_iter(step.args.iter().filter_map(|name| world.resolve(name)));
+    if TAMPERING.contains(&step.verb) || step.verb.starts_with("move-names") {
+        chosen.iter().for_each(|at| world.doubt(*at));
+    }
     match step.verb {
         "wait" => return world.wait(step.args[0].parse().expect("seconds")),
         "save" => save(world, chosen[0]),
@@ -19,9 +47,11 @@ pub fn take(world: &mut World, step: &Step) {
         | "mistype-list"
         | "list-only-itself"
         | "correct-settings"
+        | "cut-power"
+        | "defrag-as-root"
         | "boot-without-volume"
         | "boot-with-volume" => reboot(world, step.verb, &chosen),
-        "lose-volume" | "restore" | "restore-alone" | "interrupt-restore" | "roll-back" => {
+        "lose-volume" | "restore" | "restore-alone" | "interrupt-restore" | "roll-back" | "reuse-machine" => {
             wipe(world, &chosen);
             reboot(world, step.verb, &chosen);
         }
@@ -44,50 +74,71 @@ pub fn take(world: &mut World, step: &Step) {
             world.publish_names();
             heirs.into_iter().for_each(|at| world.start(at));
         }
+        "pause" | "blip" | "jump-clock" => {
+            let length = step.args.last().and_then(|arg| arg.parse().ok());
+            let verbs = match step.verb {
+                "pause" => ["freeze", "thaw"],
+                "blip" => ["cut", "reconnect"],
+                _ => ["advance-clock", "correct-clock"],
+            };
+            chosen.iter().for_each(|at| act(world, verbs[0], *at));
+            sleep(Duration::from_millis(length.expect("milliseconds")));
+            chosen.iter().for_each(|at| act(world, verbs[1], *at));
+        }
+        "fill-store" => fill_store(world),
+        "expire-backups" => {
+            world.wait((EXPIRY + 2).saturating_sub(world.seconds));
+            // A read-only target keeps its files.
+            shell::sh(&format!(
+                "find $TMPDIR/nfs -type f ! -newermt '{EXPIRY} seconds ago' -delete || true"
+            ));
+            world.record_loss(0..=world.client.sent(), excuses::EXPIRED);
+        }
+        "fill-target" | "protect-target" | "mend-target" => {
+            let nfs = std::env::temp_dir().join("nfs");
+            volume::set_tmpfs_full(&nfs, step.verb == "fill-target");
+            volume::remount(&nfs, if step.verb == "protect-target" { "ro" } else { "rw" });
+            world.is_target_unwritable = step.verb != "mend-target";
+        }
+        "copy-settings" => neighbours::copy_settings(world, chosen[0]),
+        "grow-list" | "grow-list-onto-leftovers" => neighbours::grow_list(world, step.verb != "grow-list"),
         "rehearse-restore" => {
             let at = world.find("x1").expect("the story has that machine");
             match world.story.has("auto-restore") {
                 true => world.start(at),
-                false => {
-                    let line = "mainstay recover --at=latest";
-                    let (_, plan) = world.run(at, &format!("{line}{}", operator::PREVIEW));
-                    let advised = if plan.contains("--as=copy") {
-                        " --as=copy"
-                    } else {
-                        ""
-                    };
-                    operator::recover(world, at, &format!("{line}{advised}"));
-                }
+                false => operator::restore_copy(world, at, "mainstay recover --at=latest"),
             }
         }
         verb if verb.ends_with("-postgres") || verb == "promote-standby" => database::take(world, verb),
         "repair" => {
-            take(
-                world,
-                &Step {
-                    verb: "end-faults",
-                    args: Vec::new(),
-                },
-            );
+            end_faults(world);
+            world.wait(1);
             world.failed_repair = repair::repair(world).err();
         }
-        // Wrong settings and moved names stay, since they don't go away by themselves.
-        "end-faults" => {
-            database::take(world, "mend-postgres");
-            for verb in [
-                "boot-with-volume",
-                "free-disk",
-                "mount-target",
-                "reconnect",
-                "thaw",
-                "start",
-            ] {
-                world.all().for_each(|at| act(world, verb, at));
-            }
-        }
+        "end-faults" => end_faults(world),
         verb => chosen.into_iter().for_each(|at| act(world, verb, at)),
     }
     world.wait(1);
+}
+
+/// Wrong settings and moved names stay, since they don't go away by themselves.
+pub fn end_faults(world: &mut World) {
+    database::take(world, "mend-postgres");
+    if std::mem::take(&mut world.is_target_unwritable) {
+        volume::remount(&std::env::temp_dir().join("nfs"), "rw,size=8g");
+    }
+    world.roles = None;
+    for verb in [
+        "boot-with-volume",
+        "free-disk",
+        "mount-target",
+        "reconnect",
+        "thaw",
+        "quicken-syncs",
+        "start",
+    ] {
+        world.all().for_each(|at| act(world, verb, at));
+    }
 }
 
 /// Saves a snapshot from this member for later restores, and volume images for `roll-back`.
@@ -113,8 +164,32 @@ fn act(world: &mut World, verb: &str, at: usize) {
         "start" => world.start(at),
         "damage" => damage(world, at),
         "freeze" | "thaw" => machine.set_frozen(verb == "freeze"),
-        "cut" | "reconnect" => machine.set_cut(verb == "cut"),
-        "fill-disk" | "free-disk" => machine.set_full(verb == "fill-disk"),
+        "cut" => machine.set_network(Some(NetworkFault::Cut)),
+        "drop-large-packets" => machine.set_network(Some(NetworkFault::DropsLargePackets)),
+        "lose-dns" => machine.set_network(Some(NetworkFault::NoNames)),
+        "reconnect" => machine.set_network(None),
+        // The peers hear nothing more, not even that their connections have closed.
+        "vanish" => {
+            machine.set_network(Some(NetworkFault::Cut));
+            machine.kill();
+        }
+        // The peers see their connections close, but new ones hang instead of being refused.
+        "kill-behind-firewall" => {
+            machine.set_network(Some(NetworkFault::DropsConnects));
+            machine.kill();
+        }
+        "slow-syncs" | "quicken-syncs" => machine.set_slow_syncs(verb == "slow-syncs"),
+        "advance-clock" => machine.sh("echo +365d > clock"),
+        "correct-clock" => machine.sh("echo +0 > clock"),
+        "cut-power" => machine.cut_power(),
+        "spoil-sector" => spoil_sector(world, at),
+        "reuse-machine" => machine.is_stranger = true,
+        // The directory is private, so people use sudo.
+        "defrag-as-root" => {
+            let line = format!("etcdutl defrag --data-dir={data}");
+            world.machines[at].run(&world.harness, &world.flags(at), 0, &line);
+        }
+        "fill-disk" | "free-disk" => machine.volume.set_full(verb == "fill-disk"),
         "boot-with-volume" | "boot-without-volume" => machine.set_volume(verb == "boot-with-volume"),
         "mount-target" => machine.mount_target(),
         "unmount-target" => machine.unmount_target(),
@@ -126,6 +201,8 @@ fn act(world: &mut World, verb: &str, at: usize) {
         // The others carry on while the operator adds the flag, which stays set until `correct-settings`.
         "force" => {
             machine.is_forced = true;
+            // As in etcd, the forced member tells the others that they have been removed.
+            world.is_replaced |= !world.is_auto(at) && !world.machines[at].is_outsider();
             world.wait(2);
         }
         "mistype-list" => machine.list.last_mut().expect("a host").push_str("-typo"),
@@ -173,7 +250,29 @@ fn damage(world: &mut World, at: usize) {
         for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(value.as_bytes())) {
             file.write_all_at(b"D", at as u64 + 1).expect("written");
         }
-        world.record_loss([FIRST_WRITE], "the drill has damaged the last file that had them");
+        world.record_loss([FIRST_WRITE], excuses::DAMAGED);
+    }
+}
+
+/// Makes the part of the data file with the first write unreadable. etcd would crash, so its members are spared.
+fn spoil_sector(world: &mut World, at: usize) {
+    if !world.is_etcd(at) {
+        let path = world.machines[at].disk().join("member/snap/db");
+        (world.machines[at].volume).spoil_sectors(&path, &format!("<drill {FIRST_WRITE}>"));
+        world.record_loss(0..=world.client.sent(), excuses::DAMAGED);
+    }
+}
+
+/// Overwrites one object until its history takes three quarters of the quota. Its key looks like one of Kubernetes', but no
+/// API server uses this store.
+fn fill_store(world: &World) {
+    let put = json!({"key": encode("/registry/pods/default/busy"), "value": encode(&".".repeat(100_000))});
+    let address = &world.machines[0].address;
+    let size = || crate::client::number(&post(address, "maintenance/status", &json!({})).ok()?["dbSize"]);
+    for _ in 0..125 {
+        if size().is_none_or(|size| size > 12 << 20) || post(address, "kv/put", &put).is_err() {
+            return;
+        }
     }
 }
 
@@ -186,12 +285,5 @@ fn reboot(world: &mut World, verb: &str, chosen: &[usize]) {
 
 fn wipe(world: &mut World, chosen: &[usize]) {
     chosen.iter().for_each(|at| world.machines[*at].kill());
-    let mut erased = Vec::new();
-    for at in chosen {
-        let machine = &mut world.machines[*at];
-        erased.extend(writes_in(&machine.disk()));
-        machine.set_full(false);
-        machine.sh("find data -mindepth 1 -delete");
-    }
-    world.record_loss(erased, "the drill has erased the last disk that had them");
+    world.erase(chosen);
 }

@@ -78,6 +78,8 @@ impl Socket {
         };
         let mut stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
+        // Otherwise the kernel would keep sending an append for minutes after we have given up on it, or have exited.
+        stream.set_zero_linger().map_err(failed)?;
         if !uses_tls {
             return Ok(Socket::plain(stream));
         }

@@ -13,6 +13,9 @@
 //! The first two rules ensure that a deletion prepared before a win can't succeed, and the third ensures that none is
 //! prepared afterwards. The price is that whenever we can't tell whether somebody holds a key, it stays until its lease
 //! ends.
+//!
+//! A call may also go on after its client has left, if the hang-up was lost. So once its key has been first in the queue, a
+//! call neither brings that key back nor replaces a value that somebody else has set: its client may have won meanwhile.
 
 use std::time::Duration;
 
@@ -132,7 +135,7 @@ impl Recipe for Acquire {
             }
             Input::Response(Ok(_)) if self.state == State::Leaving => Next::Done.into(),
             Input::Response(response) => match decode::<TxnResponse>(response) {
-                Ok(response) if self.state == State::Checking => self.checked(Sight::of(&response)),
+                Ok(response) if self.state == State::Checking => self.checked(Sight::of(&response), cluster),
                 Ok(response) if self.state == State::Writing && response.succeeded => {
                     self.wrote(Sight::of(&response), cluster)
                 }
@@ -224,9 +227,12 @@ impl Acquire {
     /// Decides on the next step after a conditional write has failed because the key had changed, or after the read in
     /// [`State::Surveying`] has returned.
     fn write_again(&mut self, sight: Sight, cluster: Cluster) -> Step {
-        let seen = sight.own.map(|own| Revision(own.mod_revision));
+        let seen = sight.own.as_ref().map(|own| Revision(own.mod_revision));
         let is_oldest = sight.ahead.is_none();
         if !self.has_ended {
+            if self.is_superseded(&sight) {
+                return self.fail(self.gone(), cluster);
+            }
             // Only set our value now if the key is the oldest in the queue. Otherwise keep the existing value, and set
             // ours in a later write. This write might be applied late, after this call was cancelled and another call
             // has won the election, and it must not overwrite that leader's value.
@@ -239,8 +245,11 @@ impl Acquire {
         let is_own = self.place.is_some_and(|place| Some(place.written) == seen);
         match seen {
             // We can't tell whether the last write was ours or that of another waiting call. Write the key again to get
-            // a revision that we know is ours.
-            Some(seen) if self.is_unsure && !is_own && !is_oldest => self.write(seen, None),
+            // a revision that we know is ours. A call that waits at an etcd member wouldn't notice the deletion that
+            // follows, and would win without a key.
+            Some(seen) if self.is_unsure && !is_own && !is_oldest && cluster == Cluster::Uniform => {
+                self.write(seen, None)
+            }
             _ => {
                 self.is_unsure = false;
                 self.place = self.place.filter(|_| is_own);
@@ -255,10 +264,25 @@ impl Acquire {
         Step::request(Method::Txn, &txn(None, reads, Vec::new()))
     }
 
-    fn checked(&mut self, sight: Sight) -> Step {
+    /// Whether another call may have won with our key since we last wrote it, and then released it or changed its value.
+    fn is_superseded(&self, sight: &Sight) -> bool {
+        let Some(place) = self.place else { return false };
+        let is_first =
+            (sight.ahead.as_ref()).is_none_or(|ahead| Revision(ahead.create_revision) > place.created);
+        let is_intact = |own: &KeyValue| {
+            let has_our_value = self.value.as_ref().is_none_or(|value| *value == own.value);
+            Revision(own.create_revision) == place.created && has_our_value
+        };
+        is_first && !sight.own.as_ref().is_some_and(is_intact)
+    }
+
+    fn checked(&mut self, sight: Sight, cluster: Cluster) -> Step {
         let Some(mut place) = self.place else {
             return self.join();
         };
+        if self.is_superseded(&sight) {
+            return self.fail(self.gone(), cluster);
+        }
         let Some(own) = sight
             .own
             .filter(|own| Revision(own.create_revision) == place.created)

@@ -3,10 +3,13 @@
 //! A client whose release has timed out may acquire the same key again while the deletion is still in flight. To keep
 //! that late deletion from releasing the new lock, we read the key first and delete it only if it hasn't been written
 //! since. This works because every call that wins also writes its key.
+//!
+//! The read doesn't ask the leader, so that the deletion is on its way at once, as it would be in etcd. Otherwise a call that
+//! timed out during a short stall would leave the lock held. If the read was stale, the deletion fails and returns the key.
 
 use api::error;
 use api::etcdserverpb::request_op::Request as Op;
-use api::etcdserverpb::{ResponseHeader, TxnResponse};
+use api::etcdserverpb::{RangeRequest, ResponseHeader, TxnResponse};
 use api::method::Method;
 use api::v3electionpb::{LeaderKey, ResignResponse};
 use api::v3lockpb::UnlockResponse;
@@ -20,7 +23,7 @@ pub(crate) struct Release {
     key: Bytes,
     is_lock: bool,
     /// The create revision of the key to delete. An `Unlock` request doesn't include it, so we use the revision found
-    /// by the first read.
+    /// by the first deletion that fails.
     created: Option<Revision>,
     is_deleting: bool,
 }
@@ -71,7 +74,11 @@ impl Release {
 
 impl Recipe for Release {
     fn start(&mut self, _: Option<LeaseId>) -> Step {
-        Step::request(Method::Txn, &txn(None, self.read(), Vec::new()))
+        let read = RangeRequest {
+            serializable: true,
+            ..get(&self.key)
+        };
+        Step::request(Method::Txn, &txn(None, vec![Op::RequestRange(read)], Vec::new()))
     }
 
     fn step(&mut self, input: Input, _: Cluster) -> Step {
@@ -89,12 +96,15 @@ impl Recipe for Release {
         };
         let kv = found(&response).next().flatten();
         let created = Revision(kv.as_ref().map_or(0, |kv| kv.create_revision));
-        let is_wanted = *self.created.get_or_insert(created) == created;
+        if self.is_deleting {
+            self.created.get_or_insert(created);
+        }
+        let is_wanted = self.created.is_none_or(|wanted| wanted == created);
         match kv.filter(|_| is_wanted) {
             Some(kv) => self.delete(Some(Revision(kv.mod_revision))),
             None if self.is_deleting => self.released(response.header),
-            // There is no key to release. We still send a deletion, with a condition that can't match any key, so that
-            // a caller without write permission gets an error, as it would from etcd.
+            // There seems to be no key to release. A deletion whose condition can't match any key confirms that, and gives
+            // a caller without write permission an error, as etcd would.
             None => self.delete(Some(Revision::ZERO)),
         }
     }

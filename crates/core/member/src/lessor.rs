@@ -110,6 +110,8 @@ struct Lease {
     is_guessed: bool,
     /// Whether [`Lessor::excuse_delay`] has moved the expiry since the last renewal.
     is_excused: bool,
+    /// See [`Lessor::hold`].
+    held_until: Instant,
 }
 
 impl Lease {
@@ -124,7 +126,8 @@ impl Lease {
     }
 
     fn is_expired(&self, now: Instant) -> bool {
-        self.expiry.is_some_and(|expiry| expiry <= now)
+        self.expiry
+            .is_some_and(|expiry| expiry.max(self.held_until) <= now)
     }
 }
 
@@ -194,6 +197,7 @@ impl<W> Lessor<W> {
             ttl,
             remaining,
             expiry: None,
+            held_until: Instant::default(),
             look: None,
             promised: None,
             is_guessed: true,
@@ -442,6 +446,14 @@ impl<W> Lessor<W> {
             .collect()
     }
 
+    /// Keeps a lease from expiring before `until` or its next renewal, because that renewal has arrived in time and is only
+    /// waiting for a quorum. etcd wouldn't have waited. A lease whose own time has run out isn't held any longer.
+    pub fn hold(&mut self, id: LeaseId, now: Instant, until: Instant) {
+        if let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.expiry > Some(now)) {
+            lease.held_until = until;
+        }
+    }
+
     /// Renews a lease.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Renewal {
         if !self.is_primary {
@@ -627,6 +639,7 @@ impl<W> Lessor<W> {
             return;
         };
         let expiry = now + extend + seconds(lease.seconds());
+        lease.held_until = Instant::default();
         (lease.expiry, lease.is_excused) = (Some(expiry), false);
         self.look_at(id, expiry);
     }
@@ -649,7 +662,9 @@ impl<W> Lessor<W> {
                 return;
             }
             // Check again later. If the lease still exists by then, its revocation has failed and needs a retry.
-            self.look_at(id, now + self.config.retry_interval);
+            let held_until = self.leases.get(&id).map(|lease| lease.held_until);
+            let later = held_until.filter(|until| *until > now);
+            self.look_at(id, later.unwrap_or(now + self.config.retry_interval));
             if self.leases.get(&id).is_some_and(|lease| lease.is_expired(now)) {
                 self.expired.push_back(id);
             }

@@ -114,6 +114,13 @@ impl PendingRequests {
         self.leader.len() + applied + unconfirmed + self.forwarded.len() + self.pausing.len()
     }
 
+    /// Forgets a request that waits for a leader, or for its response.
+    pub(super) fn withdraw(&mut self, id: u64) {
+        self.leader.retain(|pending| pending.id != id);
+        self.pausing.retain(|(_, pending)| pending.id != id);
+        self.forwarded.remove(&id);
+    }
+
     pub(super) fn next_wake(&self) -> Option<Instant> {
         let pause = self.pausing.front().map(|(at, _)| *at);
         let confirming = self.confirming.as_ref();
@@ -170,6 +177,13 @@ impl ApplyStage {
         }
         if !self.replica.lessor.is_primary() {
             return self.leader_requests.leader.push(pending);
+        }
+        if let LeaderRequest::Renew { lease } = pending.request
+            && self.check_renewal(&pending).is_ok()
+        {
+            // By then, we have either heard from a quorum or stepped down.
+            let until = self.now + 2 * self.config.election_timeout() + READ_RETRY;
+            self.replica.lessor.hold(lease, self.now, until);
         }
         let committed = self.shared.raft_status.committed();
         if committed > self.replica.machine.store().consistent().0 {

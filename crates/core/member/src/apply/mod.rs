@@ -621,6 +621,7 @@ impl ApplyStage {
                 };
                 self.take_leader_request(pending, router);
             }
+            ApplyRequest::Withdraw { id } => self.leader_requests.withdraw(id),
             ApplyRequest::Leases { id, caller } => self.list_leases(id, &caller),
             ApplyRequest::Pin { id } => self.commits.wait(Waiting::Pin(id)),
             ApplyRequest::Defragment { id } => self.ask_defragment(id, router),

@@ -64,6 +64,21 @@ fn a_renewal_keeps_the_extension_of_a_new_leader_but_earns_none() {
 }
 
 #[test]
+fn a_lease_does_not_expire_while_its_renewal_waits_for_a_quorum() {
+    let mut lessor = primary(false);
+    for id in leases([1, 2, 3]) {
+        lessor.granted(id, 2, at(0));
+    }
+    lessor.hold(LeaseId(1), at(1900), at(4000));
+    lessor.hold(LeaseId(2), at(1900), at(4000));
+    lessor.hold(LeaseId(3), at(2000), at(4000));
+    assert_eq!(lessor.poll(at(2000)), revokes(&[3]));
+    assert_eq!(lessor.renew(LeaseId(1), at(3000)), Renewal::Renewed(2));
+    let seen = run(&mut lessor, at(6000));
+    assert_eq!(seen, [(4000, revokes(&[2])), (5000, revokes(&[1]))]);
+}
+
+#[test]
 fn a_lease_whose_response_was_delayed_gets_its_whole_time() {
     let mut lessor = primary(false);
     lessor.granted(LeaseId(1), 5, at(0));

@@ -89,6 +89,11 @@ pub enum ApplyRequest {
         /// For a learner promotion, the client's auth token, which the leader checks again.
         auth_token: Option<String>,
     },
+    /// The client has stopped waiting for a `Leader` request, so don't send it to a leader again. There is no reply.
+    Withdraw {
+        /// The request ID.
+        id: u64,
+    },
     /// List all leases. The reply is a [`FrontendEvent::Leases`].
     Leases {
         /// The request ID, which the reply repeats.

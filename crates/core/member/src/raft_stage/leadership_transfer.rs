@@ -109,11 +109,19 @@ pub(super) enum Removal {
 /// Picks the best successor for the leader: a recently active voter, preferably the one with the longest log. Voters
 /// that are not replicating normally get the lowest preference. They may have just crashed, since a crashed member
 /// still counts as active until the next quorum check.
+///
+/// That check makes all voters inactive until their next response, so `may` decides whether an inactive one will do.
 fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> bool) -> Option<MemberId> {
     let others = status.peers.iter().filter(|peer| peer.id != status.id);
     others
-        .filter(|peer| !peer.learner && peer.recent_active && may(peer))
-        .max_by_key(|peer| (peer.state == raft::PeerState::Replicate, peer.matched))
+        .filter(|peer| !peer.learner && may(peer))
+        .max_by_key(|peer| {
+            (
+                peer.recent_active,
+                peer.state == raft::PeerState::Replicate,
+                peer.matched,
+            )
+        })
         .map(|peer| peer.id)
 }
 
@@ -135,7 +143,7 @@ impl RaftStage {
             // A transfer is under way already.
             return;
         }
-        let transferee = pick_transferee(&status, |peer| peer.matched > durable);
+        let transferee = pick_transferee(&status, |peer| peer.recent_active && peer.matched > durable);
         let Some(transferee) = transferee.filter(|_| status.hard_state.commit > durable) else {
             return;
         };
@@ -170,8 +178,9 @@ impl RaftStage {
             // A transfer is under way already.
             return;
         }
-        let Some(transferee) = pick_transferee(&status, |peer| self.disk_full_transfer.may_pick(peer.id))
-        else {
+        let may_pick =
+            |peer: &raft::PeerStatus| peer.recent_active && self.disk_full_transfer.may_pick(peer.id);
+        let Some(transferee) = pick_transferee(&status, may_pick) else {
             return;
         };
         let text = match self.file_full {
@@ -205,7 +214,10 @@ impl RaftStage {
             return;
         };
         let status = self.raft.status();
-        match pick_transferee(&status, |_| true) {
+        // Unlike the transfers above, this one can't be put off until the next tick.
+        let is_alive =
+            |peer: &raft::PeerStatus| peer.recent_active || peer.state == raft::PeerState::Replicate;
+        match pick_transferee(&status, is_alive) {
             Some(transferee) if status.soft_state.role == raft::Role::Leader && now < until => {
                 let is_removed = !self.raft.conf_state().voters.contains(&status.id);
                 let mut chosen = asked;

@@ -17,10 +17,9 @@ pub fn measure(binary: &Path, tool: &Path, members: usize, row: &str) -> Result<
     let dir = Scratch::new()?;
     let mut servers = start_cluster(&|| Command::new(binary), &dir.0, members, Protection::default())?;
     let leader = take_leader(&mut servers)?;
-    // Our followers only trust their leader's punctuality after five seconds.
-    let (signal, seconds) = if row == FROZEN { ("-STOP", 6) } else { ("-KILL", 1) };
+    let signal = if row == FROZEN { "-STOP" } else { "-KILL" };
     let latencies = scenario_during(Command::new(tool), "put-with-retries", &servers[0].url, || {
-        std::thread::sleep(Duration::from_secs(seconds));
+        std::thread::sleep(Duration::from_secs(1));
         crate::run(Command::new("sh").args(["-c", &format!("kill {signal} {}", leader.child.id())]))?;
         std::thread::sleep(Duration::from_secs(3));
         Ok(())

@@ -53,8 +53,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "replace an etcd leader early",
         "crates/core/member/src/raft_stage.rs",
-        "if self.mainstay_term == Some(self.raft.term()) {",
-        "if true {",
+        "if !has_etcd && self",
+        "if self",
     ),
     mutant(
         "grant an early pre-vote without evidence",

@@ -65,7 +65,7 @@ pub struct Config {
     pub tick: Duration,
     /// `--election-timeout` in ticks.
     pub election_ticks: u32,
-    /// Whether followers may replace a silent leader before the election timeout.
+    /// `--detect-silent-leader`: whether followers may replace a silent leader before the election timeout.
     pub notices_silence: bool,
     /// `--initial-election-tick-advance`.
     pub initial_election_tick_advance: bool,
@@ -245,7 +245,7 @@ impl Default for Config {
             force_new_cluster: false,
             tick: Duration::from_millis(100),
             election_ticks: 10,
-            notices_silence: true,
+            notices_silence: false,
             initial_election_tick_advance: true,
             pre_vote: true,
             snapshot_count: 10_000,

@@ -114,8 +114,6 @@ pub struct RaftStage {
     campaign_at: Option<LogIndex>,
     /// The leader that was announced last.
     leader: MemberId,
-    /// Whether this member was the last one that we have known to lead.
-    has_led: bool,
     /// For this many more ticks, we expect a successor for a leader that another member's election has taken from us.
     /// Calls that require a leader wait meanwhile, because etcd wouldn't have had an early election to fail them.
     succession_ticks: u64,
@@ -175,7 +173,11 @@ impl RaftStage {
             history,
             replica_gate: ReplicaGate::default(),
             catch_up_reader,
-            proposals: ProposalQueue::new(shared.clone(), config.request_timeout()),
+            proposals: ProposalQueue::new(
+                shared.clone(),
+                config.request_timeout(),
+                config.election_timeout(),
+            ),
             shared,
             wal_holds: WalHolds::default(),
             fatal_source: format!("raft, WAL in {}", config.wal_dir().display()),
@@ -193,7 +195,6 @@ impl RaftStage {
             gathering: Gathering::default(),
             campaign_at,
             leader: MemberId::NONE,
-            has_led: false,
             succession_ticks: 0,
             mainstay_term: None,
             silence: config
@@ -217,7 +218,8 @@ impl RaftStage {
         let last_index = self.raft.last_index();
         self.unapplied.note_applied(self.shared.applied());
         self.raft.set_announcing(!self.gathering.are_commits_fast(now));
-        self.raft.set_disk_slow(self.is_disk_slow(now));
+        self.raft
+            .set_disk_slow(self.wal_full || self.inflight_writes.latency(now) > self.tick / 4);
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
                 self.take(input, now, router);
@@ -291,7 +293,7 @@ impl RaftStage {
                 self.history.refuse_snapshot(from, term, &self.raft, now, router);
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
-            ToRaft::Down { id } => self.report_down(id),
+            ToRaft::Down { id } => self.report_down(id, now),
             ToRaft::SnapshotSent { id, arrived } => self.raft.report_snapshot(id, arrived),
             ToRaft::CatchUpEntries(fetched) => self.raft.catch_up_read_done(fetched.wanted, fetched.entries),
             ToRaft::Installed { index } => self.raft.snapshot_installed(index),
@@ -370,13 +372,6 @@ impl RaftStage {
         if let Some(silence) = &mut self.silence {
             silence.note_marks(&message, now);
         }
-        // The term of a pre-vote hasn't begun yet.
-        if !matches!(
-            message.kind,
-            raft::MessageKind::PreVote | raft::MessageKind::PreVoteResponse
-        ) {
-            self.proposals.hear(from, message.term, router);
-        }
         let had_leader = self.raft.soft_state().leader != MemberId::NONE;
         match self.raft.step(message) {
             Ok(()) => {}
@@ -407,14 +402,19 @@ impl RaftStage {
         self.shared.raft_status.set_expects_leader(ticks > 0);
     }
 
-    fn is_disk_slow(&self, now: Instant) -> bool {
-        self.wal_full || self.inflight_writes.latency(now) > self.tick / 4
+    /// An election takes several syncs in a row. On a slow or full disk, it would outlast the fault that it is meant to end.
+    fn has_fit_disk(&self, latency_max: Duration, now: Instant) -> bool {
+        !self.wal_full && !self.file_full && self.inflight_writes.latency(now) <= latency_max
     }
 
-    fn report_down(&mut self, id: MemberId) {
+    /// Even a leader that refuses connections may be alive, behind a proxy that is restarting.
+    fn report_down(&mut self, id: MemberId, now: Instant) {
         // An etcd leader that is only cut off renews leases for up to two election timeouts. Its successor extends them
-        // by one, so the other has to pass before the election.
-        if self.mainstay_term == Some(self.raft.term()) {
+        // by one, so the other has to pass before the election. And an etcd follower fails its calls in any election.
+        let voters = self.raft.conf_state().voters;
+        let has_etcd = self.mainstay_term != Some(self.raft.term())
+            || (voters.iter()).any(|voter| self.shared.knows_replicas(*voter) == Some(false));
+        if !has_etcd && self.has_fit_disk(self.tick, now) {
             self.raft.report_down(id);
         }
     }
@@ -422,8 +422,8 @@ impl RaftStage {
     fn listen_for_leader(&mut self, now: Instant, router: &dyn Router) {
         let (term, leader) = (self.raft.term(), self.raft.soft_state().leader);
         let silent_for = self.silence.as_mut().and_then(|silence| silence.tick(term, now));
-        // An election takes several syncs in a row. On a slow disk, it would outlast the pause that it is meant to end.
-        let is_replaceable = leader != MemberId::NONE && !self.raft.is_learner() && !self.is_disk_slow(now);
+        let is_replaceable =
+            leader != MemberId::NONE && !self.raft.is_learner() && self.has_fit_disk(self.tick / 4, now);
         if let Some(silent_for) = silent_for.filter(|_| is_replaceable) {
             let line = LogLine::warn("the leader has fallen silent").with_id("leader-id", leader);
             router.log(line.with("silent-for", silent_for));
@@ -469,7 +469,10 @@ impl RaftStage {
                     until,
                 });
             }
-            RaftRequest::Withdraw { id } => self.proposals.withdraw(id),
+            RaftRequest::Withdraw { id } => {
+                self.promotions.retain(|promotion| promotion.id != id);
+                self.proposals.withdraw(id);
+            }
             // If raft drops the request, the front thread repeats it.
             RaftRequest::ReadIndex { id } => drop(self.raft.read_index(id)),
             RaftRequest::CatchUp => {}
@@ -635,7 +638,7 @@ impl RaftStage {
         failpoint!("raftBeforeLeaderSend" if self.leads());
         let mut waiting = Vec::new();
         self.history.observe(&output);
-        self.proposals.report_lost(&output, router);
+        self.proposals.report_lost(&output, self.raft.term(), now, router);
         let invites = (self.silence.as_ref()).is_some_and(|silence| silence.may_invite(now));
         for raft::Outgoing { mut message, after } in output.messages {
             marks::set(&mut message, &self.raft, invites);
@@ -697,9 +700,6 @@ impl RaftStage {
         if leader != MemberId::NONE && leader != before {
             self.shared.counters.leader_changes.add(1);
         }
-        if leader != MemberId::NONE && std::mem::replace(&mut self.has_led, leader == id) && leader != id {
-            self.show_that_we_are_alive(router);
-        }
         self.log_role(soft_state.role, router);
         // These messages match etcd's `raft/node.go`.
         let change = match (before, leader) {
@@ -715,18 +715,6 @@ impl RaftStage {
         router.to_apply(ToApply::Leadership(Leadership { term, leader }));
         for front in 0..self.shared.fronts {
             router.to_front(front, ToFront::Events(vec![FrontendEvent::LeaderChanged]));
-        }
-    }
-
-    /// Followers don't normally hear from each other, but those that have sent us a membership change need to know that we
-    /// have survived our term. Their raft ignores this message, in etcd too.
-    fn show_that_we_are_alive(&self, router: &dyn Router) {
-        let (id, term) = (self.raft.id(), self.raft.term());
-        let voters = self.raft.conf_state().voters;
-        for to in voters.into_iter().filter(|to| ![id, self.leader].contains(to)) {
-            let mut message = raft::Message::new(raft::MessageKind::HeartbeatResponse, to, id, term);
-            marks::set(&mut message, &self.raft, false);
-            peer::send(message, router);
         }
     }
 

@@ -372,7 +372,7 @@ impl Shared {
     /// Whether the member can accept writes at the moment.
     pub fn availability(&self) -> Availability {
         let (raft, journal) = (&self.raft_status, self.journal.as_ref().map(|it| it.status()));
-        let has_leader = raft.leader() != MemberId::NONE;
+        let has_leader = !raft.is_leaderless();
         if journal.as_ref().is_some_and(|status| status.halt.is_some()) {
             Availability::JournalHalted
         } else if journal.is_some() && !has_leader {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use api::error;
-use api::raftpb::{ConfChange, ConfChangeType};
 use member::frontend::{FrontendEvent, RaftRequest};
 use member::{Router, ToRaft};
 use prost::Message;
@@ -46,7 +45,12 @@ fn a_write_that_waits_for_a_leader_is_dropped_when_its_call_ends() {
         }
         trio.paused.clear();
         trio.pass(Duration::from_secs(10));
-        assert_eq!(trio.members[alone].answers.remove(&id), Some(Err(error::TIMEOUT)));
+        let failure = if is_withdrawn {
+            error::NO_LEADER
+        } else {
+            error::TIMEOUT
+        };
+        assert_eq!(trio.members[alone].answers.remove(&id), Some(Err(failure)));
         assert_eq!(revision(&trio, alone), before);
     }
 }
@@ -117,33 +121,17 @@ fn a_write_that_reaches_a_leader_after_its_transfer_is_reported_as_lost() {
 }
 
 #[test]
-fn a_membership_change_is_only_reported_as_lost_once_its_leader_has_returned() {
-    // The member that has the change may be the old leader, the new one, or neither.
-    for offset in 0..3 {
+fn a_stopping_leader_hands_over_even_before_its_followers_have_responded() {
+    // One of these stops comes right after the leader has checked its quorum.
+    for ticks in 0..10 {
         let mut trio = Trio::start(|_| ());
-        let old = trio.leader();
-        trio.pass(Duration::from_secs(6));
-        trio.cut.extend(
-            others(old)
-                .into_iter()
-                .flat_map(|other| [(other, old), (old, other)]),
-        );
-        let at = (old + offset) % 3;
-        let id = trio.members[at].next_id();
-        let change = ConfChange {
-            id: Some(id),
-            r#type: Some(ConfChangeType::ConfChangeRemoveNode as i32),
-            node_id: Some(trio.id((old + 1) % 3).0),
-            context: None,
-        };
-        let request = RaftRequest::ProposeConfChange { id, change };
-        trio.members[at].queues.to_raft(ToRaft::Requests(vec![request]));
-        trio.pass(Duration::from_millis(800));
-        assert_ne!(trio.leader_of((old + 1) % 3), Some(old));
-        assert!(!is_lost(&trio, at, id), "member {offset}");
-        trio.cut.clear();
-        trio.pass(Duration::from_millis(500));
-        assert!(is_lost(&trio, at, id), "member {offset}");
+        let (old, tick) = (trio.leader(), trio.configs[0].tick);
+        trio.pass(tick * (10 + ticks));
+        trio.cut.extend(others(old).map(|other| (other, old)));
+        trio.pass(tick);
+        trio.members[old].queues.to_raft(ToRaft::Stop);
+        trio.settle();
+        assert!(trio.logged(old, "leadership transfer starting") > 0, "{ticks}");
     }
 }
 
@@ -152,7 +140,7 @@ fn a_membership_change_is_only_reported_as_lost_once_its_leader_has_returned() {
 fn a_former_leader_learns_which_of_its_own_writes_are_lost() {
     for cut_ms in [600, 3000] {
         for is_replicated in [true, false] {
-            let mut trio = Trio::start(|_| ());
+            let mut trio = Trio::start(|config| config.notices_silence = true);
             let old = trio.leader();
             trio.pass(Duration::from_secs(6));
             let before = revision(&trio, old);
@@ -166,7 +154,14 @@ fn a_former_leader_learns_which_of_its_own_writes_are_lost() {
             trio.cut.clear();
             trio.pass(Duration::from_secs(1));
             assert_ne!(trio.leader(), old);
-            assert_eq!(is_lost(&trio, old, id), !is_replicated, "{cut_ms} ms");
+            // After a long cut, it can't know whether its client is still there.
+            let has_failed = trio.members[old].answers.get(&id).is_some_and(Result::is_err);
+            assert_eq!(
+                is_lost(&trio, old, id),
+                !is_replicated && cut_ms < 1000,
+                "{cut_ms} ms"
+            );
+            assert_eq!(has_failed, !is_replicated && cut_ms > 1000, "{cut_ms} ms");
             assert_eq!(revision(&trio, old), before + i64::from(is_replicated));
         }
     }
@@ -174,7 +169,10 @@ fn a_former_leader_learns_which_of_its_own_writes_are_lost() {
 
 #[test]
 fn a_leader_that_was_only_silent_catches_up_without_a_snapshot() {
-    let mut trio = Trio::start(|config| (config.snapshot_count, config.snapshot_catchup_entries) = (5, 1));
+    let mut trio = Trio::start(|config| {
+        (config.snapshot_count, config.snapshot_catchup_entries) = (5, 1);
+        config.notices_silence = true;
+    });
     let old = trio.leader();
     trio.pass(Duration::from_secs(6));
     trio.paused.insert(old);
@@ -189,7 +187,7 @@ fn a_leader_that_was_only_silent_catches_up_without_a_snapshot() {
 
 #[test]
 fn an_early_election_only_counts_as_having_no_leader_once_it_drags_on() {
-    let mut trio = Trio::start(|_| ());
+    let mut trio = Trio::start(|config| config.notices_silence = true);
     let old = trio.leader();
     trio.pass(Duration::from_secs(6));
     trio.paused.insert(old);
@@ -206,7 +204,7 @@ fn an_early_election_only_counts_as_having_no_leader_once_it_drags_on() {
 #[test]
 fn silence_does_not_count_while_a_member_would_fail_its_writes() {
     for is_etcd in [true, false] {
-        let mut trio = Trio::start(|_| ());
+        let mut trio = Trio::start(|config| config.notices_silence = true);
         let old = trio.leader();
         trio.pass(Duration::from_secs(6));
         if is_etcd {
@@ -268,6 +266,18 @@ fn introduce(trio: &mut Trio, at: usize, is_mainstay: bool) {
 }
 
 #[test]
+fn a_silent_leader_is_only_replaced_early_on_request() {
+    for is_requested in [true, false] {
+        let mut trio = Trio::start(|config| config.notices_silence = is_requested);
+        let old = trio.leader();
+        trio.pass(Duration::from_secs(6));
+        trio.paused.insert(old);
+        trio.pass(Duration::from_millis(800));
+        assert_eq!(trio.leader_of((old + 1) % 3) != Some(old), is_requested);
+    }
+}
+
+#[test]
 fn only_a_leader_that_is_known_to_be_mainstay_is_replaced_early() {
     for is_mainstay in [Some(true), Some(false), None] {
         let mut trio = Trio::start(|_| ());
@@ -289,7 +299,7 @@ fn only_a_leader_that_is_known_to_be_mainstay_is_replaced_early() {
 fn a_follower_that_has_just_found_its_leader_again_does_not_call_it_silent() {
     // Each false alarm triples the member's patience, so the third one is due after about 2.7 seconds.
     for tenths in 24..32 {
-        let mut trio = Trio::start(|_| {});
+        let mut trio = Trio::start(|config| config.notices_silence = true);
         let leader = trio.leader();
         let follower = (leader + 1) % 3;
         trio.pass(Duration::from_secs(6));

@@ -418,10 +418,10 @@ impl Raft {
         self.peer(self.config.id).is_some_and(|peer| peer.learner)
     }
 
-    /// The only term in which a proposal that is accepted now can be appended, if there is such a guarantee.
+    /// The only term in which the data that [`Raft::propose`] accepts now can be appended, if there is such a guarantee.
     ///
     /// A leader appends it at once. A follower can *bind* it to the current term if the leader has set `reject` in its
-    /// heartbeats, and so promised to drop a bound proposal in any other term.
+    /// heartbeats, and so promised to drop a bound proposal in any other term. Membership changes are never bound.
     pub fn binding_term(&self) -> Option<Term> {
         (self.role == Role::Leader || self.binds).then_some(self.term)
     }

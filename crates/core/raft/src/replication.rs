@@ -17,7 +17,10 @@ impl Raft {
             Role::Leader => {}
             Role::Follower if self.leader != MemberId::NONE => {
                 let mut message = Message::new(MessageKind::Propose, self.leader, from, Term::ZERO);
-                if self.binds && from == self.config.id {
+                if self.binds
+                    && from == self.config.id
+                    && entries.iter().all(|it| it.kind == EntryKind::Normal)
+                {
                     // Mainstay 1.2 reads `log_term`. etcd ignores any message with an old `term` (raft.go, Step), which
                     // matters if the leader's binary is swapped while the proposal is on its way. It would panic if it
                     // had to forward one with the current term, but a former leader knows no other leader of that term.

@@ -68,8 +68,7 @@ pub struct Config {
     pub snapshot_catchup_entries: u64,
     pub heartbeat_ms: u64,
     pub election_ms: u64,
-    /// Whether the operator has set `--election-timeout`, even if to its default.
-    pub is_election_timeout_set: bool,
+    pub detect_silent_leader: bool,
     pub initial_election_tick_advance: bool,
     pub pre_vote: bool,
     pub listen_peer_urls: Vec<Url>,

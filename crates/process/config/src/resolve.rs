@@ -224,7 +224,7 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         snapshot_catchup_entries: s.nonzero("snapshot-catchup-entries"),
         heartbeat_ms: s.uint("heartbeat-interval"),
         election_ms: s.uint("election-timeout"),
-        is_election_timeout_set: s.0.get("election-timeout").is_some(),
+        detect_silent_leader: s.flag("detect-silent-leader"),
         initial_election_tick_advance: s.flag("initial-election-tick-advance"),
         pre_vote: s.flag("pre-vote"),
         listen_peer_urls: s.urls("listen-peer-urls"),

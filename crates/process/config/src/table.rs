@@ -422,7 +422,7 @@ const CONSOLE: [Flag; 8] = section("Console", [
 ]);
 
 #[rustfmt::skip]
-const FEATURES: [Flag; 27] = section("Features", [
+const FEATURES: [Flag; 28] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "How often to check that all members have the same data. 0 turns the check off."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "How often to compare the members' compaction hashes, if the CompactHashCheck feature gate is on."),
     ("compaction-batch-limit", INT, "0", USED, "Maximum number of revisions that a compaction deletes in one batch. 0 means 1000."),
@@ -441,6 +441,7 @@ const FEATURES: [Flag; 27] = section("Features", [
     ("audit-log-reads", BOOL, "false", USED, "Also write reads and new watches to the audit log."),
     ("audit-log-ignore", Kind::List, "", USED, "Users or certificate names of whom the audit log only records refusals, separated by commas."),
     ("limits-file", TEXT, "", USED, "File with limits on the bytes and keys of prefixes, in lines such as '/tenants/*/ bytes=100MiB keys=10000'. Changes take effect without a restart."),
+    ("detect-silent-leader", BOOL, "false", USED, "Replace a silent leader after three heartbeats instead of the election timeout. Set it on all members. A short pause of the leader then causes an election too."),
     ("serve-before-ready", BOOL, "false", USED, "After a restart, serve serializable reads and snapshots even before there is a leader. Access is checked against the stored users and roles, which may be out of date."),
     ("client-memory-limit", TEXT, "", USED, "Total memory for client connections, requests, responses and watchers, such as 512MiB. By default, it is derived from the memory of the cgroup or machine."),
     ("doctor-ignore", Kind::List, "", USED, "Names of the doctor checks whose findings should be ignored, separated by commas."),

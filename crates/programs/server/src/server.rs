@@ -821,7 +821,7 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         advertise_client_urls: texts(&config.advertise_client_urls),
         force_new_cluster: config.force_new_cluster,
         tick: Duration::from_millis(config.heartbeat_ms),
-        notices_silence: !config.is_election_timeout_set,
+        notices_silence: config.detect_silent_leader,
         election_ticks: u32::try_from(config.election_ms / config.heartbeat_ms).unwrap_or(u32::MAX),
         initial_election_tick_advance: config.initial_election_tick_advance,
         pre_vote: config.pre_vote,

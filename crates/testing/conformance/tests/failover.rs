@@ -1,5 +1,7 @@
 //! What becomes of the writes that are on their way to a leader when it is replaced.
 
+use std::io::Write;
+use std::net::TcpStream;
 use std::thread;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -11,48 +13,63 @@ use serde_json::json;
 fn a_write_that_was_lost_with_the_leader_completes_exactly_once() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "lost-writes", 3);
+    // A write is only sent again within three election timeouts, and the machine may be busy.
+    let timers = ["--heartbeat-interval=400", "--election-timeout=4000"];
+    cluster.flags.extend(timers.map(str::to_owned));
     cluster.start_all();
-    for returns in [true, false] {
-        let old = cluster.leader();
-        let followers = [(old + 1) % 3, (old + 2) % 3];
-        // The read makes the leader send heartbeats, which let the followers bind their proposals to its term.
-        cluster.ctl_until_success(old, &["get", "absent"]);
-        cluster.server(old).signal("STOP");
-        let key = |at: usize| BASE64_STANDARD.encode(format!("{returns}/{at}"));
-        let write = |at: usize| {
-            let (port, request) = (cluster.members[at].client_port(), json!({"key": key(at)}));
-            (at, thread::spawn(move || post(port, "kv/put", &request)))
-        };
-        let mut writes = Vec::from(followers.map(write));
-        writes.extend(returns.then(|| write(old)));
-        for (at, write) in &writes[..2] {
-            eventually(
-                "the write is under way, or done if the leader is to return",
-                || {
-                    let is_pending = cluster.members[*at].metric("etcd_server_proposals_pending") > 0;
-                    (write.is_finished() || is_pending && !returns).then_some(())
-                },
-            );
-        }
-        match returns {
-            true => cluster.server(old).signal("CONT"),
-            false => cluster.stop(old, Stop::Kill),
-        }
-        for (at, write) in writes {
-            write
-                .join()
-                .expect("no writer panics")
-                .expect("the write succeeds");
-            let found = post(
-                cluster.members[at].client_port(),
-                "kv/range",
-                &json!({"key": key(at)}),
-            );
-            assert_eq!(
-                found.expect("a response")["kvs"][0]["version"],
-                "1",
-                "through member {at}"
-            );
-        }
+    let old = cluster.leader();
+    // The read makes the leader send heartbeats, which let the followers bind their proposals to its term.
+    cluster.ctl_until_success(old, &["get", "absent"]);
+    cluster.server(old).signal("STOP");
+    let request = |at: usize| json!({"key": BASE64_STANDARD.encode(at.to_string())});
+    let writes = [(old + 1) % 3, (old + 2) % 3].map(|at| {
+        let port = cluster.members[at].client_port();
+        (at, thread::spawn(move || post(port, "kv/put", &request(at))))
+    });
+    for (at, _) in &writes {
+        eventually("the write is under way", || {
+            is_proposing(&cluster, *at).then_some(())
+        });
     }
+    cluster.stop(old, Stop::Kill);
+    for (at, write) in writes {
+        write
+            .join()
+            .expect("no writer panics")
+            .expect("the write succeeds");
+        let found = post(cluster.members[at].client_port(), "kv/range", &request(at));
+        assert_eq!(found.expect("a response")["kvs"][0]["version"], "1");
+    }
+}
+
+#[test]
+fn a_lock_that_waits_for_a_leader_is_not_written_after_its_client_has_left() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "left-lock", 2);
+    cluster.start_all();
+    let port = cluster.members[0].client_port();
+    let revision =
+        || Some(post(port, "kv/range", &json!({"key": "eA=="})).ok()?["header"]["revision"].take());
+    let lease = eventually("a lease", || post(port, "lease/grant", &json!({"TTL": 600})).ok())["ID"].take();
+    let before = eventually("a read", revision);
+    cluster.stop(1, Stop::Kill);
+    eventually("there is no leader", || {
+        (cluster.members[0].metric("etcd_server_has_leader") == 0).then_some(())
+    });
+    let body = json!({"name": "eA==", "lease": lease}).to_string();
+    let mut client = TcpStream::connect(("127.0.0.1", port)).expect("connected");
+    let head = format!(
+        "POST /v3/lock/lock HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}",
+        body.len()
+    );
+    write!(client, "{head}\r\n\r\n{body}").expect("sent");
+    eventually("the write is waiting", || is_proposing(&cluster, 0).then_some(()));
+    drop(client);
+    cluster.spawn(1, &[]);
+    eventually("the write is over", || (!is_proposing(&cluster, 0)).then_some(()));
+    assert_eq!(eventually("a read", revision), before);
+}
+
+fn is_proposing(cluster: &Cluster<'_>, at: usize) -> bool {
+    cluster.members[at].metric("etcd_server_proposals_pending") > 0
 }

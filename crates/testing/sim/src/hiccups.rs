@@ -28,6 +28,7 @@ impl Simulation {
             (node.config.tick, node.config.election_ticks) = (tick, election_ticks);
             node.next_rate = 1.0;
         }
+        self.detects_silence = true;
         self.add_actor(Actor::Hiccups);
     }
 
@@ -42,6 +43,8 @@ impl Simulation {
         if (self.term_before_hiccup.replace(term)).is_some_and(|before| term > before + 1) {
             return self.fail("a hiccup of the leader has caused several elections".to_owned());
         }
+        self.snapshots_before_hiccup =
+            (self.has_straggler()).then(|| self.trace.counted(Counter::SnapshotsInstalled));
         let Some(leader) = faults::leader(self) else {
             return;
         };
@@ -66,10 +69,27 @@ impl Simulation {
         }
     }
 
+    /// Whether a member lacks committed entries that another one may have dropped from its log.
+    fn has_straggler(&self) -> bool {
+        let running = || {
+            self.nodes
+                .iter()
+                .filter_map(|node| Some((node, node.running.as_ref()?)))
+        };
+        let commits = || running().map(|(_, running)| running.member.shared.raft_status.committed().0);
+        let lag = commits().max().unwrap_or(0) - commits().min().unwrap_or(0);
+        running().any(|(node, _)| lag > node.config.snapshot_catchup_entries)
+    }
+
     /// Checks a request that has timed out, at its member or at its client.
     pub(crate) fn check_timeout(&mut self, pending: &PendingRequest) {
         let is_patient_write = pending.op.first_put().is_some() && pending.timeout >= PATIENCE;
-        if is_patient_write && self.term_before_hiccup.is_some() && !self.settling {
+        // Only the old leader has kept entries for a straggler. docs/decisions/fast-failover.md names this cost.
+        let snapshots = self.trace.counted(Counter::SnapshotsInstalled);
+        let is_excused = self
+            .snapshots_before_hiccup
+            .is_some_and(|before| snapshots > before);
+        if is_patient_write && self.term_before_hiccup.is_some() && !self.settling && !is_excused {
             self.fail(format!(
                 "a hiccup of the leader has failed {}",
                 pending.op.describe()

@@ -135,6 +135,10 @@ pub struct Simulation {
     pub(crate) leader_heard_at: BTreeMap<usize, Instant>,
     /// The highest term when the latest hiccup of the leader began.
     pub(crate) term_before_hiccup: Option<Term>,
+    /// If a follower was further behind then than the others' logs reach, how many snapshots had been installed.
+    pub(crate) snapshots_before_hiccup: Option<u64>,
+    /// Whether the members have `--detect-silent-leader`.
+    pub(crate) detects_silence: bool,
     /// The ID of the last known leader.
     pub(crate) last_leader: MemberId,
     pub(crate) clients: Vec<Client>,
@@ -348,6 +352,7 @@ impl Simulation {
             start_unix_ms,
             rng,
             overload: Overload::draw(&plan),
+            detects_silence: plan.rng("silence").bool(),
             plan,
             faults_drawn: 0,
             faults_seen: Vec::new(),
@@ -368,6 +373,7 @@ impl Simulation {
             evidence: BTreeMap::new(),
             leader_heard_at: BTreeMap::new(),
             term_before_hiccup: None,
+            snapshots_before_hiccup: None,
             last_leader: MemberId::NONE,
             clients,
             bursts,
@@ -587,7 +593,8 @@ impl Simulation {
     // ---- processes
 
     pub(crate) fn start(&mut self, node_index: usize) {
-        self.nodes[node_index].config.notices_silence = !self.leads_like_etcd(node_index);
+        self.nodes[node_index].config.notices_silence =
+            self.detects_silence && !self.leads_like_etcd(node_index);
         let node = &mut self.nodes[node_index];
         if node.vacant || node.is_up() || node.health.is_lost() {
             return;

@@ -516,7 +516,6 @@ impl Frontend {
             .push(write, &context.memory, self.now, &mut self.to_raft)?;
         let waiting = self.wait_as(id, token, WaitFor::Done, self.consensus_deadline(context));
         waiting.admission = Some(admission);
-        waiting.client_has_left = context.client_has_left.clone();
         self.note_proposed(id, entry);
         Ok(Outcome::Pending)
     }

@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{self, Code, Status};
@@ -17,6 +18,7 @@ use sha2::{Digest, Sha256};
 use state_machine::{Auth, Caller};
 use types::LogIndex;
 
+use super::preliminary_read::PreliminaryRead;
 use super::{Context, Ending, Frontend, Outcome, Output, Token, WaitFor};
 
 /// The credentials of a client.
@@ -227,12 +229,18 @@ impl Frontend {
         context: Context,
     ) -> Outcome {
         let deadline = self.consensus_deadline(&context);
+        let patience = if self.changes_voters(method, &message) {
+            // A leader that has just died still counts as healthy when we check that the quorum will hold.
+            Duration::ZERO
+        } else if self.shared.raft_status.leader() == self.config.member_id {
+            crate::out_of_touch::as_leader(self.config.election_timeout)
+        } else {
+            crate::out_of_touch::as_follower(self.config.election_timeout)
+        };
+        let read = PreliminaryRead::begin(&self.shared.raft_status, self.now, patience);
         let call = Some((method, context));
-        let id = self.wait(
-            token,
-            WaitFor::CurrentUsers(Box::new(Postponed { call, message })),
-            deadline,
-        );
+        let what = WaitFor::CurrentUsers(Box::new(Postponed { call, message }), read);
+        let id = self.wait(token, what, deadline);
         self.wait_for_commits(id);
         self.resume();
         Outcome::Pending
@@ -296,11 +304,16 @@ impl Frontend {
                 self.wait_for_grant(id, index);
                 continue;
             }
+            if let Some(WaitFor::CurrentUsers(_, read)) = self.waiting.get(&id).map(|it| &it.what)
+                && let Err(status) = read.check(&self.shared.raft_status, self.now)
+            {
+                self.finish(id, Err(status));
+            }
             let Some(waiting) = self.forget(id) else { continue };
             let token = waiting.caller;
             let (postponed, waited) = match waiting.what {
                 WaitFor::Grant(postponed) => (postponed, Waited::ForToken),
-                WaitFor::CurrentUsers(postponed) => (postponed, Waited::ForUsers),
+                WaitFor::CurrentUsers(postponed, _) => (postponed, Waited::ForUsers),
                 _ => continue,
             };
             let Postponed { call, message } = *postponed;

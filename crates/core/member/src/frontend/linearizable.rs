@@ -337,7 +337,7 @@ impl Frontend {
             if self
                 .waiting
                 .get(&id)
-                .is_some_and(|waiting| matches!(waiting.what, WaitFor::Grant(_) | WaitFor::CurrentUsers(_)))
+                .is_some_and(|waiting| matches!(waiting.what, WaitFor::Grant(_) | WaitFor::CurrentUsers(..)))
             {
                 self.granted.push(id);
                 continue;

@@ -50,7 +50,7 @@ impl Frontend {
         let line = self.config.line;
         let leader = raft_status.leader();
         let mut errors = Vec::new();
-        if leader == MemberId::NONE {
+        if raft_status.is_leaderless() {
             errors.push(error::NO_LEADER.message.into_owned());
         }
         errors.extend(info.alarms.iter().map(|alarm| alarm_text(alarm, line)));

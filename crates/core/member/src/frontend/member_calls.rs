@@ -180,6 +180,23 @@ impl Frontend {
         }
     }
 
+    /// Whether a call adds a voter, or removes a member that isn't known to be a learner.
+    pub(super) fn changes_voters(&self, method: Method, raw: &Bytes) -> bool {
+        let is_learner = |id| {
+            let info = self.shared.cluster_info();
+            info.members
+                .iter()
+                .any(|member| member.id == MemberId(id) && member.is_learner)
+        };
+        match method {
+            Method::MemberAdd => decode(raw.clone()).is_ok_and(|it: MemberAddRequest| !it.is_learner),
+            Method::MemberRemove => {
+                decode(raw.clone()).is_ok_and(|it: MemberRemoveRequest| !is_learner(it.id))
+            }
+            _ => false,
+        }
+    }
+
     fn check_addition(&self, request: &MemberAddRequest) -> Result<(), Status> {
         let is_learner = request.is_learner;
         if adds_replica(request) {
@@ -417,7 +434,7 @@ impl Frontend {
         let id = self.ids.next_id();
         change.id = Some(id);
         let waiting = self.wait_as(id, token, wants, self.consensus_deadline(context));
-        waiting.change = Some(Box::new(change.clone()));
+        waiting.is_change = true;
         self.to_raft.push(RaftRequest::ProposeConfChange { id, change });
         Outcome::Pending
     }

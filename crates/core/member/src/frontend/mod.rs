@@ -29,6 +29,7 @@ mod member_calls;
 mod password_queue;
 mod peer_calls;
 mod pieces;
+mod preliminary_read;
 mod read;
 mod read_queue;
 mod snapshot;
@@ -42,12 +43,10 @@ mod write_queue;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{self, Code, Status};
-use api::raftpb::ConfChange;
 use api::version::{ReleaseLine, Version};
 use budget::Budget;
 use bytes::Bytes;
@@ -85,8 +84,6 @@ pub struct Token(pub u64);
 pub struct Context {
     /// When the client stops waiting (`grpc-timeout`).
     pub deadline: Option<Instant>,
-    /// For a call that stays open after its client has left, such as the write of a `Lock`: whether that has happened.
-    pub client_has_left: Option<Arc<AtomicBool>>,
     /// Metadata `hasleader: true`: refuse requests and end streams while there is no leader.
     pub require_leader: bool,
     /// Identifies the gRPC connection within this front thread, or 0 if there is none. Under overload, each connection
@@ -288,10 +285,10 @@ struct PendingRequest {
     deadline: Option<(Instant, Status)>,
     /// The entry, if the request has been proposed to raft. Its reply then depends on the outcome of that proposal.
     proposal: Option<Bytes>,
-    /// The same for a membership change, which etcd's metrics don't count as a proposal.
-    change: Option<Box<ConfChange>>,
-    /// [`Context::client_has_left`].
-    client_has_left: Option<Arc<AtomicBool>>,
+    /// Whether the request has been proposed as a membership change, which is never sent again.
+    is_change: bool,
+    /// Whether [`Frontend::give_up`] has been called.
+    is_given_up: bool,
     admission: Option<write_queue::Admission>,
     charge: limits::Charge,
     queued_read: Option<Arc<linearizable::QueuedRead>>,
@@ -349,7 +346,7 @@ enum WaitFor {
     Grant(Box<identity::Postponed>),
     /// The application of all entries that were already committed when the call arrived. We wait for them because they
     /// may change the caller's permissions.
-    CurrentUsers(Box<identity::Postponed>),
+    CurrentUsers(Box<identity::Postponed>, preliminary_read::PreliminaryRead),
     /// A job that works on a password or a token.
     PasswordRequest(Box<auth_calls::PasswordRequest>),
     /// The `Authenticate` entry of a login whose password was correct.
@@ -547,17 +544,33 @@ impl Frontend {
         }
     }
 
-    /// Tells the raft stage that a call has ended, so that it doesn't keep the proposal for the next leader.
-    fn withdraw(&mut self, id: u64) {
-        let is_in_flight = |waiting: &PendingRequest| {
-            (waiting.proposal.is_some() || waiting.change.is_some())
-                && !waiting
-                    .admission
-                    .is_some_and(|admission| self.writes.is_queued(admission))
+    /// Like [`Frontend::cancel`], for a caller that has to clean up after its write, and so still needs the outcome. The
+    /// call fails with `NO_LEADER` if its write can be held back.
+    pub fn give_up(&mut self, token: Token) {
+        let Some(id) = self.calls.get(&token).copied() else {
+            return;
         };
-        if self.waiting.get(&id).is_some_and(is_in_flight) {
-            self.to_raft.push(RaftRequest::Withdraw { id });
+        if !self.withdraw(id) {
+            self.finish(id, Err(error::NO_LEADER));
+        } else if let Some(waiting) = self.waiting.get_mut(&id) {
+            waiting.is_given_up = true;
         }
+    }
+
+    /// Tells the stages that nobody wants a request any more, so that they don't keep it for the next leader. Returns
+    /// whether the request had left this thread.
+    fn withdraw(&mut self, id: u64) -> bool {
+        let Some(waiting) = self.waiting.get(&id) else {
+            return false;
+        };
+        let is_promotion = matches!(waiting.what, WaitFor::Promoted(_));
+        let is_queued = (waiting.admission).is_some_and(|admission| self.writes.is_queued(admission));
+        let has_left = waiting.proposal.is_some() && !is_queued || waiting.is_change || is_promotion;
+        self.to_raft
+            .extend(has_left.then_some(RaftRequest::Withdraw { id }));
+        self.to_apply
+            .extend(is_promotion.then_some(ApplyRequest::Withdraw { id }));
+        has_left
     }
 
     /// Handles a reply or notification from the raft or apply stage.
@@ -806,8 +819,8 @@ impl Frontend {
             started: self.now,
             deadline,
             proposal: None,
-            change: None,
-            client_has_left: None,
+            is_change: false,
+            is_given_up: false,
             admission: None,
             charge: limits::Charge::default(),
             queued_read: None,
@@ -936,26 +949,20 @@ impl Frontend {
     /// Proposes a lost write again if its client is still waiting, and otherwise frees its share of the write window. With
     /// Raft, this is the only place where a write is ever sent again.
     fn lost(&mut self, id: u64) {
-        let has_left = |waiting: &PendingRequest| {
-            // If the process was frozen, a deadline may have passed without our timer having run yet.
-            waiting.deadline.as_ref().is_some_and(|(at, _)| *at <= self.now)
-                || (waiting.client_has_left.as_ref()).is_some_and(|flag| flag.load(Ordering::Relaxed))
-        };
-        if self.waiting.get(&id).is_some_and(has_left) {
+        // If the process was frozen, a deadline may have passed without our timer having run yet.
+        let is_overdue =
+            |waiting: &PendingRequest| waiting.deadline.as_ref().is_some_and(|(at, _)| *at <= self.now);
+        if self.waiting.get(&id).is_some_and(is_overdue) {
             self.timed_out(id);
         }
-        let Some(waiting) = self.waiting.get(&id) else {
+        let waiting = self.waiting.get(&id);
+        let Some((data, is_given_up)) = waiting.and_then(|it| Some((it.proposal.clone()?, it.is_given_up)))
+        else {
             return self.writes.finish(id, None);
         };
-        let request = match (waiting.proposal.clone(), waiting.change.clone()) {
-            (Some(data), _) => Ok(RaftRequest::Propose { id, data }),
-            (_, Some(change)) => Ok(RaftRequest::ProposeConfChange { id, change: *change }),
-            // Only a leader can tell whether a learner is ready, so a promotion starts over at the new one.
-            _ if matches!(waiting.what, WaitFor::Promoted(_)) => Err(error::NOT_LEADER),
-            _ => return,
-        };
-        match self.shared.check_fence().and(request) {
-            Ok(request) => self.to_raft.push(request),
+        match self.shared.check_fence() {
+            Ok(()) if is_given_up => self.done(id, Err(error::NO_LEADER)),
+            Ok(()) => self.to_raft.push(RaftRequest::Propose { id, data }),
             Err(status) => self.done(id, Err(status)),
         }
     }

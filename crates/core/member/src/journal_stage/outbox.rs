@@ -272,6 +272,17 @@ impl Outbox {
         self.renewals.splice(..0, unsettled.renewals);
     }
 
+    /// Removes the proposals that time out before `until` from the unsettled batch, and returns their IDs.
+    pub(super) fn drop_unsettled(&mut self, until: Instant) -> Vec<u64> {
+        let proposals = self
+            .unsettled
+            .iter_mut()
+            .map(|unsettled| &mut unsettled.proposals);
+        let dropped =
+            proposals.flat_map(|proposals| proposals.extract_if(.., |proposal| proposal.until < until));
+        dropped.map(|proposal| proposal.id).collect()
+    }
+
     /// Gives up on learning the outcome of the unsettled batch. Its clients time out, except that renewals are queued
     /// again, since repeating them does no harm.
     pub(super) fn abandon(&mut self) {

@@ -15,7 +15,7 @@ use raft::{EntryKind, Raft};
 use types::{MemberId, Term};
 
 use super::refuse;
-use super::uncommitted::Uncommitted;
+use super::uncommitted::{Lost, Uncommitted};
 use crate::error::invariant;
 use crate::inflight_writes::cost;
 use crate::message::{FrontendEvent, ToApply, ToFront};
@@ -38,7 +38,7 @@ pub(super) struct Proposal {
     kind: EntryKind,
     data: Bytes,
     target: Target,
-    until: Instant,
+    since: Instant,
 }
 
 pub(super) struct ProposalQueue {
@@ -56,7 +56,7 @@ pub(super) struct ProposalQueue {
 }
 
 impl ProposalQueue {
-    pub(super) fn new(shared: Arc<Shared>, timeout: Duration) -> ProposalQueue {
+    pub(super) fn new(shared: Arc<Shared>, timeout: Duration, election_timeout: Duration) -> ProposalQueue {
         ProposalQueue {
             shared,
             timeout,
@@ -64,7 +64,7 @@ impl ProposalQueue {
             bytes: 0,
             has_new: false,
             withdrawn: BTreeSet::new(),
-            uncommitted: Uncommitted::default(),
+            uncommitted: Uncommitted::new(election_timeout),
         }
     }
 
@@ -79,12 +79,13 @@ impl ProposalQueue {
             kind,
             data,
             target,
-            until: now + self.timeout,
+            since: now,
         });
         self.has_new = true;
     }
 
-    /// Drops a proposal whose client has stopped waiting, if we still have it.
+    /// Drops a proposal whose client has stopped waiting, if we still have it. It then fails with `NO_LEADER`, which
+    /// tells a lock that its key was never written.
     pub(super) fn withdraw(&mut self, id: u64) {
         if !self.queue.is_empty() {
             self.withdrawn.insert(id);
@@ -92,22 +93,18 @@ impl ProposalQueue {
     }
 
     /// Reports the proposals that this output of raft proves to be lost.
-    pub(super) fn report_lost(&mut self, output: &raft::Output, router: &dyn Router) {
-        let lost = self.uncommitted.take_lost(output);
-        self.report(lost, router);
-    }
-
-    /// Notes a message that `from` has sent in `term`, which may be the last proof that a membership change is lost.
-    pub(super) fn hear(&mut self, from: MemberId, term: Term, router: &dyn Router) {
-        self.uncommitted.hear(from, term);
-        self.report(Vec::new(), router);
-    }
-
-    fn report(&mut self, lost_writes: Vec<u64>, router: &dyn Router) {
-        for id in lost_writes
-            .into_iter()
-            .chain(self.uncommitted.take_lost_changes())
-        {
+    pub(super) fn report_lost(
+        &mut self,
+        output: &raft::Output,
+        term: Term,
+        now: Instant,
+        router: &dyn Router,
+    ) {
+        for Lost { id, may_send_again } in self.uncommitted.take_lost(output, term, now) {
+            if !may_send_again {
+                refuse(&self.shared, id, error::TIMEOUT_DUE_TO_LEADER_FAIL, router);
+                continue;
+            }
             for front in self.shared.fronts_of(id) {
                 router.to_front(front, ToFront::Events(vec![FrontendEvent::Lost(id)]));
             }
@@ -124,7 +121,7 @@ impl ProposalQueue {
         let withdrawn = std::mem::take(&mut self.withdrawn);
         if !withdrawn.is_empty() {
             self.refuse_where(router, |_, proposal| {
-                withdrawn.contains(&proposal.id).then_some(error::TIMEOUT)
+                withdrawn.contains(&proposal.id).then_some(error::NO_LEADER)
             });
         }
         if !std::mem::take(&mut self.has_new) {
@@ -161,14 +158,15 @@ impl ProposalQueue {
             }
             accepted += batch.len();
         }
-        let leader = Some(raft.soft_state().leader).filter(|leader| *leader != raft.id());
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
-            let (id, until) = (proposal.id, proposal.until);
-            match (raft.binding_term(), proposal.kind) {
-                (Some(term), EntryKind::Normal) => self.uncommitted.insert(id, term, until),
-                (Some(term), _) => self.uncommitted.insert_change(id, term, until, leader),
-                (None, _) => {}
+            if let Some(term) = raft.binding_term().filter(|_| proposal.kind == EntryKind::Normal) {
+                let (leads, until) = (
+                    raft.soft_state().role == raft::Role::Leader,
+                    proposal.since + self.timeout,
+                );
+                self.uncommitted
+                    .insert(proposal.id, term, leads, proposal.since, until);
             }
         }
         accepted > 0
@@ -177,8 +175,9 @@ impl ProposalQueue {
     /// Refuses the proposals that have waited too long.
     pub(super) fn expire(&mut self, now: Instant, router: &dyn Router) {
         self.uncommitted.expire(now);
+        let timeout = self.timeout;
         self.refuse_where(router, |_, proposal| {
-            (proposal.until <= now).then_some(error::TIMEOUT)
+            (proposal.since + timeout <= now).then_some(error::TIMEOUT)
         });
         // Verify the byte count. Any error in it would accumulate until the queue appeared full and the member refused
         // every write.

@@ -4,79 +4,83 @@
 //! an entry of a later term is committed, a bound proposal that we haven't seen committed never will be. That is the only
 //! proof that we accept. Whenever we lack it, the proposal is forgotten, and its client waits for the timeout as with etcd.
 //!
-//! A membership change was checked against the members and their health when it arrived. Repeating it after the leader has
-//! really died could cost the quorum, so we only report it as lost once that leader has shown that it is alive.
+//! A lost write may only be sent again if its client is known to be waiting. So we must learn of the new term before we have
+//! been [out of touch](crate::out_of_touch) for too long, and of the loss soon after that.
+
+use std::time::Duration;
 
 use api::clock::Instant;
-use raft::EntryKind;
-use types::{MemberId, Term};
+use types::Term;
 
 use crate::ids::IdMap;
+use crate::out_of_touch;
 
 /// The bound proposals that raft has accepted, and that we haven't seen committed.
-#[derive(Default)]
 pub(super) struct Uncommitted {
-    /// For each request ID, the term that it is bound to, and when its client stops waiting at the latest.
-    proposals: IdMap<u64, (Term, Instant)>,
-    /// The membership changes, of which there is rarely more than one.
-    changes: Vec<Change>,
+    election_timeout: Duration,
+    proposals: IdMap<u64, Bound>,
+    term: Term,
     committed_term: Term,
 }
 
-struct Change {
-    id: u64,
+struct Bound {
     term: Term,
+    /// Until when we may assume that we would have noticed a hang-up of its client.
+    in_touch_until: Instant,
+    /// When its client stops waiting at the latest.
     until: Instant,
-    /// The leader of `term`, unless that is this member or we have heard from it in a later term.
-    missing_leader: Option<MemberId>,
+}
+
+/// A proposal that can no longer be committed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Lost {
+    pub(super) id: u64,
+    pub(super) may_send_again: bool,
 }
 
 impl Uncommitted {
-    pub(super) fn insert(&mut self, id: u64, term: Term, until: Instant) {
-        self.proposals.insert(id, (term, until));
+    pub(super) fn new(election_timeout: Duration) -> Uncommitted {
+        Uncommitted {
+            election_timeout,
+            proposals: IdMap::default(),
+            term: Term::ZERO,
+            committed_term: Term::ZERO,
+        }
     }
 
-    /// Follows a membership change that has gone to `leader`, which is `None` for this member.
-    pub(super) fn insert_change(&mut self, id: u64, term: Term, until: Instant, leader: Option<MemberId>) {
-        self.changes.push(Change {
-            id,
+    /// Follows a proposal that has come from its front thread at `since`. `leads` says whether we lead in `term`.
+    pub(super) fn insert(&mut self, id: u64, term: Term, leads: bool, since: Instant, until: Instant) {
+        let patience = match leads {
+            true => out_of_touch::as_leader(self.election_timeout),
+            false => out_of_touch::as_follower(self.election_timeout),
+        };
+        let bound = Bound {
             term,
+            in_touch_until: since + patience,
             until,
-            missing_leader: leader,
-        });
+        };
+        self.proposals.insert(id, bound);
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
-        self.proposals.retain(|_, (_, until)| *until > now);
-        self.changes.retain(|change| change.until > now);
+        self.proposals.retain(|_, bound| bound.until > now);
     }
 
-    /// Notes a message that `from` has sent in `term`.
-    pub(super) fn hear(&mut self, from: MemberId, term: Term) {
-        for change in self.changes.iter_mut().filter(|change| change.term < term) {
-            change.missing_leader.take_if(|leader| *leader == from);
+    /// Must see every output of raft, with raft's current `term`. Returns the lost proposals in the order of their IDs.
+    pub(super) fn take_lost(&mut self, output: &raft::Output, term: Term, now: Instant) -> Vec<Lost> {
+        let before = std::mem::replace(&mut self.term, term);
+        if before != term {
+            let ended = self.proposals.values_mut().filter(|bound| bound.term == before);
+            for bound in ended.filter(|bound| now <= bound.in_touch_until) {
+                bound.in_touch_until = now + out_of_touch::as_follower(self.election_timeout);
+            }
         }
-    }
-
-    /// Returns the IDs of the membership changes that can no longer be committed, although their leader is alive.
-    pub(super) fn take_lost_changes(&mut self) -> Vec<u64> {
-        let is_lost =
-            |change: &mut Change| change.term < self.committed_term && change.missing_leader.is_none();
-        Vec::from_iter(self.changes.extract_if(.., is_lost).map(|change| change.id))
-    }
-
-    /// Must see every output of raft. Returns the IDs of the writes that can no longer be committed, in ascending order.
-    pub(super) fn take_lost(&mut self, output: &raft::Output) -> Vec<u64> {
         // A snapshot replaces entries that we will never see, and any of our proposals may be among them.
         if output.snapshot.is_some() {
             self.proposals.clear();
-            self.changes.clear();
         }
         for entry in &output.committed {
-            // Either this is our change, or ours was checked against members that are now out of date.
-            if entry.kind != EntryKind::Normal {
-                self.changes.clear();
-            } else if !self.proposals.is_empty()
+            if !self.proposals.is_empty()
                 && let Some(id) = state_machine::request_id(&entry.data)
             {
                 self.proposals.remove(&id);
@@ -86,10 +90,13 @@ impl Uncommitted {
             return Vec::new();
         };
         self.committed_term = last.term;
-        let lost = self.proposals.extract_if(|_, (term, _)| *term < last.term);
-        let mut ids = Vec::from_iter(lost.map(|(id, _)| id));
-        ids.sort_unstable();
-        ids
+        let lost = self.proposals.extract_if(|_, bound| bound.term < last.term);
+        let mut lost = Vec::from_iter(lost.map(|(id, bound)| Lost {
+            id,
+            may_send_again: now <= bound.in_touch_until,
+        }));
+        lost.sort_unstable();
+        lost
     }
 }
 
@@ -128,9 +135,48 @@ mod tests {
                 committed: committed.iter().map(entry).collect(),
                 ..raft::Output::default()
             };
-            let mut uncommitted = Uncommitted::default();
-            uncommitted.insert(7, Term(2), Instant::default());
-            assert_eq!(uncommitted.take_lost(&output) == [7], is_lost, "{case}");
+            let lost = with_one_proposal(true).take_lost(&output, Term(3), at(0));
+            assert_eq!(lost.iter().map(|lost| lost.id).eq([7]), is_lost, "{case}");
         }
+    }
+
+    #[test]
+    fn a_proposal_is_only_sent_again_if_we_have_stayed_in_touch() {
+        // Each row says whether we led, and when we learn of the next term and of its first commit.
+        for (leads, new_term_ms, commit_ms, may_send_again) in [
+            (true, 900, 2500, true),
+            (true, 1100, 1100, false),
+            (true, 300, 3400, false),
+            (false, 2900, 3500, true),
+            (false, 3100, 3100, false),
+        ] {
+            let mut uncommitted = with_one_proposal(leads);
+            let mut output = raft::Output::default();
+            uncommitted.take_lost(&output, Term(3), at(new_term_ms));
+            output.committed.push(raft::Entry {
+                term: Term(3),
+                ..raft::Entry::default()
+            });
+            let lost = uncommitted.take_lost(&output, Term(3), at(commit_ms));
+            assert_eq!(
+                lost,
+                [Lost {
+                    id: 7,
+                    may_send_again
+                }],
+                "{new_term_ms} ms"
+            );
+        }
+    }
+
+    fn with_one_proposal(leads: bool) -> Uncommitted {
+        let mut uncommitted = Uncommitted::new(Duration::from_secs(1));
+        uncommitted.take_lost(&raft::Output::default(), Term(2), at(0));
+        uncommitted.insert(7, Term(2), leads, at(0), at(7000));
+        uncommitted
+    }
+
+    fn at(millis: u64) -> Instant {
+        Instant::from_start(Duration::from_millis(millis))
     }
 }

@@ -1,7 +1,7 @@
 //! An async interface to calls and streams, for the JSON gateway, the HTTP endpoints and the lock and election
 //! services. `grpc` implements [`Owner`] directly instead, which avoids a future per call.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -80,6 +80,26 @@ impl Drop for Pending<'_> {
 pub async fn unary(front: &Front, method: Method, message: Bytes, context: Context) -> Result<Bytes, Status> {
     let (response, _) = unary_or_pieces(front, method, message, context).await?;
     Ok(response)
+}
+
+/// Makes a unary call, and keeps its token in `token` while it is pending.
+pub async fn unary_with_token(
+    front: &Front,
+    method: Method,
+    message: Bytes,
+    context: Context,
+    token: &Cell<Option<Token>>,
+) -> Result<Bytes, Status> {
+    let start = |owner: &Rc<dyn Owner>| {
+        let started = front.call(owner, 0, method, message, context);
+        if let Started::Pending(pending) = started {
+            token.set(Some(pending));
+        }
+        started
+    };
+    let response = wait_for_response(front, &Rc::default(), start).await;
+    token.set(None);
+    response
 }
 
 /// Makes a unary call whose response may come in pieces, if [`Context::delivery`] allows it. In that case the returned

@@ -390,6 +390,12 @@ impl Front {
         self.count_and_release(token, None);
     }
 
+    /// Holds back a call's write if that is still possible. Unlike a cancelled call, this one gets its response.
+    pub fn give_up(&self, token: Token) {
+        self.frontend.borrow_mut().give_up(token);
+        self.mailbox.notify();
+    }
+
     pub fn stream_open(
         &self,
         owner: &Rc<dyn Owner>,

@@ -4,12 +4,12 @@
 //! This module carries those out through the frontend. If the client goes away, the call continues in the background to
 //! delete its key, so that it doesn't block other clients.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker, ready};
 
 use api::error::{self, Code, Status, undecodable};
@@ -19,7 +19,7 @@ use budget::Purpose;
 use bytes::Bytes;
 use listener::route::Recipe;
 use listener::status::DEADLINE_EXCEEDED;
-use member::frontend::{self, Credentials, Frame, StreamPoll};
+use member::frontend::{self, Credentials, Frame, StreamPoll, Token};
 use prost::Message;
 use recipes::{Call, Input, Next};
 
@@ -57,12 +57,12 @@ impl RunningRecipe {
             // client has given up.
             context: frontend::Context {
                 deadline: None,
-                client_has_left: Some(Arc::default()),
                 ..context
             },
             user: None,
             call,
             wait: Wait::Start,
+            token: Rc::default(),
             bytes,
         });
         RunningRecipe {
@@ -98,9 +98,6 @@ impl RunningRecipe {
 
     fn cancel(&mut self) {
         if let Some(mut runner) = self.runner.take().filter(|runner| runner.has_started()) {
-            if let Some(has_left) = &runner.context.client_has_left {
-                has_left.store(true, Ordering::Relaxed);
-            }
             runner.step(Input::Cancelled);
             runner.detach();
         }
@@ -137,6 +134,8 @@ struct Runner {
     user: Option<Arc<str>>,
     call: Call,
     wait: Wait,
+    /// The token of the latest request, while it is pending.
+    token: Rc<Cell<Option<Token>>>,
     /// The memory to reserve if the call outlives its client.
     bytes: usize,
 }
@@ -193,12 +192,21 @@ impl Runner {
         let (front, context) = (self.front.clone(), self.context.clone());
         match step.next {
             Next::Request(request) => {
+                self.token = Rc::default();
+                let token = self.token.clone();
                 let response = async move {
-                    Input::Response(call::unary(&front, request.method, request.message, context).await)
+                    let (method, message) = (request.method, request.message);
+                    Input::Response(call::unary_with_token(&front, method, message, context, &token).await)
                 };
                 self.wait = Wait::Input(Box::pin(response));
             }
             Next::Watch(watchers) => self.wait = watch(&front, watchers, context),
+            // The call needs the outcome of its write, but if that is still waiting for a leader, it must not be sent.
+            Next::KeepWaiting if is_cancelled => self
+                .token
+                .take()
+                .into_iter()
+                .for_each(|token| front.give_up(token)),
             Next::KeepWaiting => {}
             Next::Pause(pause) => {
                 self.wait = Wait::Input(Box::pin(async move {

@@ -1207,6 +1207,35 @@ fn a_signed_token_is_bound_to_its_cluster_and_its_password() {
 }
 
 #[test]
+fn a_privileged_request_does_not_wait_out_the_loss_of_its_leader() {
+    let removal = pb::MemberRemoveRequest { id: 99 }.encode_to_vec();
+    // Each row has the time for which the request waits, and the term after that. It began in term 2.
+    for (method, message, millis, term, has_failed) in [
+        (Method::UserDelete, &[][..], 2900, 3, false),
+        (Method::UserDelete, &[], 3100, 3, true),
+        (Method::UserDelete, &[], 3100, 2, false),
+        (Method::MemberRemove, &removal, 0, 3, true),
+    ] {
+        let mut rig = Rig::new();
+        let status = &rig.shared.raft_status;
+        status.set_read_gate(false);
+        status.set_leader(types::Term(2), types::MemberId(2));
+        let outcome = rig.call_raw(1, method, message.to_vec().into(), Context::default());
+        assert_eq!(outcome, Outcome::Pending);
+        let [RaftRequest::ReadIndex { id }] = rig.decided()[..] else {
+            panic!("{method:?} was proposed without a read index");
+        };
+        rig.now = rig.now + std::time::Duration::from_millis(millis);
+        (rig.shared.raft_status).set_leader(types::Term(term), types::MemberId(term));
+        let index = rig.index;
+        rig.front.handle(FrontendEvent::ReadIndex { id, index }, rig.now);
+        rig.drain();
+        let failure = has_failed.then_some(Err(error::TIMEOUT_DUE_TO_LEADER_FAIL));
+        assert_eq!(rig.reply(1), failure, "{method:?} after {millis} ms");
+    }
+}
+
+#[test]
 fn a_member_that_is_cut_off_proposes_privileged_requests_only_by_current_users() {
     for method in [Method::Compact, Method::MemberUpdate, Method::UserDelete] {
         for is_revoked in [false, true] {

@@ -1,7 +1,5 @@
 //! Unary calls: what they wait for, their responses, and their timeouts.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use api::error;
 use api::etcdserverpb as pb;
 use types::{LeaseId, LogIndex, MemberId, Term};
@@ -241,66 +239,70 @@ fn a_timeout_during_an_election_has_an_error_of_its_own() {
 
 #[test]
 fn a_lost_write_is_only_proposed_again_while_its_client_waits() {
-    type Event = fn(&mut Rig, &AtomicBool);
     const TIMEOUT: Duration = Duration::from_secs(7);
-    let cases: [(&str, Event, bool); 5] = [
-        ("the client waits", |_, _| {}, true),
+    type Case = (&'static str, fn(&mut Rig), Option<error::Status>);
+    let cases: [Case; 5] = [
+        ("the client waits", |_| {}, None),
+        ("the call is cancelled", |rig| rig.front.cancel(Token(1)), None),
         (
-            "the call is cancelled",
-            |rig, _| rig.front.cancel(Token(1)),
-            false,
+            "the call has timed out",
+            |rig| rig.pass(TIMEOUT),
+            Some(error::TIMEOUT),
         ),
-        ("the call has timed out", |rig, _| rig.pass(TIMEOUT), false),
         (
             "the process was frozen",
-            |rig, _| rig.now = rig.now + TIMEOUT,
-            false,
+            |rig| rig.now = rig.now + TIMEOUT,
+            Some(error::TIMEOUT),
         ),
         (
             "the client of a lock has left",
-            |_, has_left| has_left.store(true, Ordering::Relaxed),
-            false,
+            |rig| rig.front.give_up(Token(1)),
+            Some(error::NO_LEADER),
         ),
     ];
-    for (case, meanwhile, is_proposed) in cases {
-        let (mut rig, has_left) = (Rig::new(), Arc::<AtomicBool>::default());
-        let context = Context {
-            client_has_left: Some(has_left.clone()),
-            ..Context::default()
-        };
-        rig.call_with(1, Method::Put, &put("k", "v"), context);
+    for (case, meanwhile, failure) in cases {
+        let (mut rig, is_proposed) = (Rig::new(), case == "the client waits");
+        rig.call(1, Method::Put, &put("k", "v"));
         let first = proposals(&mut rig);
-        meanwhile(&mut rig, &has_left);
+        meanwhile(&mut rig);
         rig.front.handle(FrontendEvent::Lost(first[0].0), rig.now);
         rig.drain();
         assert_eq!(proposals(&mut rig), &first[..is_proposed.into()], "{case}");
         assert_eq!(rig.front.write_load(), u64::from(is_proposed), "{case}");
-        let has_timed_out = matches!(rig.reply(1), Some(Err(status)) if status == error::TIMEOUT);
-        let has_reply = !is_proposed && case != "the call is cancelled";
-        assert_eq!(has_timed_out, has_reply, "{case}");
+        assert_eq!(rig.reply(1), failure.map(Err), "{case}");
     }
 }
 
 #[test]
-fn a_membership_change_is_proposed_again_or_withdrawn_like_a_write() {
-    let mut rig = Rig::new();
+fn whatever_could_wait_for_a_leader_is_withdrawn_when_its_client_leaves() {
     let update = pb::MemberUpdateRequest {
         id: 1,
         peer_ur_ls: vec!["http://new:2380".to_owned()],
     };
-    rig.call(1, Method::MemberUpdate, &update);
-    let first = rig.decided();
-    let [RaftRequest::ProposeConfChange { id, .. }] = first[..] else {
-        panic!("{first:?}");
-    };
-    rig.front.handle(FrontendEvent::Lost(id), rig.now);
-    rig.drain();
-    assert_eq!(rig.decided(), first);
-    rig.front.cancel(Token(1));
-    rig.front.handle(FrontendEvent::Lost(id), rig.now);
-    rig.drain();
-    let only_withdrawal = [RaftRequest::Withdraw { id }];
-    assert!(matches!(rig.outputs.pop(), Some(Output::Raft(requests)) if requests == only_withdrawal));
+    for (method, message) in [
+        (Method::Put, put("k", "v").encode_to_vec()),
+        (Method::MemberUpdate, update.encode_to_vec()),
+        (
+            Method::MemberPromote,
+            pb::MemberPromoteRequest { id: 2 }.encode_to_vec(),
+        ),
+    ] {
+        let mut rig = Rig::new();
+        rig.call_raw(1, method, message.into(), Context::default());
+        rig.outputs.clear();
+        rig.front.give_up(Token(1));
+        rig.drain();
+        let told = rig.outputs.iter().filter(|output| match output {
+            Output::Raft(requests) => matches!(requests[..], [RaftRequest::Withdraw { .. }]),
+            Output::Apply(requests) => matches!(requests[..], [ApplyRequest::Withdraw { .. }]),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(
+            told.count(),
+            1 + usize::from(method == Method::MemberPromote),
+            "{method:?}"
+        );
+    }
 }
 
 #[test]

@@ -1,0 +1,42 @@
+//! Keeps a write from waiting out the loss of its leader in the read that comes before it.
+//!
+//! A privileged call begins with a linearizable read of the users. etcd proposes it at once, so it is lost with the leader.
+//! Ours would go to the next leader, and that is as risky as sending a write again.
+
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::error::{self, Status};
+use types::{MemberId, Term};
+
+use crate::raft_status::RaftStatus;
+
+/// The circumstances in which such a read began.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PreliminaryRead {
+    /// The term, if it had a leader. Otherwise etcd would wait for one too.
+    term: Option<Term>,
+    overdue_at: Instant,
+}
+
+impl PreliminaryRead {
+    /// Notes that a read begins. Its write may still go to a new leader if that takes less than `patience`.
+    pub(super) fn begin(status: &RaftStatus, now: Instant, patience: Duration) -> PreliminaryRead {
+        PreliminaryRead {
+            term: (status.leader() != MemberId::NONE).then(|| status.term()),
+            overdue_at: now + patience,
+        }
+    }
+
+    /// Decides whether the write may be proposed, now that the read is over.
+    /// Fails if the read is overdue, and its leader has been replaced other than by a transfer.
+    pub(super) fn check(self, status: &RaftStatus, now: Instant) -> Result<(), Status> {
+        let term = status.term();
+        let has_lost_leader =
+            self.term.is_some_and(|before| before != term) && status.transfer_term() != term;
+        match has_lost_leader && now >= self.overdue_at {
+            true => Err(error::TIMEOUT_DUE_TO_LEADER_FAIL),
+            false => Ok(()),
+        }
+    }
+}

@@ -73,8 +73,12 @@ pub fn stopped_backups(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
         return Ok(BTreeSet::new());
     };
     // The first write since the step began has often arrived already, which saves waiting.
-    let (machine, mut acks) = (&world.machines[healthy[0]], world.client.acks().into_iter());
-    let Some(ack) = acks.find(|ack| ack.machine == machine.name && ack.sent > world.step_began) else {
+    let latest = latest_ack(world, healthy[0], world.step_began);
+    let is_like_latest = |ack: &Ack| {
+        (latest.as_ref()).is_some_and(|it| (&it.machine, it.cluster_id) == (&ack.machine, ack.cluster_id))
+    };
+    let mut acks = world.client.acks().into_iter();
+    let Some(ack) = acks.find(|ack| ack.sent > world.step_began && is_like_latest(ack)) else {
         return Ok(BTreeSet::new());
     };
     count("backups after a step", "due");

@@ -10,8 +10,9 @@ use fastrand::Rng;
 /// unless it says `single` or `five`.
 ///
 /// `plain` is like `static`, but has nothing that etcd lacks, and keeps the default timeouts. Its stories are also played
-/// with `only-etcd`, as a control. `no-fsync` serves to show that a power cut can lose writes.
-pub const SETUP_WORDS: [&str; 16] = [
+/// with `only-etcd`, as a control. `no-fsync` serves to show that a power cut can lose writes, and
+/// `detect-silence` to measure `--detect-silent-leader`. Random stories have neither.
+pub const SETUP_WORDS: [&str; 17] = [
     "static",
     "join",
     "auto",
@@ -25,6 +26,7 @@ pub const SETUP_WORDS: [&str; 16] = [
     "etcd",
     "only-etcd",
     "no-fsync",
+    "detect-silence",
     "ext4",
     "xfs",
     "btrfs",

@@ -58,9 +58,9 @@ impl Volume {
         match (&self.disk, is_full) {
             (None, _) => set_tmpfs_full(&self.dir.join("volume"), is_full),
             (Some(_), true) => self.sh("for size in 1G 64M 4M 256K 4K; do
-                     while fallocate -l $size $(mktemp -u disk/filler.XXXXXXXX); do :; done
+                     while fallocate -l $size $(mktemp -u -p disk --suffix=.filler); do :; done
                  done"),
-            (Some(_), false) => self.sh("rm -f disk/filler.*; sync -f disk"),
+            (Some(_), false) => self.sh("rm -f disk/*.filler; sync -f disk"),
         }
     }
 

@@ -300,6 +300,7 @@ impl World {
                 story.has("raft !plain !loop") || story.has("no-fsync"),
                 "--unsafe-no-fsync",
             ),
+            (is_ours && story.has("detect-silence"), "--detect-silent-leader"),
             (story.takes("fill-store"), "--quota-backend-bytes=16777216"),
             (
                 is_ours && (story.does("damage", &machine.name) || story.does("spoil-sector", &machine.name)),

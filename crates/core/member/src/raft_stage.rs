@@ -78,6 +78,9 @@ const COMPACT_EVERY_MAX: u64 = 1024;
 /// The in-memory log is also compacted once this many bytes of entries have been committed since its last compaction.
 const COMPACT_EVERY_BYTES: u64 = 4 << 20;
 
+/// The first election is only hastened if the peers connect within this time (etcd: rafthttp.ConnReadTimeout).
+const TICK_ADVANCE_WINDOW: Duration = Duration::from_secs(5);
+
 /// The raft stage.
 pub struct RaftStage {
     raft: Raft,
@@ -112,6 +115,8 @@ pub struct RaftStage {
     proposals: ProposalQueue,
     /// The commit index at startup. A sole voter starts an election as soon as it has applied this index.
     campaign_at: Option<LogIndex>,
+    /// How much longer `--initial-election-tick-advance` waits for peers to connect.
+    tick_advance_left: Duration,
     /// The leader that was announced last.
     leader: MemberId,
     /// For this many more ticks, we expect a successor for a leader that another member's election has taken from us.
@@ -194,6 +199,10 @@ impl RaftStage {
             logged_role: (raft::Role::Follower, Term::ZERO),
             gathering: Gathering::default(),
             campaign_at,
+            tick_advance_left: match config.initial_election_tick_advance {
+                true => TICK_ADVANCE_WINDOW,
+                false => Duration::ZERO,
+            },
             leader: MemberId::NONE,
             succession_ticks: 0,
             mainstay_term: None,
@@ -218,8 +227,7 @@ impl RaftStage {
         let last_index = self.raft.last_index();
         self.unapplied.note_applied(self.shared.applied());
         self.raft.set_announcing(!self.gathering.are_commits_fast(now));
-        self.raft
-            .set_disk_slow(self.wal_full || self.inflight_writes.latency(now) > self.tick / 4);
+        self.raft.set_disk_slow(!self.is_wal_fit(self.tick / 4, now));
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
                 self.take(input, now, router);
@@ -257,6 +265,7 @@ impl RaftStage {
                 }
             }
             ToRaft::Tick => {
+                self.advance_first_election();
                 self.raft.tick();
                 self.expect_leader_for(self.succession_ticks.saturating_sub(1));
                 self.listen_for_leader(now, router);
@@ -404,7 +413,11 @@ impl RaftStage {
 
     /// An election takes several syncs in a row. On a slow or full disk, it would outlast the fault that it is meant to end.
     fn has_fit_disk(&self, latency_max: Duration, now: Instant) -> bool {
-        !self.wal_full && !self.file_full && self.inflight_writes.latency(now) <= latency_max
+        !self.file_full && self.is_wal_fit(latency_max, now)
+    }
+
+    fn is_wal_fit(&self, latency_max: Duration, now: Instant) -> bool {
+        !self.wal_full && self.inflight_writes.latency(now) <= latency_max
     }
 
     /// Even a leader that refuses connections may be alive, behind a proxy that is restarting.
@@ -613,6 +626,28 @@ impl RaftStage {
         }
     }
 
+    /// Shortens the first election timeout once two peers are connected, unless we have heard of a leader by then (etcd:
+    /// server.go, adjustTicks).
+    fn advance_first_election(&mut self) {
+        if self.tick_advance_left.is_zero() {
+            return;
+        }
+        self.tick_advance_left = self.tick_advance_left.saturating_sub(self.tick);
+        let is_connected = |id: &MemberId| *id != self.raft.id() && self.shared.active_since(*id).is_some();
+        if self
+            .raft
+            .conf_state()
+            .voters
+            .into_iter()
+            .filter(is_connected)
+            .count()
+            > 1
+        {
+            self.tick_advance_left = Duration::ZERO;
+            self.raft.hasten_election();
+        }
+    }
+
     /// Dispatches raft's output and passes queued proposals to raft, repeating both until there is nothing left to do.
     fn drain_outputs(&mut self, now: Instant, router: &dyn Router) {
         loop {
@@ -698,6 +733,7 @@ impl RaftStage {
         let (id, term, leader) = (self.raft.id(), self.raft.term(), soft_state.leader);
         let before = std::mem::replace(&mut self.leader, leader);
         if leader != MemberId::NONE && leader != before {
+            self.tick_advance_left = Duration::ZERO;
             self.shared.counters.leader_changes.add(1);
         }
         self.log_role(soft_state.role, router);

@@ -1,10 +1,11 @@
 //! Tests what becomes of writes when the leader dies or falls silent, and followers that have no memory for new entries.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::error;
 use member::frontend::{FrontendEvent, RaftRequest};
-use member::{Router, ToRaft};
+use member::{FullDisk, Router, ToRaft};
 use prost::Message;
 use types::{Revision, Term};
 
@@ -262,6 +263,42 @@ fn introduce(trio: &mut Trio, at: usize, is_mainstay: bool) {
     trio.pass(trio.configs[0].tick * 3);
     for other in &trio.members {
         other.member.shared.set_active([].into());
+    }
+}
+
+#[test]
+fn the_first_election_is_hastened_once_the_peers_are_connected() {
+    for (is_requested, is_connected) in [(true, true), (true, false), (false, true)] {
+        let mut trio = Trio::start(|config| config.initial_election_tick_advance = is_requested);
+        let active = (0..3).filter(|_| is_connected).map(|at| (trio.id(at), trio.now));
+        let active = BTreeMap::from_iter(active);
+        for at in 0..3 {
+            trio.restart(at);
+            trio.members[at].member.shared.set_active(active.clone());
+        }
+        // The shortest election timeout is one second.
+        trio.pass(Duration::from_millis(900));
+        assert_eq!(trio.leader_of(0).is_some(), is_requested && is_connected);
+    }
+}
+
+#[test]
+fn a_voter_that_runs_etcd_or_a_full_disk_rules_out_an_early_election() {
+    for (has_etcd, is_full) in [(false, false), (true, false), (false, true)] {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        introduce(&mut trio, old, true);
+        trio.paused.insert(old);
+        let [own, other] = [(old + 1) % 3, (old + 2) % 3];
+        let (member, other_id) = (&trio.members[own], trio.id(other));
+        member.member.shared.set_active([(other_id, trio.now)].into());
+        (member.member.shared).set_knows_replicas(other_id, trio.now, !has_etcd);
+        (member.queues).to_raft(ToRaft::DiskFull(FullDisk::DataFile, is_full));
+        for at in [own, other] {
+            trio.members[at].queues.to_raft(ToRaft::Down { id: trio.id(old) });
+        }
+        trio.settle();
+        assert_eq!(trio.leader_of(own) == Some(old), has_etcd || is_full);
     }
 }
 

@@ -192,6 +192,15 @@ impl Raft {
         self.check();
     }
 
+    /// Brings the next election closer, as if a member without a leader had already waited for all but two ticks of the
+    /// shortest election timeout. Those two ticks give an existing leader the time to send a heartbeat.
+    pub fn hasten_election(&mut self) {
+        if self.leader == MemberId::NONE {
+            let ticks = self.config.election_ticks.saturating_sub(2);
+            self.election_elapsed = self.election_elapsed.saturating_add(ticks);
+        }
+    }
+
     /// Handles a message from another member. If it returns an error that is not fatal (see [`Error::is_fatal`]), the
     /// message was ignored.
     pub fn step(&mut self, message: Message) -> Result<(), Error> {

@@ -790,7 +790,7 @@ impl JournalStage {
         if row == self.last.row {
             self.read_all_at = Some(request.sent_at);
             if self.outbox.is_fenced() {
-                let patience = crate::out_of_touch::as_follower(self.config.election_timeout());
+                let patience = crate::out_of_touch::patience(false, self.config.election_timeout());
                 let until = now + self.config.request_timeout().saturating_sub(patience);
                 for id in self.outbox.drop_unsettled(until) {
                     refuse(&self.shared, id, error::TIMEOUT_DUE_TO_LEADER_FAIL, router);

@@ -5,13 +5,10 @@
 
 use std::time::Duration;
 
-/// For a write that this member has received as the leader. etcd discards it once that leader is deposed, which takes at
-/// least an election timeout.
-pub(crate) fn as_leader(election_timeout: Duration) -> Duration {
-    election_timeout
-}
-
-/// For any other write. In etcd, a former leader passes it on when it returns, so an ordinary election mustn't fail it.
-pub(crate) fn as_follower(election_timeout: Duration) -> Duration {
-    3 * election_timeout
+/// Returns that time for a write that has arrived while this member was the leader, or while it wasn't.
+///
+/// etcd discards a leader's own writes once that leader is deposed, which takes at least one election timeout. A write that
+/// a follower has forwarded can survive a whole election in etcd, because the old leader passes it on when it returns.
+pub(crate) fn patience(leads: bool, election_timeout: Duration) -> Duration {
+    election_timeout * if leads { 1 } else { 3 }
 }

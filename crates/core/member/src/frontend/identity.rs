@@ -232,10 +232,9 @@ impl Frontend {
         let patience = if self.changes_voters(method, &message) {
             // A leader that has just died still counts as healthy when we check that the quorum will hold.
             Duration::ZERO
-        } else if self.shared.raft_status.leader() == self.config.member_id {
-            crate::out_of_touch::as_leader(self.config.election_timeout)
         } else {
-            crate::out_of_touch::as_follower(self.config.election_timeout)
+            let leads = self.shared.raft_status.leader() == self.config.member_id;
+            crate::out_of_touch::patience(leads, self.config.election_timeout)
         };
         let read = PreliminaryRead::begin(&self.shared.raft_status, self.now, patience);
         let call = Some((method, context));

@@ -1,7 +1,8 @@
-//! Keeps a write from waiting out the loss of its leader in the read that comes before it.
+//! Fails a privileged write whose leader was lost before the write could be proposed.
 //!
-//! A privileged call begins with a linearizable read of the users. etcd proposes it at once, so it is lost with the leader.
-//! Ours would go to the next leader, and that is as risky as sending a write again.
+//! We authorize such a call after a linearizable read of the users, and that read simply waits for the next leader. etcd
+//! proposes the write at once, and loses it with the old leader. If we proposed it after a long wait, it could take effect
+//! when its client had given up, so it gets the same [time limit](crate::out_of_touch) as a write that is sent again.
 
 use std::time::Duration;
 

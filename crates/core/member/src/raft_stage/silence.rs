@@ -59,7 +59,7 @@ impl Silence {
 
     /// Notes what a message from any member says about early elections.
     pub(super) fn note_marks(&mut self, message: &Message, now: Instant) {
-        // Nobody tells a leader that it is suspected. The shortest silence that counts is 0.3 election timeouts.
+        // Nobody tells a leader that it is suspected, so it assumes an alarm after any gap that comes close to causing one.
         if (self.last_message.replace(now)).is_some_and(|before| now - before > self.election_timeout / 4) {
             self.alarmed_at = Some(now);
         }

@@ -50,13 +50,9 @@ impl Uncommitted {
 
     /// Follows a proposal that has come from its front thread at `since`. `leads` says whether we lead in `term`.
     pub(super) fn insert(&mut self, id: u64, term: Term, leads: bool, since: Instant, until: Instant) {
-        let patience = match leads {
-            true => out_of_touch::as_leader(self.election_timeout),
-            false => out_of_touch::as_follower(self.election_timeout),
-        };
         let bound = Bound {
             term,
-            in_touch_until: since + patience,
+            in_touch_until: since + out_of_touch::patience(leads, self.election_timeout),
             until,
         };
         self.proposals.insert(id, bound);
@@ -72,7 +68,7 @@ impl Uncommitted {
         if before != term {
             let ended = self.proposals.values_mut().filter(|bound| bound.term == before);
             for bound in ended.filter(|bound| now <= bound.in_touch_until) {
-                bound.in_touch_until = now + out_of_touch::as_follower(self.election_timeout);
+                bound.in_touch_until = now + out_of_touch::patience(false, self.election_timeout);
             }
         }
         // A snapshot replaces entries that we will never see, and any of our proposals may be among them.

@@ -54,20 +54,6 @@ pub const MUTANTS: &[Mutant] = &[
         "backup/lib --skip=restore::",
     ),
     mutant(
-        "compress backups while a member is down",
-        "crates/ops/backup/src/compression.rs",
-        "format.unwrap_or(Format::V1)",
-        "format.unwrap_or(Format::V2)",
-        "backup/lib --skip=restore::",
-    ),
-    mutant(
-        "compress log files with zstd after an uncompressed backup",
-        "crates/ops/backup/src/archiver/scheduler.rs",
-        "oldest_format.unwrap_or(self.log_format).min(self.agreed)",
-        "self.agreed",
-        "backup/lib --skip=restore::",
-    ),
-    mutant(
         "a minority verifies a backup",
         "crates/ops/backup/src/draft.rs",
         "is_majority(comparison.same.len(),",

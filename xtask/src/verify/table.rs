@@ -201,17 +201,11 @@ const CLIENTS: Tool = Tool {
     inputs: &[RUNNERS, "interop/clients interop/etcd-on-a-journal"],
     script: "xtask suites clients --build-only",
 };
-const VERSION_1_0: Tool = Tool {
-    name: "mainstay-1.0.0",
+const VERSION_1_2: Tool = Tool {
+    name: "mainstay-1.2.0",
     stage: Outside,
     inputs: &[],
-    script: "build_release 1.0.0",
-};
-const VERSION_1_1: Tool = Tool {
-    name: "mainstay-1.1.0",
-    stage: Outside,
-    inputs: &[],
-    script: "build_release 1.1.0",
+    script: "build_release 1.2.0",
 };
 
 const SERVER: Tool = Tool {
@@ -729,12 +723,12 @@ pub const STEPS: &[Step] = &[
     },
     Step {
         name: "long/upgrade",
-        about: "a rolling upgrade from 1.0.0, and the way back",
+        about: "a rolling upgrade from 1.2.0, and the way back",
         runs: &[Release],
         manner: Waits,
         time_limit: minutes(20),
-        tools: &[&SERVER, &TESTS, &ETCD, &VERSION_1_0],
-        script: "MAINSTAY_1_0_0=$TARGET/tools/mainstay-1.0.0 xtask interop 1_0_0",
+        tools: &[&SERVER, &TESTS, &ETCD, &VERSION_1_2],
+        script: "MAINSTAY_1_2_0=$TARGET/tools/mainstay-1.2.0 xtask interop 1_2_0",
         ..STEP
     },
     Step {
@@ -867,14 +861,14 @@ pub const STEPS: &[Step] = &[
     },
     Step {
         name: "lab/chart",
-        about: "the Helm chart on a real cluster, and its upgrade from 1.1.0",
+        about: "the Helm chart on a real cluster, and its upgrade from 1.2.0",
         runs: &[Release],
         manner: Alone,
         time_limit: minutes(120),
         inputs: &["interop/lab interop/peers deploy docs/guides"],
-        tools: &[&SERVER, &ROOT, &POSTGRES, &VERSION_1_1],
+        tools: &[&SERVER, &ROOT, &POSTGRES, &VERSION_1_2],
         script: r#"
-            export MAINSTAY_1_1_0=$TARGET/tools/mainstay-1.1.0
+            export MAINSTAY_1_2_0=$TARGET/tools/mainstay-1.2.0
             as_root interop/lab/lab test chart "$MAINSTAY_BIN""#,
         ..STEP
     },

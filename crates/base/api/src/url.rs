@@ -3,7 +3,7 @@
 use core::net::IpAddr;
 use std::fmt;
 
-/// As the first peer URL of a `MemberAdd` request, this asks for a read replica. etcd and Mainstay 1.0.0 refuse it as an
+/// As the first peer URL of a `MemberAdd` request, this asks for a read replica. etcd refuses it as an
 /// invalid URL, whereas they would ignore a new field and add an ordinary learner.
 pub const REPLICA_MARKER: &str = "mainstay-replica";
 

@@ -23,7 +23,7 @@ pub(crate) use invariant;
 /// The advice appended to errors about damaged files. It points to `recover`, the only tool that can compare the files
 /// with the other members and with the backups.
 pub(crate) const REPAIR: &str = "Run 'mainstay recover --dry-run' on this machine to see what can be saved or rebuilt, before you \
-                                 replace the member (mainstay recover --rejoin)";
+                                 replace the member (mainstay rejoin)";
 
 /// Why a member could not be opened. Each message names the file and says what to do next.
 #[derive(Debug, thiserror::Error)]

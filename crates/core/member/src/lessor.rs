@@ -260,7 +260,7 @@ impl<W> Lessor<W> {
     }
 
     /// The checkpoints with which the primary tells the others how much time the longer leases have left as of `row`, one
-    /// list per entry. The numbers are negated, which makes etcd and version 1.1.0 ignore them.
+    /// list per entry. The numbers are negated, which makes etcd ignore them.
     pub fn announcements(&self, row: u64, now: Instant) -> Vec<Vec<(LeaseId, i64)>> {
         let row = row.min(i64::MAX as u64 >> ANNOUNCED_BITS) as i64;
         let long = self

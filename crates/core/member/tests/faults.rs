@@ -445,7 +445,7 @@ fn read_a_damaged_row(has_checksums: bool, reason: &str) {
     let Some(Output::Fatal(fatal)) = front.poll() else {
         panic!("the member continues");
     };
-    for part in ["/data/member/snap/db: ", reason, "--rejoin"] {
+    for part in ["/data/member/snap/db: ", reason, "mainstay rejoin"] {
         assert!(fatal.to_string().contains(part), "{fatal}");
     }
 }

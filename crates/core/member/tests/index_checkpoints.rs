@@ -146,7 +146,7 @@ fn damage_in_the_rows_that_a_start_skips_stops_the_member_for_good() {
         for (at, _) in copies {
             disk.flip(&config().db_path(), at as u64 + offset, mask).unwrap();
         }
-        // As in a file from Mainstay 1.1, only the index checkpoint can reveal the damage.
+        // As in a file without checksums, only the index checkpoint can reveal the damage.
         let raw = bbolt::raw::RawFile::open(&disk, &config().db_path(), Open::Write);
         raw.unwrap().drop_checksums().unwrap();
         let mut driver = Driver::open(&disk.shared(), &config(), 1).unwrap();

@@ -39,7 +39,7 @@ pub enum Fatal {
     /// writes, or the data directory is an old copy. The member must be replaced: see docs/runbooks/lost-member.md.
     #[error(
         "commit {commit} is beyond the last entry {last}: the log was damaged, truncated or lost; replace the member \
-         (mainstay recover --rejoin)"
+         (mainstay rejoin)"
     )]
     LogLost {
         /// The commit index that the leader sent.

@@ -138,7 +138,7 @@ pub struct Proposal<'a> {
     pub request: &'a [u8],
     /// The authenticated user. May be empty.
     pub user: &'a [u8],
-    /// `None` if etcd or Mainstay 1.1 has proposed the entry.
+    /// `None` if etcd has proposed the entry.
     pub stamp: Option<Stamp<'a>>,
 }
 

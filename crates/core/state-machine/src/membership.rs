@@ -254,9 +254,9 @@ pub struct ChangeContext {
 impl ChangeContext {
     /// Encodes the context as etcd does.
     ///
-    /// A read replica is not marked as a learner here, although the entry's type adds it to raft as one. etcd and
-    /// Mainstay 1.0.0 apply their learner limit to that mark, so without it they accept and refuse the same entries as
-    /// we do when they replay the log.
+    /// A read replica is not marked as a learner here, although the entry's type adds it to raft as one. etcd
+    /// applies its learner limit to that mark, so without it etcd accepts and refuses the same entries as we do when it
+    /// replays the log.
     pub fn to_json(&self) -> String {
         let mut row = self.member.to_row();
         row.is_learner = self.member.awaits_promotion();

@@ -11,16 +11,15 @@
 //!   cluster that has since vanished can't bring that cluster back after the founder has looked.
 //! - It looks at the backup target after the second round, when no cluster is left that could add a backup.
 //!
-//! A cluster may also be running where none of the listed members can see it, so a restore first waits for `silence`.
+//! If the target has backups, all members wait until a person restores them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fence::Fence;
-use types::{Lookup, MemberId};
+use types::MemberId;
 
 use crate::report::{Answer, Backups, Empty, List, Member, Reply, Report, Running, State, Target};
-use crate::silence::{Activity, Silence};
 
 /// How long the founder listens before it may act. A member that has data but is missing from the founder's list can
 /// only be discovered through its own questions, which it repeats more often than this.
@@ -35,7 +34,6 @@ pub struct Newcomer {
     url: String,
     list: List,
     own: Empty,
-    restores: bool,
     note: String,
     /// The number of the current round, and the answers that have arrived in it, by name.
     round: u64,
@@ -46,9 +44,6 @@ pub struct Newcomer {
     tickets: Option<BTreeMap<String, MemberId>>,
     /// The last member with data that has asked us.
     caller: Option<Caller>,
-    silence: Silence,
-    /// When the last round ended, which is before the look at the target that follows it.
-    round_ended: Duration,
     ticket_is_spent: bool,
     start: Option<Start>,
 }
@@ -79,10 +74,6 @@ pub enum Action {
     DrawTicket,
     /// List the backup target, and pass the result to [`Newcomer::handle_backups`].
     CheckBackups,
-    /// Restore the newest backup as a cluster whose only member has our ticket as its ID. That takes a while, so only
-    /// prepare the files at first, and install them if the next round ends with this action too. If anything fails, pass
-    /// the reason to [`Newcomer::set_note`] and continue with the next round.
-    Restore,
     /// Create the member's files, delete the stored ticket, and only then talk to other members.
     Start(Start),
 }
@@ -106,9 +97,13 @@ impl Start {
     /// evicted, or it would tell them that they were removed in an orderly way.
     pub fn fence(&self) -> Fence {
         match self {
-            Start::Found { .. } => Fence::default(),
+            Start::Found { .. } => Fence {
+                has_served: true,
+                ..Fence::default()
+            },
             Start::Join(cluster) => Fence {
                 standing: cluster.standing.clone(),
+                has_served: !cluster.is_fenced,
                 ..Fence::default()
             },
         }
@@ -116,22 +111,19 @@ impl Start {
 }
 
 impl Newcomer {
-    /// Creates the state machine. `restores` is `--auto-restore`. All times are measured from this call.
-    pub fn new(name: String, url: String, own: Empty, restores: bool) -> Newcomer {
+    /// Creates the state machine. All times are measured from this call.
+    pub fn new(name: String, url: String, own: Empty) -> Newcomer {
         Newcomer {
             name,
             url,
             list: List::new(),
             own,
-            restores,
             note: String::new(),
             round: 0,
             answers: BTreeMap::new(),
             promised_round: 0,
             tickets: None,
             caller: None,
-            silence: Silence::default(),
-            round_ended: Duration::ZERO,
             ticket_is_spent: false,
             start: None,
         }
@@ -140,11 +132,6 @@ impl Newcomer {
     /// Why the process is waiting.
     pub fn note(&self) -> &str {
         &self.note
-    }
-
-    /// Replaces the reason for waiting until the end of the next round.
-    pub fn set_note(&mut self, note: String) {
-        self.note = note;
     }
 
     /// The member ID that the process will have.
@@ -241,7 +228,6 @@ impl Newcomer {
         if let Some(start) = &self.start {
             return Action::Start(start.clone());
         }
-        self.round_ended = now;
         let before = self.tickets.take();
         self.caller.take_if(|caller| now >= caller.asked_at + REMEMBER);
         if self.ticket_is_spent {
@@ -260,19 +246,8 @@ impl Newcomer {
         }
     }
 
-    /// Continues after [`Action::CheckBackups`], with the signs of life of the clusters in the target, if it has any.
-    pub fn handle_backups(&mut self, found: Lookup<Activity>, now: Duration) -> Action {
-        // While we can't read the target, a running cluster may be unable to write to it, so the silence starts over.
-        let mut silence = std::mem::take(&mut self.silence);
-        let (backups, noise) = match found {
-            Lookup::Found(activity) => {
-                let noise = silence.observe(&activity, self.round_ended, now);
-                self.silence = silence;
-                (Backups::Present, noise)
-            }
-            Lookup::Absent => (Backups::Absent, None),
-            Lookup::Unknown(reason) => (Backups::Unknown(reason), None),
-        };
+    /// Continues after [`Action::CheckBackups`], with what the target holds.
+    pub fn handle_backups(&mut self, backups: Backups) -> Action {
         let Some(target) = &mut self.own.target else {
             return Action::Wait;
         };
@@ -282,15 +257,14 @@ impl Newcomer {
             Backups::Unknown(reason) => self.wait(format!(
                 "no member has data, but the backup target may have some, and it can't be read: {reason}"
             )),
-            Backups::Present if !self.restores => self.wait(format!(
-                "no member has data, but {url} has backups; set --auto-restore to restore them, or choose an empty \
-                 --backup-target to start an empty cluster"
+            Backups::Present => self.wait(format!(
+                "no member has data, but {url} has backups; to restore them, run 'mainstay recover' beside one of the \
+                 waiting members, or choose an empty --backup-target to start an empty cluster"
             )),
             _ if !self.is_founder() => self.found(),
             // A directory can have the same path on all machines and yet be a different one on each.
-            _ => match self.other_view_of_target(&backups).or(noise) {
+            _ => match self.other_view_of_target(&backups) {
                 Some(reason) => self.wait(reason),
-                None if backups == Backups::Present => Action::Restore,
                 None => self.found(),
             },
         }
@@ -314,8 +288,7 @@ impl Newcomer {
         Action::Wait
     }
 
-    /// Whether this is the member that would form or restore the cluster.
-    pub fn is_founder(&self) -> bool {
+    fn is_founder(&self) -> bool {
         founder(&self.list) == Some(&self.name)
     }
 

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use fence::{Difference, Fence};
+use fence::{Difference, Fence, Reason, Rival};
 use quorum::{Pace, Promotion, Streaks};
 use types::{LogIndex, MemberId};
 
@@ -28,6 +28,8 @@ const LEARNER_PATIENCE: Duration = Duration::from_secs(30);
 pub struct Reconciler {
     /// The URLs of the processes that have asked us, with the time of their last question.
     callers: BTreeMap<String, Duration>,
+    /// The replacements of any cluster that have asked us during this round. We may be unable to ask them back.
+    claims: Vec<Running>,
     pace: Pace,
     silence: Streaks<bool>,
     health: Streaks<bool>,
@@ -69,7 +71,13 @@ impl Reconciler {
     /// Takes note of a question, so that the next rounds ask back. This is how we learn of members that our own list
     /// doesn't have yet.
     pub fn handle_question(&mut self, asker: &Report, now: Duration) {
-        self.sides.handle_question(asker);
+        if let Some(other) = asker
+            .running()
+            .filter(|other| !other.standing.replaces().is_empty())
+            && self.claims.len() < CALLERS_MAX
+        {
+            self.claims.push(other.clone());
+        }
         self.callers.retain(|_, at| now < *at + CALLER_MEMORY);
         if self.callers.len() < CALLERS_MAX || self.callers.contains_key(&asker.url) {
             self.callers.insert(asker.url.clone(), now);
@@ -92,6 +100,11 @@ impl Reconciler {
         &self.moved
     }
 
+    /// The members of separate clusters that the last round has found.
+    pub fn rivals(&self) -> &[Rival] {
+        &self.sides.rivals
+    }
+
     /// Ends a round, and updates `fence` with its findings.
     pub fn next(&mut self, survey: &Survey, fence: &mut Fence, now: Duration) -> Step {
         let Some(own) = survey.own.running() else {
@@ -100,13 +113,24 @@ impl Reconciler {
         if let Some(error) = copy_of_running_member(survey, own) {
             return Step::Fail(error);
         }
-        let strangers = self.sides.sort(survey, own, fence, now);
+        self.sides.sort(survey, own, fence, now);
+        for other in self
+            .claims
+            .drain(..)
+            .filter(|other| other.replaces(own.cluster_id))
+        {
+            fence.standing.note_replaced_by(other.cluster_id);
+        }
+        let urls = survey.running().map(|(url, ..)| url.clone());
+        let strangers = urls.filter(|url| self.sides.is_stranger(url)).collect();
         let cluster = Cluster::new(survey, own, strangers, self.pace.observe(own.applied, now));
         if !fence.standing.is_replaced() && cluster.has_removed_us() {
             return Step::Leave;
         }
         self.remember(&cluster, now);
-        if let Some(reason) = fence.reason() {
+        // A minority may grow into a majority, unless it could take the members that another cluster is waiting for.
+        let may_grow = |reason: &Reason| *reason == Reason::Minority && cluster.has_list_to_itself();
+        if let Some(reason) = fence.reason().filter(|reason| !may_grow(reason)) {
             return Step::Wait(format!("{} refuses writes, because {reason}", survey.own.name));
         }
         match own.leader {
@@ -298,17 +322,19 @@ impl<'a> Cluster<'a> {
         {
             match &self.survey.answers[url] {
                 Answer::Reply(reply) if reply.asker_was_removed => {
-                    // Version 1.1.0 doesn't say whether it was forced, which would have left it as the only member.
-                    let may_be_forced = other.process.is_none()
-                        && other.members.len() == 1
-                        && self.survey.own.list.contains_key(&self.survey.own.name);
-                    is_claimed |= !may_be_forced && !other.is_fenced && other.applied >= self.own.applied;
+                    is_claimed |= !other.is_fenced && other.applied >= self.own.applied;
                 }
                 _ => drop(supporters.insert(other.id)),
             }
         }
         let supporters = self.voters().filter(|voter| supporters.contains(&voter.id));
         is_claimed && !self.own.has_quorum && !self.is_majority(supporters.count())
+    }
+
+    /// Whether every listed member has answered, and is either empty or one of ours.
+    fn has_list_to_itself(&self) -> bool {
+        let known = || self.reports.values().chain(&self.newcomers);
+        (self.survey.own.list.values()).all(|url| known().any(|report| report.url == *url))
     }
 
     fn is_silent(&self, member: &Member) -> bool {

@@ -45,7 +45,6 @@ pub struct Empty {
     /// Its backup target, if it has one.
     pub target: Option<Target>,
     /// The member with data that has recently contacted it, if there is one.
-    #[serde(default)]
     pub caller: Option<String>,
 }
 
@@ -90,20 +89,17 @@ pub struct Running {
     pub has_only_founders: bool,
     /// The names that were once in its list, and no longer are.
     pub dropped: BTreeSet<String>,
-    /// A random number that identifies the process. Version 1.1.0 sends neither this field nor the following ones.
-    pub process: Option<u64>,
+    /// A random number that identifies the process.
+    pub process: u64,
     /// The index, the term and the revision of one recent view of its store.
     pub store: Option<(LogIndex, Term, Revision)>,
     /// One of its client URLs.
     pub client_url: Option<String>,
     /// Whether it is connected to its leader or, if it leads, to a quorum.
-    #[serde(default)]
     pub has_quorum: bool,
     /// Whether it refuses writes for any [`fence::Reason`].
-    #[serde(default)]
     pub is_fenced: bool,
-    /// The decisions between its cluster and others.
-    #[serde(default)]
+    /// What its cluster knows of its relatives.
     pub standing: Standing,
 }
 
@@ -168,12 +164,17 @@ impl Survey {
 }
 
 impl Running {
+    /// Whether its cluster is the declared replacement of a separate cluster with this ID.
+    pub fn replaces(&self, cluster_id: u64) -> bool {
+        cluster_id != self.cluster_id && self.standing.replaces().contains(&cluster_id)
+    }
+
     /// The facts that tell its history from others.
     pub fn position(&self) -> Position<'_> {
         Position {
             cluster_id: self.cluster_id,
             id: self.id,
-            process: self.process,
+            process: Some(self.process),
             applied: self.store,
             evicted: &self.standing.evicted,
         }

@@ -10,16 +10,19 @@ use std::path::Path;
 use crate::age::{self, Identity, Recipient};
 use crate::catalog::{Catalog, Entry, State};
 use crate::checksum::{Hashing, OnProgress, copy, copy_snapshot};
-use crate::compression::{Format, compress, decompress};
+use crate::compression::{compress, decompress};
 use crate::draft::Draft;
 use crate::error::Error;
 use crate::location::Location;
-use crate::manifest::{MANIFEST_BYTES_MAX, Manifest};
+use crate::manifest::{COMPRESSED, MANIFEST_BYTES_MAX, Manifest};
 use crate::name::{BackupId, MANIFEST};
 use crate::paced_file::PacedFile;
 use crate::receipt::Receipts;
 use crate::retention::Policy;
 use crate::snapshot::Snapshot;
+
+/// The name of the dummy backups that version 1.2 left as a warning to older versions. Operators can't choose it.
+const NOTICE: &str = "needs a newer Mainstay";
 
 /// The backups of one cluster in one target.
 pub struct Archive {
@@ -37,7 +40,51 @@ pub struct StoreOptions {
     pub name: Option<String>,
     pub recipients: Vec<Recipient>,
     pub policy: Option<Policy>,
-    pub format: Format,
+}
+
+impl Location {
+    /// Finds the cluster with this hexadecimal ID, or the target's only cluster if `wanted` is empty.
+    ///
+    /// # Errors
+    /// If there is no such cluster. The message lists the clusters to choose from.
+    pub fn choose_cluster(&self, wanted: &str) -> Result<u64, Error> {
+        let all = self.clusters()?;
+        let found = match (wanted, all.as_slice()) {
+            ("", [only]) => Some(*only),
+            _ => u64::from_str_radix(wanted, 16).ok().filter(|id| all.contains(id)),
+        };
+        if let Some(cluster_id) = found {
+            return Ok(cluster_id);
+        }
+        let (mut text, current) = (
+            format!("choose one of the clusters in {}:", self.url),
+            self.current_clusters()?,
+        );
+        for cluster_id in all {
+            let inventory = self.archive(cluster_id).inventory()?;
+            let newest = match (inventory.newest(), inventory.catalog.complete().next_back()) {
+                (Some(point), Some((_, manifest))) => {
+                    format!("ends at {point}, member {:?}", manifest.member)
+                }
+                _ => "has no complete backup".to_owned(),
+            };
+            let fate = if current.contains(&cluster_id) {
+                ""
+            } else {
+                " (replaced)"
+            };
+            text += &format!("\n  --cluster-id={cluster_id:016x}   {newest}{fate}");
+        }
+        Err(Error::Settings(text))
+    }
+
+    /// The files of one cluster.
+    pub fn archive(&self, cluster_id: u64) -> Archive {
+        Archive {
+            location: self.clone(),
+            cluster_id,
+        }
+    }
 }
 
 impl Archive {
@@ -60,7 +107,7 @@ impl Archive {
             nonce: fastrand::u32(..),
         };
         let mut manifest = Manifest {
-            format: options.format as u64,
+            format: COMPRESSED,
             cluster_id: format!("{:016x}", self.cluster_id),
             id: id.to_string(),
             name: options.name.clone(),
@@ -72,15 +119,11 @@ impl Archive {
             comparison: draft.comparison.clone(),
             policy: options.policy.clone(),
             point: draft.point,
-            peer_urls: crate::manifest::peer_urls(&draft.snapshot.rows()),
         };
         let mut files = vec![manifest.file()];
         let stored = self
             .store_snapshot(&draft.snapshot, &options.recipients, &mut manifest, progress)
             .and_then(|()| {
-                if options.format == Format::V2 {
-                    self.store_notice(id, &manifest)?;
-                }
                 files.push(format!("{id}{MANIFEST}"));
                 self.store_text(&files[1], &manifest.encode())
             });
@@ -93,11 +136,7 @@ impl Archive {
             let _ = self.delete(&entry);
         }
         stored?;
-        // Mainstay 1.0.0 prunes the backups that it can read, but leaves their receipts behind. We would then report
-        // those backups as lost, so they get no receipt.
-        if options.format == Format::V2 {
-            self.receipts().write(&id.to_string())?;
-        }
+        self.receipts().write(&id.to_string())?;
         Ok(entry)
     }
 
@@ -121,14 +160,11 @@ impl Archive {
         // backups.
         let mut identities = Vec::new();
         let mut upload = || {
-            let mut stream: Box<dyn Read> = Box::new(Uploading {
+            let mut stream: Box<dyn Read> = Box::new(compress(Uploading {
                 plain: snapshot.reader()?,
                 total: snapshot.content.bytes,
                 progress,
-            });
-            if manifest.format() == Format::V2 {
-                stream = Box::new(compress(stream)?);
-            }
+            })?);
             if !recipients.is_empty() {
                 identities.push(Identity::generate());
                 stream = Box::new(age::encrypt(
@@ -146,7 +182,7 @@ impl Archive {
     }
 
     /// Uploads a small file, such as a manifest, and reads it back.
-    pub(crate) fn store_text(&self, file: &str, text: &str) -> Result<(), Error> {
+    fn store_text(&self, file: &str, text: &str) -> Result<(), Error> {
         let path = self.path(file);
         let written = self.location.target.write(&path, &mut text.as_bytes());
         written.map_err(self.location.failed("write", &path))?;
@@ -199,9 +235,8 @@ impl Archive {
                 state,
                 files: sizes.into_keys().collect(),
             };
-            match entry.is_notice() {
-                true => catalog.notices.push(entry),
-                false => catalog.entries.push(entry),
+            if entry.name() != Some(NOTICE) {
+                catalog.entries.push(entry);
             }
         }
         Ok(catalog)
@@ -296,9 +331,9 @@ impl Archive {
         let stored = self.location.target.read(&self.path(&file)).map_err(unreadable)?;
         let on_bytes = |bytes| progress("reading", bytes, manifest.stored_bytes);
         let mut stored = Hashing::new(stored.take(manifest.stored_bytes.saturating_add(1)), &on_bytes);
-        let mut copy_plain = |plain: &mut dyn Read| match manifest.format() {
-            Format::V1 => copy_snapshot(plain, manifest.content.bytes, to),
-            Format::V2 => copy_snapshot(
+        let mut copy_plain = |plain: &mut dyn Read| match manifest.is_compressed() {
+            false => copy_snapshot(plain, manifest.content.bytes, to),
+            true => copy_snapshot(
                 &mut decompress(BufReader::new(plain))?,
                 manifest.content.bytes,
                 to,

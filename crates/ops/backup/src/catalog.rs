@@ -16,13 +16,14 @@ const UNFINISHED_SECONDS_MAX: i64 = DAY;
 /// two backups are at most this far apart.
 pub(crate) const OVERLAP_SECONDS_MAX: i64 = 300;
 
+/// A backup or log file dated more than this far into the future is assumed to come from a wrong clock.
+pub(crate) const FUTURE_SECONDS_MAX: i64 = 60;
+
 /// The backups of one cluster.
 #[derive(Debug, Default)]
 pub struct Catalog {
     /// The backups, oldest first.
     pub entries: Vec<Entry>,
-    /// The entries that only look like backups to Mainstay 1.0.0 (see `notice`), oldest first.
-    pub(crate) notices: Vec<Entry>,
     /// The backups from histories whose loss has been accepted. Only an inventory fills this in.
     pub(crate) given_up: BTreeSet<BackupId>,
 }
@@ -92,12 +93,6 @@ impl Entry {
 }
 
 impl Catalog {
-    /// The [`Manifest::peer_urls`] of the newest backup that has any.
-    pub fn newest_voters(&self) -> std::collections::BTreeMap<String, String> {
-        let mut all = self.complete().map(|(_, manifest)| &manifest.peer_urls);
-        all.rfind(|urls| !urls.is_empty()).cloned().unwrap_or_default()
-    }
-
     /// The complete backups, oldest first.
     pub fn complete(&self) -> impl DoubleEndedIterator<Item = (&Entry, &Manifest)> {
         self.entries
@@ -114,14 +109,19 @@ impl Catalog {
 
     /// Finds the places where the revision went backwards between two backups, and returns the earlier backup of each
     /// such pair. This happens when a cluster restarts without its data: it keeps its ID, so its empty backups end up
-    /// in the same folder as the good ones.
+    /// in the same folder as the good ones. A backup that is dated in the future has no known place in that order.
     pub(crate) fn before_resets(&self) -> impl Iterator<Item = BackupId> {
-        let ids = || self.complete().map(|(entry, _)| entry.id);
-        ids().zip(ids().skip(1)).filter_map(|(before, after)| {
-            let may_overlap =
-                after.time - before.time <= OVERLAP_SECONDS_MAX && after.revision.0 > before.revision.0 / 2;
-            (after.revision < before.revision && !may_overlap).then_some(before)
-        })
+        let time_max = crate::now() + FUTURE_SECONDS_MAX;
+        let ids = (self.complete().map(|(entry, _)| entry.id)).filter(move |id| id.time <= time_max);
+        let ids = Vec::from_iter(ids);
+        ids.clone()
+            .into_iter()
+            .zip(ids.into_iter().skip(1))
+            .filter_map(|(before, after)| {
+                let may_overlap = after.time - before.time <= OVERLAP_SECONDS_MAX
+                    && after.revision.0 > before.revision.0 / 2;
+                (after.revision < before.revision && !may_overlap).then_some(before)
+            })
     }
 
     /// Applies [`check_encryption`] to the newest backup.

@@ -1,4 +1,4 @@
-//! The two formats of a target's files, the choice between them, and zstd streams with bounded memory.
+//! zstd streams with bounded memory.
 
 use std::io::{self, BufRead, ErrorKind, Read};
 
@@ -6,36 +6,6 @@ use std::io::{self, BufRead, ErrorKind, Read};
 const LEVEL: i32 = 3;
 /// We refuse files that need a window of more than 8 MiB, so that a hostile file can't make us allocate more.
 const WINDOW_LOG_MAX: u32 = 23;
-
-/// The format in which backups and log files are written. A target may hold a mix of both.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Format {
-    /// The format of Mainstay 1.0.0. Snapshots aren't compressed, and log files are compressed with gzip.
-    V1 = 1,
-    /// Snapshots and log files are compressed with zstd.
-    #[default]
-    V2 = 2,
-}
-
-impl Format {
-    /// The format to write, given the newest format that each member can read.
-    ///
-    /// `None` stands for a member that is down or hasn't told us yet. It counts as [`Format::V1`], because being down
-    /// is exactly what a member looks like while it is rolled back to an older version.
-    pub fn agreed(members: impl IntoIterator<Item = Option<Format>>) -> Format {
-        let formats = members.into_iter().map(|format| format.unwrap_or(Format::V1));
-        formats.min().unwrap_or_default()
-    }
-
-    /// The newest of our formats that a program can read if it reads all formats up to `number`.
-    pub fn up_to(number: u64) -> Format {
-        if number >= Format::V2 as u64 {
-            Format::V2
-        } else {
-            Format::V1
-        }
-    }
-}
 
 /// Returns a reader that compresses `plain` into one zstd frame with a checksum.
 pub(crate) fn compress<R: Read>(plain: R) -> io::Result<impl Read + use<R>> {
@@ -65,20 +35,7 @@ impl<R: Read> Read for Decompressing<R> {
 
 #[cfg(test)]
 mod tests {
-    use super::Format::{V1, V2};
     use super::*;
-
-    #[test]
-    fn the_new_format_needs_every_member() {
-        for (members, expected) in [
-            (&[Some(V2)][..], V2),
-            (&[Some(V2), Some(Format::up_to(3))], V2),
-            (&[Some(V2), Some(V1), Some(V2)], V1),
-            (&[Some(V2), Some(V2), None], V1),
-        ] {
-            assert_eq!(Format::agreed(members.iter().copied()), expected, "{members:?}");
-        }
-    }
 
     #[test]
     fn a_file_that_needs_a_large_window_is_refused() {

@@ -65,10 +65,10 @@ pub enum Error {
     Unreachable(String),
 }
 
-/// The source of an [`Error::Target`] if the target lacks the mark that a member remembers.
+/// The source of an [`Error::Target`] if a directory that has been used has none of our files.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the backup target has been used before, but its mark is missing. Check that its volume is mounted. Only if you \
+    "the backup target has been used before, but has none of its files. Check that its volume is mounted. Only if you \
      emptied or replaced the target on purpose, run '{command}' on this machine"
 )]
 pub(crate) struct Unmarked {

@@ -1,15 +1,13 @@
-//! Tells the real backup target from an empty place with the same URL, such as the mount point of a missing volume.
+//! Tells the real backup target from an empty directory with the same path, such as the mount point of a missing volume.
 //!
-//! On first use, a member *adopts* its target: it makes sure that there is a *mark*, a small file with a random name in
-//! the top folder, and remembers that name in its data directory. From then on, a target without this file counts as
-//! unreachable. The name is random because a member that boots without any of its volumes will mark the wrong place.
-//! Only an operator's mark ([`Location::mark`]) can stand in for the remembered one.
+//! A member remembers in its data directory that it has used a target. From then on, a directory with none of our files
+//! counts as unreachable. Any of them will do, because an expiry rule may delete the older ones. To a target that has none
+//! yet, the member adds a *mark*. A bucket needs no such care, since it can't fail to be mounted.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mutex::lock;
@@ -21,11 +19,10 @@ use crate::error::{Error, Unmarked};
 use crate::location::{Location, cluster_id};
 use crate::target::{Listing, Target};
 
+/// Version 1.2 gave each mark a random name with this prefix.
 const MARK_PREFIX: &str = "mainstay-target.";
-const BY_MEMBER: &str = ".adopted";
-const BY_OPERATOR: &str = ".confirmed";
-const MARK_TEXT: &str = "Mainstay recognises its backup target by this file. Keep it with the backups.\n";
-/// Versions 1.0.0 and 1.1.0 empty this file whenever they start with a backup target.
+const MARK: &str = "mainstay-target.confirmed";
+const MARK_TEXT: &str = "This directory is a backup target of Mainstay.\n";
 const MEMORY_FILE: &str = "member/makes-backups";
 const MEMORY_BYTES_MAX: u64 = 1 << 20;
 
@@ -40,7 +37,7 @@ pub struct Guard {
     saved: Mutex<BTreeMap<String, Known>>,
 }
 
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Known {
     /// The member has never used this URL.
@@ -48,10 +45,8 @@ enum Known {
     New,
     /// The member has never used this URL, but the cluster that it has joined may have.
     Joined,
-    /// An earlier release or another member has used the target, so it must hold backups or some mark.
+    /// This member or another one has used the target, so it must hold some of our files.
     Used,
-    /// The target has a mark with this name.
-    Marked(String),
 }
 
 impl Guard {
@@ -59,15 +54,16 @@ impl Guard {
     pub fn load(data_dir: &Path, location: &Location) -> Arc<Guard> {
         let path = data_dir.join(MEMORY_FILE);
         let text = File::open(&path).and_then(|file| io::read_to_string(file.take(MEMORY_BYTES_MAX)));
-        let saved: Option<BTreeMap<String, Known>> = match text {
+        let saved: Option<BTreeMap<String, serde_json::Value>> = match text {
             Err(error) if error.kind() == ErrorKind::NotFound => Some(BTreeMap::new()),
             text => text.ok().and_then(|text| serde_json::from_str(&text).ok()),
         };
-        let known = match saved {
-            Some(ref saved) => saved.get(&location.url).cloned().unwrap_or_default(),
-            // The member has made backups, and we have to assume that it made them here.
-            None => Known::Used,
-        };
+        // Whatever we can't read was written by a member that has made backups.
+        let parse = |(url, value)| (url, serde_json::from_value(value).unwrap_or(Known::Used));
+        let saved = saved.map(|saved| BTreeMap::from_iter(saved.into_iter().map(parse)));
+        let known = (saved.as_ref()).map_or(Known::Used, |saved| {
+            saved.get(&location.url).copied().unwrap_or_default()
+        });
         Arc::new(Guard {
             url: location.url.clone(),
             known: Mutex::new(known),
@@ -76,22 +72,23 @@ impl Guard {
         })
     }
 
-    /// Wraps the target so that every request fails if the marker file that this member saw there has disappeared, for
-    /// example because a volume isn't mounted.
+    /// Wraps a directory that has been used, so that every request fails while it has none of our files.
     pub fn protect(self: &Arc<Guard>, location: Location) -> Location {
+        if location.is_bucket() {
+            return location;
+        }
         Location {
             url: location.url.clone(),
             target: Arc::new(Guarded {
                 inner: location,
                 guard: self.clone(),
-                is_trusted: AtomicBool::new(false),
             }),
         }
     }
 
     /// The target's [`Location::digest`], if the member knows that the target has been used.
     pub fn digest_if_used(&self) -> Option<String> {
-        matches!(self.known(), Known::Used | Known::Marked(_)).then(|| sha256(self.url.as_bytes()))
+        (self.known() == Known::Used).then(|| sha256(self.url.as_bytes()))
     }
 
     /// Records in the data directory that the member runs with this target. `has_joined` says that the member has just
@@ -122,64 +119,24 @@ impl Guard {
         ask_peers: &dyn Fn() -> Lookup<()>,
     ) -> Result<(), Error> {
         match self.known() {
-            Known::Marked(_) => return Ok(()),
-            Known::New => location.create()?,
-            Known::Used => {}
-            Known::Joined if location.list("").is_ok_and(|top| is_used(&top)) => self.note_used(),
+            Known::Used => return Ok(()),
+            _ if location.is_bucket() || location.has_our_files().unwrap_or(false) => {}
+            Known::New => location.mark()?,
             Known::Joined => match ask_peers() {
-                Lookup::Found(()) => self.note_used(),
-                Lookup::Absent => location.create()?,
+                Lookup::Found(()) => {}
+                Lookup::Absent => location.mark()?,
                 Lookup::Unknown(reason) => {
                     let text = format!("it has no backups, and we don't know whether it should: {reason}");
                     return Err(location.failed("use", "")(io::Error::other(text)));
                 }
             },
         }
-        self.check(location).map_err(location.failed("list", ""))?;
-        let top = location.list("")?;
-        let name = match find_mark(&top, BY_MEMBER).or_else(|| find_mark(&top, BY_OPERATOR)) {
-            Some(name) => name,
-            None => location.write_mark(BY_MEMBER)?,
-        };
-        *lock(&self.known) = Known::Marked(name);
+        *lock(&self.known) = Known::Used;
         Ok(())
     }
 
-    fn note_used(&self) {
-        let mut known = lock(&self.known);
-        if *known == Known::Joined {
-            *known = Known::Used;
-        }
-    }
-
     fn known(&self) -> Known {
-        lock(&self.known).clone()
-    }
-
-    /// Fails unless the target is the one that the member remembers.
-    fn check(&self, location: &Location) -> io::Result<()> {
-        let top = || location.target.list("");
-        let is_right = match self.known() {
-            Known::New | Known::Joined => true,
-            _ if location.is_missing() => false,
-            Known::Used => is_used(&top()?),
-            Known::Marked(name) => match location.target.read(&name) {
-                Ok(_) => true,
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                Err(_) => {
-                    let confirmed = find_mark(&top()?, BY_OPERATOR);
-                    confirmed
-                        .map(|name| *lock(&self.known) = Known::Marked(name))
-                        .is_some()
-                }
-            },
-        };
-        match is_right {
-            true => Ok(()),
-            false => Err(io::Error::other(Unmarked {
-                command: location.command("mark"),
-            })),
-        }
+        *lock(&self.known)
     }
 
     fn save(&self) -> io::Result<()> {
@@ -200,14 +157,11 @@ impl Guard {
 }
 
 impl Location {
-    /// Declares that this is the right place for backups, whichever mark the members remember. Creates a missing
-    /// directory.
+    /// Declares that this is the right place for backups, although it has none. Creates a missing directory.
     pub fn mark(&self) -> Result<(), Error> {
         self.create()?;
-        match find_mark(&self.list("")?, BY_OPERATOR) {
-            Some(_) => Ok(()),
-            None => self.write_mark(BY_OPERATOR).map(drop),
-        }
+        let written = self.target.write(MARK, &mut MARK_TEXT.as_bytes());
+        written.map_err(self.failed("write", MARK))
     }
 
     /// A hash of the URL, with which processes can compare their targets without publishing them.
@@ -215,7 +169,7 @@ impl Location {
         sha256(self.url.as_bytes())
     }
 
-    /// Returns the same target, but with requests that fail while it has neither backups nor a mark.
+    /// Returns the same target, but with requests that fail while it has none of our files.
     pub fn known_as_used(self) -> Location {
         let guard = Guard {
             known: Mutex::new(Known::Used),
@@ -224,83 +178,53 @@ impl Location {
         Arc::new(guard).protect(self)
     }
 
-    fn write_mark(&self, ending: &str) -> Result<String, Error> {
-        let name = format!("{MARK_PREFIX}{:016x}{ending}", fastrand::u64(..));
-        let written = self.target.write(&name, &mut MARK_TEXT.as_bytes());
-        written.map_err(self.failed("write", &name))?;
-        // Remembering a mark that wasn't really stored would lock the member out.
-        self.target.read(&name).map_err(self.failed("read", &name))?;
-        Ok(name)
+    fn has_our_files(&self) -> io::Result<bool> {
+        if self.is_missing() {
+            return Ok(false);
+        }
+        let Listing { files, folders } = self.target.list("")?;
+        let is_ours = |name: &String| {
+            cluster_id(name).is_some() || ["decisions", "heartbeats"].contains(&name.as_str())
+        };
+        Ok(folders.iter().any(is_ours) || files.iter().any(|(name, _)| name.starts_with(MARK_PREFIX)))
     }
-}
-
-fn find_mark(top: &Listing, ending: &str) -> Option<String> {
-    let names = top.files.iter().map(|(name, _)| name);
-    names
-        .filter(|name| name.starts_with(MARK_PREFIX) && name.ends_with(ending))
-        .min()
-        .cloned()
-}
-
-fn is_used(top: &Listing) -> bool {
-    top.folders.iter().any(|name| cluster_id(name).is_some())
-        || [BY_MEMBER, BY_OPERATOR]
-            .iter()
-            .any(|ending| find_mark(top, ending).is_some())
 }
 
 struct Guarded {
     inner: Location,
     guard: Arc<Guard>,
-    /// Set for a bucket that passed its last check. A bucket can be emptied, but it can't turn into another one as a
-    /// directory can, so we save the request for the mark whenever we find what we were looking for.
-    is_trusted: AtomicBool,
 }
 
 impl Guarded {
-    fn check(&self) -> io::Result<()> {
-        let checked = self.guard.check(&self.inner);
-        self.is_trusted
-            .store(checked.is_ok() && self.inner.is_bucket(), Ordering::Relaxed);
-        checked
-    }
-
-    fn check_unless_trusted(&self) -> io::Result<()> {
-        match self.is_trusted.load(Ordering::Relaxed) {
+    /// Makes a request. The volume may go away at any moment, so we check for it both before and afterwards.
+    fn request<T>(&self, request: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        let check = || match self.guard.known() != Known::Used || self.inner.has_our_files()? {
             true => Ok(()),
-            false => self.check(),
-        }
+            false => Err(io::Error::other(Unmarked {
+                command: self.inner.command("mark"),
+            })),
+        };
+        check()?;
+        let result = request();
+        check().and(result)
     }
 }
 
 impl Target for Guarded {
     fn write(&self, path: &str, content: &mut dyn Read) -> io::Result<()> {
-        self.check()?;
-        self.inner.target.write(path, content)?;
-        self.check_unless_trusted()
+        self.request(|| self.inner.target.write(path, content))
     }
 
     fn read(&self, path: &str) -> io::Result<Box<dyn Read + '_>> {
-        self.check_unless_trusted()?;
-        match self.inner.target.read(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => self.check().and(Err(error)),
-            opened => opened,
-        }
+        self.request(|| self.inner.target.read(path))
     }
 
     fn list(&self, folder: &str) -> io::Result<Listing> {
-        self.check_unless_trusted()?;
-        let listing = self.inner.target.list(folder)?;
-        // The top folder of an emptied bucket may still hold other people's files.
-        if folder.is_empty() || listing.files.is_empty() && listing.folders.is_empty() {
-            self.check()?;
-        }
-        Ok(listing)
+        self.request(|| self.inner.target.list(folder))
     }
 
     fn delete(&self, path: &str) -> io::Result<()> {
-        self.check_unless_trusted()?;
-        self.inner.target.delete(path)
+        self.request(|| self.inner.target.delete(path))
     }
 
     fn delete_empty_folder(&self, folder: &str) {
@@ -312,7 +236,7 @@ impl Target for Guarded {
 mod tests {
     use super::*;
 
-    /// Fills the target with nothing, the backups of an earlier release, or a mark.
+    /// Fills the target with nothing, backups or a mark.
     fn prepare(location: &Location, content: &str) {
         if content != "missing" {
             location.create().unwrap();
@@ -322,7 +246,10 @@ mod tests {
                 .target
                 .write("0000000000000007/full/a", &mut io::empty())
                 .unwrap(),
-            "other-mark" => drop(location.write_mark(BY_MEMBER).unwrap()),
+            "old mark" => location
+                .target
+                .write("mainstay-target.07.adopted", &mut io::empty())
+                .unwrap(),
             "confirmed" => location.mark().unwrap(),
             _ => {}
         }
@@ -330,14 +257,14 @@ mod tests {
 
     #[test]
     fn a_member_only_uses_a_target_that_fits_what_it_knows() {
-        let contents = ["missing", "empty", "backups", "other-mark", "confirmed"];
+        let contents = ["missing", "empty", "backups", "old mark", "confirmed"];
         for (past, peers, first_accepted) in [
             ("new", Lookup::Found(()), 0),
             ("joined", Lookup::Absent, 0),
             ("joined", Lookup::Found(()), 2),
             ("joined", Lookup::Unknown(String::new()), 2),
             ("upgraded", Lookup::Absent, 2),
-            ("adopted", Lookup::Absent, 4),
+            ("adopted", Lookup::Absent, 2),
         ] {
             for (at, content) in contents.into_iter().enumerate() {
                 let dir = tempfile::tempdir().unwrap();
@@ -345,7 +272,11 @@ mod tests {
                 let location = Location::open(target.to_str().unwrap()).unwrap();
                 fs::create_dir(data.join("member")).unwrap();
                 if past == "upgraded" {
-                    fs::write(data.join(MEMORY_FILE), "").unwrap();
+                    let text = format!(
+                        r#"{{"{}":{{"marked":"mainstay-target.01.adopted"}}}}"#,
+                        location.url
+                    );
+                    fs::write(data.join(MEMORY_FILE), text).unwrap();
                 }
                 let guard = Guard::load(data, &location);
                 guard.note_start(past == "joined").unwrap();
@@ -369,12 +300,12 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_vanishes_is_never_taken_for_empty() {
-        for (is_bucket, content) in [
-            (false, "missing"),
-            (false, "empty"),
-            (false, "backups"),
-            (true, "empty"),
+    fn a_directory_that_vanishes_is_never_taken_for_empty_but_a_bucket_may_be_emptied() {
+        for (is_bucket, content, is_refused) in [
+            (false, "missing", true),
+            (false, "empty", true),
+            (false, "backups", false),
+            (true, "empty", false),
         ] {
             let dir = tempfile::tempdir().unwrap();
             let target = dir.path().join("target");
@@ -389,11 +320,10 @@ mod tests {
             assert!(guarded.clusters().unwrap().is_empty());
             fs::remove_dir_all(&target).unwrap();
             prepare(&plain, content);
-            assert_eq!(guarded.list("a/").unwrap_err().cause(), "unmarked");
-            assert_ne!(
-                guarded.target.read("a").err().unwrap().kind(),
-                ErrorKind::NotFound
-            );
+            let cause = guarded.list("a/").err().map(|error| error.cause());
+            assert_eq!(cause, is_refused.then_some("unmarked"), "{content}");
+            let kind = guarded.target.read("a").err().unwrap().kind();
+            assert_eq!(kind != ErrorKind::NotFound, is_refused, "{content}");
         }
     }
 }

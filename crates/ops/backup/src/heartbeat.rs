@@ -69,7 +69,6 @@ impl Heartbeat {
 
 impl Archive {
     /// The cluster's newest heartbeat. A different result than before means that the cluster was alive in between.
-    /// Versions 1.0.0 and 1.1.0 write no heartbeats.
     pub fn last_heartbeat(&self) -> Result<Option<Heartbeat>, Error> {
         let folders = self.heartbeat_folders()?;
         match self.last_heartbeat_in(&folders)? {

@@ -43,6 +43,8 @@ pub struct Change {
     pub lease: LeaseId,
     /// Who made the change, if the log archive has its entry.
     pub origin: Origin,
+    /// Whether the change was inferred from a full backup, so that it may be much older than the time given for it.
+    pub is_inferred: bool,
     /// The encoded pair that a put has stored, if values were asked for.
     pub pair: Option<Arc<[u8]>>,
     /// The same for the last put of the key that we have seen before.
@@ -138,6 +140,7 @@ impl Change {
             readable_at,
             lease,
             origin: Origin::default(),
+            is_inferred: false,
             pair: None,
             previous: None,
         }

@@ -341,7 +341,7 @@ impl Inventory {
             .any(|loss| loss.excuses(self.cluster_id, point))
     }
 
-    /// The losses that nobody has accepted yet, including those that earlier releases left without a record.
+    /// The losses that nobody has accepted yet, including those that no member has recorded.
     pub fn open_losses(&self) -> Vec<Loss> {
         let mut open: Vec<Loss> = self
             .losses

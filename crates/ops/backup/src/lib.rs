@@ -5,8 +5,8 @@
 //! replaying it on top of a backup can reproduce any second. docs/concepts/backups.md describes the files and the
 //! retention rules.
 //!
-//! Members coordinate only through the target, and take no lock in it. Every file gets a unique name and is never
-//! overwritten, so the worst outcome of two members working at once is a duplicate.
+//! Members coordinate only through the target, and take no lock in it. Every file with content gets a unique name and
+//! is never overwritten, so the worst outcome of two members working at once is a duplicate.
 //!
 //! # Guide to the modules
 //!
@@ -22,7 +22,7 @@
 //!   `rate_limit` slows down the transfers of a target.
 //! - `guard` keeps a member from mistaking a missing volume for an empty target ([`Guard`]). `heartbeat` has the signs
 //!   of life that a cluster leaves in the target, and `loss` the records of data that it has left behind.
-//! - `compression` chooses the [`Format`] of new files, and `notice` protects Mainstay 1.0.0 from the newer format.
+//! - `replacement` has the records which say that one cluster has replaced another.
 //!
 //! All calls that use a target are blocking. Unless stated otherwise, times are Unix timestamps in seconds.
 
@@ -49,18 +49,17 @@ mod loss;
 mod manifest;
 mod moment;
 mod name;
-mod notice;
 mod paced_file;
 mod point;
 mod rate_limit;
 mod receipt;
+mod replacement;
 mod replayer;
 mod restore;
 mod retention;
 mod schedule;
 mod settings;
 mod snapshot;
-mod successor;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -71,7 +70,6 @@ pub use archiver::{
 };
 pub use catalog::{Catalog, Entry, State, check_encryption};
 pub use checksum::{OnProgress, write_snapshot};
-pub use compression::Format;
 pub use draft::{Cluster, Draft, MemberHash, Voter};
 pub use error::Error;
 pub use guard::Guard;
@@ -87,11 +85,11 @@ pub use moment::{Moment, parse_time};
 pub use name::{BackupId, check_name, format_time, now};
 pub use point::Point;
 pub use rate_limit::RateLimit;
+pub use replacement::Replacements;
 pub use replayer::{Doubts, Replayer, Rules};
 pub use restore::{Restored, Restorer};
 pub use retention::{Policy, Reason};
 pub use schedule::{Schedule, parse_seconds};
 pub use settings::Settings;
 pub use snapshot::{KeyRange, Snapshot};
-pub use successor::{CopyOf, LastActive, Successor};
 pub use target::{Listing, Target};

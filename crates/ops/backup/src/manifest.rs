@@ -1,22 +1,18 @@
 //! The manifest is the JSON file that describes a backup, and a snapshot only counts as a backup once its manifest
 //! exists. Manifests are never modified. They aren't encrypted either, so they must not contain keys or values.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision, Term};
 
 use crate::checksum::sha256;
-use crate::compression::Format;
 use crate::name::SNAPSHOT;
 use crate::point::Point;
 use crate::retention::Policy;
 
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
-/// These limits keep [`Manifest::peer_urls`] well within that size.
-const VOTERS_MAX: usize = 16;
-const URL_BYTES_MAX: usize = 300;
+/// The [`Manifest::format`] that we write. Version 1.2 also wrote format 1, whose snapshots aren't compressed.
+pub(crate) const COMPRESSED: u64 = 2;
 
 /// The start of the manifest's last field, which holds the SHA-256 of everything before this text.
 const CHECKSUM_FIELD: &str = ",\n  \"manifest_sha256\": ";
@@ -24,7 +20,7 @@ const CHECKSUM_FIELD: &str = ",\n  \"manifest_sha256\": ";
 /// The description of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The number of the backup's [`Format`]. Readers reject unknown formats, but ignore unknown fields.
+    /// The number of the backup's format. Readers reject unknown formats, but ignore unknown fields.
     pub format: u64,
     /// The cluster ID, as 16 hexadecimal digits.
     pub cluster_id: String,
@@ -48,9 +44,6 @@ pub struct Manifest {
     pub policy: Option<Policy>,
     /// The snapshot's position in the Raft log. A backup without it can't be the starting point of a replay.
     pub point: Option<Point>,
-    /// One peer URL of each voter in the snapshot, by hexadecimal member ID. Empty before version 1.2.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub peer_urls: BTreeMap<String, String>,
 }
 
 /// Describes the contents of a snapshot. Every field is read from the snapshot itself.
@@ -107,13 +100,12 @@ impl Comparison {
 impl Manifest {
     /// The file name of the snapshot.
     pub fn file(&self) -> String {
-        let endings = SNAPSHOT[usize::from(self.format() == Format::V2)];
+        let endings = SNAPSHOT[usize::from(self.is_compressed())];
         format!("{}{}", self.id, endings[usize::from(!self.recipients.is_empty())])
     }
 
-    /// The format of the snapshot file.
-    pub fn format(&self) -> Format {
-        Format::up_to(self.format)
+    pub(crate) fn is_compressed(&self) -> bool {
+        self.format == COMPRESSED
     }
 
     /// Serializes the manifest as JSON, with its checksum as the last field.
@@ -131,7 +123,7 @@ impl Manifest {
         let value: serde_json::Value = serde_json::from_slice(bytes).map_err(invalid)?;
         if let Some(format) = value["format"]
             .as_u64()
-            .filter(|format| *format != Format::up_to(*format) as u64)
+            .filter(|format| !(1..=COMPRESSED).contains(format))
         {
             return Err(format!(
                 "the manifest has format {format}, which needs a newer Mainstay"
@@ -145,19 +137,6 @@ impl Manifest {
             _ => Err("the manifest does not match its checksum".to_owned()),
         }
     }
-}
-
-/// Reads [`Manifest::peer_urls`] from a snapshot. A backup must not fail for their sake, so we leave out what we can't use.
-pub(crate) fn peer_urls(rows: &bbolt::Snapshot) -> BTreeMap<String, String> {
-    let members = mvcc::schema::members(rows).unwrap_or_default();
-    members
-        .into_iter()
-        .map(state_machine::Member::from_row)
-        .filter(|member| !member.is_learner)
-        .filter_map(|mut member| Some((format!("{:x}", member.id), member.peer_urls.pop()?)))
-        .filter(|(_, url)| url.len() <= URL_BYTES_MAX)
-        .take(VOTERS_MAX)
-        .collect()
 }
 
 fn with_checksum(fields: &str) -> String {

@@ -1,5 +1,5 @@
 //! Receipts are empty files in `<cluster ID>/ends/` whose names record that a file was stored. There is one for each
-//! compressed backup, for the first log file of each chain, and for the last log file. Without them, a target that has
+//! backup, for the first log file of each chain, and for the last log file. Without them, a target that has
 //! lost its oldest or newest files would look just like one that never had them. A receipt whose file is missing
 //! reveals the loss.
 //!
@@ -15,8 +15,8 @@ use crate::name::{BackupId, MANIFEST};
 
 const ENDING: &str = ".saved";
 
-/// Access to one cluster's receipts, which are empty files that record that a backup or log file was stored. Version
-/// 1.0.0 wrote no receipts, so a backup or log file without one is normal.
+/// Access to one cluster's receipts, which are empty files that record that a backup or log file was stored. A file
+/// without a receipt is normal, since the two are written and deleted one after the other.
 pub(crate) struct Receipts<'a> {
     pub(crate) location: &'a Location,
     pub(crate) cluster_id: u64,

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use config::Config;
 
-use crate::age::Recipient;
+use crate::age::{Identity, Recipient};
 use crate::archive::StoreOptions;
-use crate::compression::Format;
 use crate::error::Error;
 use crate::guard::Guard;
 use crate::location::Location;
@@ -32,10 +31,12 @@ pub struct Settings {
     pub log_hold_bytes: u64,
     /// The limit on the transfers of full backups.
     pub rate_limit: Option<RateLimit>,
-    /// The options of each backup. Their format is the newest that this member agrees to.
+    /// The options of each backup.
     pub options: StoreOptions,
     /// `--backup-encrypt-to`, as given.
     pub encrypt_to: String,
+    /// `--backup-key-file`, or empty.
+    pub key_file: String,
     /// Whether the member deletes expired files.
     pub prunes: bool,
     /// The directory for temporary files.
@@ -77,9 +78,9 @@ impl Settings {
                 name: None,
                 recipients: Recipient::parse_list(&given.encrypt_to)?,
                 policy: Some(Policy::parse(&given.retention, &given.keep)?),
-                format: Settings::format(config),
             },
             encrypt_to: given.encrypt_to.clone(),
+            key_file: given.key_file.clone(),
             prunes: given.prune,
             work_dir: match given.work_dir.as_str() {
                 "" => config.data_dir.join("member"),
@@ -88,12 +89,18 @@ impl Settings {
         }))
     }
 
-    /// The newest format that a member agrees to. A member without a target has a say too, because an operator may run
-    /// `recover` with its binary.
-    pub fn format(config: &Config) -> Format {
-        match config.backup.as_ref().is_none_or(|given| given.compress) {
-            true => Format::V2,
-            false => Format::V1,
+    /// Reads the private keys with which the member can restore its own backups.
+    ///
+    /// # Errors
+    /// If the backups are encrypted, and `--backup-key-file` is missing or invalid.
+    pub fn identities(&self) -> Result<Vec<Identity>, Error> {
+        let recipients = &self.options.recipients;
+        match self.key_file.as_str() {
+            "" if recipients.is_empty() => Ok(Vec::new()),
+            "" => Err(Error::NoKey(
+                recipients.iter().map(Recipient::to_string).collect(),
+            )),
+            path => Identity::read_file(path),
         }
     }
 }

@@ -24,7 +24,8 @@ struct Fixture {
     stores: Vec<Option<RefCell<Store>>>,
     /// A script to apply to all stores right after the next copy is taken.
     after_copy: Cell<&'static str>,
-    format: Format,
+    /// Whether backups are turned into the uncompressed format, which version 1.2 wrote too.
+    is_plain: bool,
     archive: Archive,
     dir: tempfile::TempDir,
 }
@@ -77,7 +78,7 @@ impl Fixture {
                 .map(|script| (*script != "down").then(|| store(script)))
                 .collect(),
             after_copy: Cell::new(""),
-            format: Format::V2,
+            is_plain: false,
             archive: Archive {
                 location: Location::open(dir.path().to_str().unwrap()).unwrap(),
                 cluster_id: 7,
@@ -100,7 +101,6 @@ impl Fixture {
     fn back_up(&self, time: i64, keys: &[Identity]) -> Files {
         let options = StoreOptions {
             recipients: keys.iter().map(Identity::recipient).collect(),
-            format: self.format,
             ..Default::default()
         };
         let entry = self
@@ -108,10 +108,19 @@ impl Fixture {
             .store(&Draft { time, ..self.draft() }, &options, &QUIET)
             .unwrap();
         let path = |at: usize| PathBuf::from(&self.archive.url(&entry.files[at])["file://".len()..]);
-        Files {
+        let mut files = Files {
             snapshot: path(0),
             manifest: path(1),
+        };
+        if self.is_plain {
+            edit(&files.snapshot, |bytes| {
+                *bytes = zstd::decode_all(&bytes[..]).unwrap()
+            });
+            files.forge(|manifest| manifest.format = 1);
+            files.snapshot.set_extension("");
+            fs::rename(path(0), &files.snapshot).unwrap();
         }
+        files
     }
 
     fn fetch(&self, keys: &[Identity]) -> Result<Snapshot, Error> {
@@ -185,7 +194,7 @@ impl Files {
     }
 
     /// Like `forge`, but also fixes up the checksum at the end of the snapshot.
-    /// Also drops the checksums of the pages, which a backup by etcd or Mainstay 1.1 doesn't have.
+    /// Also drops the checksums of the pages, which a backup by etcd doesn't have.
     fn unprotect(&self) {
         let file = bbolt::raw::RawFile::open(&disk::RealDisk, &self.snapshot, disk::Open::Write);
         file.unwrap().drop_checksums().unwrap();
@@ -294,14 +303,14 @@ const ENCRYPTED_DAMAGES: &[Damage] = &[
 #[test]
 fn each_damage_is_found_and_named() {
     let key = [Identity::generate()];
-    for (format, keys, more) in [
-        (Format::V1, &key[..0], PLAIN_DAMAGES),
-        (Format::V2, &key[..0], COMPRESSED_DAMAGES),
-        (Format::V2, &key[..], ENCRYPTED_DAMAGES),
+    for (is_plain, keys, more) in [
+        (true, &key[..0], PLAIN_DAMAGES),
+        (false, &key[..0], COMPRESSED_DAMAGES),
+        (false, &key[..], ENCRYPTED_DAMAGES),
     ] {
         for (number, (words, damage)) in DAMAGES.iter().chain(more).enumerate() {
             let fixture = Fixture {
-                format,
+                is_plain,
                 ..Fixture::new(&["a=secret"])
             };
             let files = fixture.back_up(0, keys);
@@ -310,7 +319,7 @@ fn each_damage_is_found_and_named() {
             match fixture.fetch(keys).err() {
                 Some(Error::Damaged { reason, .. }) if reason.contains(words) => {}
                 other => panic!(
-                    "damage {number} in {format:?} with {} keys: {other:?}",
+                    "damage {number} with {} keys, plain {is_plain}: {other:?}",
                     keys.len()
                 ),
             }
@@ -318,9 +327,9 @@ fn each_damage_is_found_and_named() {
     }
 }
 
-/// A target with a backup of an empty store, and two puts in the log archive. Mainstay 1.0.0 wrote the target `1.0.0`,
-/// and encrypted it with its own implementation of age. `format-2` is from the first version that used zstd.
-pub(crate) fn golden_archive(name: &str) -> Archive {
+/// A target with a backup of an empty store, and two puts in the log archive. There is one for each
+/// format that version 1.2 could write.
+fn golden_archive(name: &str) -> Archive {
     Archive {
         location: Location::open(&format!("{GOLDEN}/{name}")).unwrap(),
         cluster_id: 0xcdf8_1819_4e3a_8c32,
@@ -328,27 +337,8 @@ pub(crate) fn golden_archive(name: &str) -> Archive {
 }
 
 #[test]
-fn a_notice_follows_the_backups_that_1_0_0_can_read_for_as_long_as_they_exist() {
-    let mut fixture = Fixture::new(&["a=1"]);
-    for (time, number) in (0..).zip([2, 1, 2, 2, 1, 1, 2]) {
-        fixture.format = Format::up_to(number);
-        fixture.back_up(time, &[]);
-    }
-    let archive = &fixture.archive;
-    let times = |entries: Vec<Entry>| Vec::from_iter(entries.iter().map(|entry| entry.id.time));
-    assert_eq!(archive.catalog().unwrap().entries.len(), 7);
-    assert_eq!(archive.receipts().backups().unwrap().len(), 4);
-    for expected in [&[2, 6][..], &[2, 6], &[6], &[6], &[6], &[6], &[]] {
-        archive.delete_spent_notices(&archive.catalog().unwrap()).unwrap();
-        let catalog = archive.catalog().unwrap();
-        assert_eq!(times(catalog.notices), expected);
-        archive.delete(&catalog.entries[0]).unwrap();
-    }
-}
-
-#[test]
 fn the_backups_and_logs_of_earlier_versions_are_restored() {
-    for archive in ["1.0.0", "format-2"].map(golden_archive) {
+    for archive in ["format-1", "format-2"].map(golden_archive) {
         let restorer = Restorer {
             archive: &archive,
             inventory: &archive.inventory().unwrap(),
@@ -378,13 +368,9 @@ fn real_age_reads_our_backups_and_we_read_its_files() {
     // The value makes the snapshot longer than one chunk.
     let mut fixture = Fixture::new(&[&format!("a={}", "x".repeat(100_000))]);
     let compressed = fixture.back_up(0, &keys).snapshot;
-    fixture.format = Format::V1;
-    let (encrypted, plain) = (
-        fixture.back_up(0, &keys).snapshot,
-        fixture.back_up(1, &[]).snapshot,
-    );
+    fixture.is_plain = true;
+    let plain = fixture.back_up(1, &[]).snapshot;
     let expected = fs::read(&plain).unwrap();
-    assert!(run_age(["--decrypt", "--identity", &key_file], &encrypted) == expected);
     let mut pipeline = Command::new("sh");
     pipeline
         .args(["-c", r#"age -d -i "$0" "$1" | zstd -d"#, &key_file])
@@ -414,73 +400,6 @@ fn backups_of_a_cluster_that_lost_its_data_do_not_replace_the_last_good_one() {
     assert_eq!(plan[0].1, ["before-reset"]);
     let refusal = catalog.select("latest").unwrap_err().to_string();
     assert!(refusal.contains(&plan[0].0.id.short()), "{refusal}");
-}
-
-#[test]
-fn a_restore_follows_replacements_and_never_adopts_a_drill() {
-    // The cluster 8 at the URL `b` was made from the cluster 7 at `a`, which may have gone on running afterwards.
-    #[rustfmt::skip]
-    let table: [(_, _, _, &[u64]); 20] = [
-        ("copy", false, "a", &[7]), ("copy", false, "b", &[8]), ("copy", false, "ab", &[7, 8]),
-        ("copy", true, "a", &[7]), ("copy", true, "b", &[7, 8]), ("copy", true, "ab", &[7]),
-        ("of 1.1.0", false, "a", &[7, 8]), ("of 1.1.0", false, "b", &[8]), ("of 1.1.0", true, "b", &[7, 8]),
-        ("replacement", false, "a", &[8]), ("replacement", true, "b", &[8]),
-        ("reversed", false, "b", &[7]), ("unsaved", false, "b", &[8]),
-        ("drill", false, "b", &[7]), ("copy", false, "c", &[7, 8]),
-        ("copy", false, "bc", &[8]), ("copy", true, "bc", &[7, 8]), ("copy", true, "c", &[7]),
-        ("lasting copy", true, "c", &[7, 8]), ("lasting copy", true, "a", &[7]),
-    ];
-    for (kind, goes_on, here, wanted) in table {
-        let mut fixture = Fixture::new(&["a=1"]);
-        let (old, new) = (
-            fixture.archive.location.archive(7),
-            fixture.archive.location.archive(8),
-        );
-        fixture.back_up(DAY, &[]);
-        let copy = ["copy", "lasting copy", "drill"].contains(&kind).then(|| CopyOf {
-            original_urls: ["a".to_owned()].into(),
-            listed_urls: (kind != "drill").then(|| "b".to_owned()).into_iter().collect(),
-            last_active: old.last_active().unwrap(),
-        });
-        old.add_successor(&Successor {
-            cluster_id: 8,
-            peer_urls: vec!["b".to_owned()],
-            copy,
-            ..Default::default()
-        })
-        .unwrap();
-        if goes_on {
-            fixture.apply("a=2");
-            fixture.back_up(3 * DAY, &[]);
-        }
-        fixture.archive.cluster_id = 8;
-        if kind != "unsaved" {
-            fixture.back_up(if kind == "lasting copy" { 4 * DAY } else { 2 * DAY }, &[]);
-        }
-        let is_replaced = ["replacement", "unsaved"].contains(&kind);
-        if is_replaced || kind == "reversed" {
-            new.exchange_decisions(fence::Standing::replacing([7])).unwrap();
-        }
-        if kind == "reversed" {
-            old.exchange_decisions(fence::Standing {
-                replaces: [(8, 2)].into(),
-                ..Default::default()
-            })
-            .unwrap();
-        }
-        let latest = old
-            .location
-            .latest_clusters(Some(&here.chars().map(String::from).collect()));
-        assert_eq!(latest.unwrap(), wanted, "{kind} {goes_on} {here}");
-        let (standing, _) = old.exchange_decisions(Default::default()).unwrap();
-        let unclear = old
-            .next_unclear_successor(&mut standing.replaced_by.keys().copied().collect())
-            .unwrap();
-        assert_eq!(
-            (standing.is_replaced(), unclear.is_some()),
-            (is_replaced, kind == "of 1.1.0")
-        );
-    }
 }
 
 #[test]

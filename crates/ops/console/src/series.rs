@@ -14,8 +14,8 @@ use crate::source::Reading;
 /// The time between two points of the finest resolution.
 pub(crate) const STEP_MS: u64 = 10_000;
 
-/// The names of the series. Members exchange points as arrays in this order. Version 1.1.0 only accepts arrays that end
-/// before [`ERRORS`], so that series has a field of its own in a [`Report`].
+/// The names of the series. Members exchange points as arrays in this order. The arrays end before [`ERRORS`],
+/// and that series has a field of its own in a [`Report`].
 const NAMES: [&str; 8] = [
     "writes",
     "reads",

@@ -24,7 +24,6 @@ pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
         .filter(|name| config.gates.is_on(name))
         .collect();
     let settings = [
-        // Version 1.1.0 reports it like this, and members of both versions are compared.
         (
             "auto-compaction-guard",
             (config.auto_compaction_guard && !config.has_retention).to_string(),

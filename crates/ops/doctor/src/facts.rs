@@ -285,7 +285,7 @@ impl Member {
             || self.wal_is_stalled()
     }
 
-    /// Whether a write to its WAL is hanging. Every user may read the metric, but version 1.1.0 lacks it.
+    /// Whether a write to its WAL is hanging. The member's page tells us if we can't read its metrics.
     pub(crate) fn wal_is_stalled(&self) -> bool {
         self.has_gauge("mainstay_wal_stalled") || self.host.as_ref().is_some_and(|host| host.wal_is_stalled)
     }
@@ -487,7 +487,7 @@ impl Cluster {
 
     /// Whether any member has found that the server with this name belongs to a separate cluster.
     pub(crate) fn is_rival(&self, name: &str) -> bool {
-        (self.hosts().flat_map(|(_, host)| host.fence.rivals.values())).any(|rival| rival.name == name)
+        (self.hosts().flat_map(|(_, host)| host.rivals())).any(|rival| rival.is_listed && rival.name == name)
     }
 
     /// The members that respond, with their status.

@@ -31,10 +31,10 @@ pub struct Host {
     pub wal_is_stalled: bool,
     /// Whether a commit of the data file has been hanging for longer than the request timeout.
     pub data_file_is_stalled: bool,
-    /// What the member knows of other clusters that compete with its own.
-    pub fence: fence::Fence,
-    /// Why it refuses writes for their sake, if it does.
-    pub fence_reason: Option<fence::Reason>,
+    /// The members that `--force-new-cluster` has removed from the member's cluster.
+    pub evicted: Vec<MemberId>,
+    /// Why the member is fenced, if it is.
+    pub fenced_for: Option<fence::Reason>,
     /// What `--auto-cluster` has last found out, if the member uses it.
     pub roster: Option<Roster>,
     /// The certificate files in the settings.
@@ -79,6 +79,14 @@ pub struct Roster {
     pub listed: Vec<RosterEntry>,
     /// What the member is waiting for before it changes the membership, or empty.
     pub note: String,
+    /// The members of separate clusters that it has met.
+    pub rivals: Vec<fence::Rival>,
+}
+
+impl Host {
+    pub(crate) fn rivals(&self) -> &[fence::Rival] {
+        self.roster.as_ref().map_or(&[], |roster| &roster.rivals)
+    }
 }
 
 /// A name in the `--auto-cluster` list.

@@ -38,7 +38,7 @@ pub use host::{
 };
 pub use metrics::{Buckets, Metrics, SOME_LEADER, Window};
 pub use migration::{Assessment, Readiness, assess};
-pub use page::{Access, EXAMINE_METHOD, KEEP_METHOD, Listed, NEW_BACKUP, PageFacts, TIMES_METHOD};
+pub use page::{Access, EXAMINE_METHOD, Listed, NEW_BACKUP, PageFacts, TIMES_METHOD, UNFENCE_METHOD};
 pub use verdict::{Health, Verdict};
 
 /// The result of all checks.

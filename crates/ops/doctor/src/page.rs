@@ -27,9 +27,9 @@ pub const NEW_BACKUP: &str = "new-backup";
 /// stamp. The member doesn't check that it is up to date, so make a linearizable read first.
 pub const TIMES_METHOD: &str = "/mainstay.Doctor/Times";
 
-/// The gRPC method behind `mainstay recover --keep`. It authenticates like [`EXAMINE_METHOD`], and needs the root role.
+/// The gRPC method behind `mainstay unfence`. It authenticates like [`EXAMINE_METHOD`], and needs the root role.
 /// The response is a JSON object with either the boolean `was_fenced` or the text `refusal`.
-pub const KEEP_METHOD: &str = "/mainstay.Doctor/Keep";
+pub const UNFENCE_METHOD: &str = "/mainstay.Doctor/Unfence";
 
 /// How much a client may learn about a member. Everybody is root while authentication is off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub enum Access {
 pub struct PageFacts {
     /// The member list.
     pub members: Vec<Listed>,
-    /// The leader that the member knows. [`MemberId::NONE`] if it knows none, or runs version 1.1.0.
+    /// The leader that the member knows. [`MemberId::NONE`] if it knows none.
     pub leader: MemberId,
     /// The active alarms, each as a member ID and the numeric value of an `AlarmType`.
     pub alarms: Vec<(MemberId, i32)>,

@@ -1,21 +1,24 @@
-//! Keeps two clusters that stem from the same data from both accepting writes.
+//! Decides whether a member may accept writes, given that another cluster may have grown out of the same data.
 //!
-//! A member is *fenced* while it has reason to believe that its clients belong with another cluster. It then refuses
-//! writes, lease renewals and linearizable reads, but keeps running and leaves its data in place. The evidence comes from
-//! the other members on the `--auto-cluster` list, and from the backup target. [`Position`] tells separate clusters
-//! apart, and [`Fence`] decides which of them continues.
+//! A *fenced* member refuses writes, lease renewals and linearizable reads, but keeps running and leaves its data in
+//! place. There are two [`Reason`]s for that, and only the first can stop a member that is serving:
 //!
-//! The crate has no I/O. docs/decisions/fencing.md explains the design.
+//! - A person has declared that another cluster replaces this one.
+//! - The member has never served with `--auto-cluster`, and its cluster has too few voters for its list.
+//!
+//! [`Position`] tells separate clusters apart, so that they can be reported. The crate has no I/O, and
+//! docs/decisions/fencing.md explains the design.
 
-mod decisions;
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
 mod history;
+mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use types::{MemberId, Revision};
 
-pub use decisions::{Decision, unreplaced};
 pub use history::{Difference, Position};
 
 /// The limit for each collection in a [`Standing`], which peers and the backup target can add to.
@@ -23,47 +26,29 @@ const ENTRIES_MAX: usize = 256;
 
 /// Everything that decides whether a member is fenced. It is stored, so that a restart doesn't lift the fence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(from = "stored::Fence")]
 pub struct Fence {
     /// What all members of the cluster have in common.
     pub standing: Standing,
-    /// The listed members that belong to a separate cluster, by peer URL.
-    pub rivals: BTreeMap<String, Rival>,
-    /// Why the member hasn't been able to confirm, since it started, that `--auto-restore` hasn't replaced its cluster.
+    /// Whether the member has been let in with `--auto-cluster` before, or was made by `mainstay recover`.
+    pub has_served: bool,
+    /// Whether the member runs with `--auto-cluster`.
     #[serde(skip)]
-    pub unconfirmed: Option<String>,
-    /// Whether half or more of the voters run etcd or version 1.1.0. The loss of one disk could then make the cluster forget
-    /// that it was kept, and give way to a twin that doesn't exist.
-    #[serde(skip)]
-    pub has_old_majority: bool,
+    pub has_list: bool,
 }
 
-/// The decisions that have been made between this cluster and others.
-///
-/// A recovery decides that the new cluster replaces the old one, and an operator can reverse that. The decisions between
-/// two clusters are numbered, and the highest number holds. Merging only ever adds entries and raises numbers, so
-/// members can pass on what they know in any order.
+/// What a cluster knows of its relatives. It only ever grows, so members can pass it on in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(from = "stored::Standing", into = "stored::Standing")]
 pub struct Standing {
-    /// For each cluster ID, the number of the last decision that our cluster replaces that one. Separate clusters can
-    /// have the same ID, so our own may be among them.
-    pub replaces: BTreeMap<u64, u64>,
-    /// For each cluster ID, the number of the last decision that it replaces our cluster.
-    pub replaced_by: BTreeMap<u64, u64>,
+    replaces: BTreeSet<u64>,
+    /// The clusters that are recorded as replacing ours, and whether an operator has told us to disregard that.
+    replaced_by: BTreeMap<u64, bool>,
     /// The members that `--force-new-cluster` has removed from our cluster.
     pub evicted: Vec<MemberId>,
-    /// The members of the cluster that ours replaces, if a recovery couldn't find out that cluster's ID.
-    pub predecessors: Vec<MemberId>,
-    /// The cluster that ours was restored from at other addresses, unless the operator has asked for a copy. Keeping our
-    /// cluster turns that restore into a replacement.
-    pub original: Option<u64>,
-    /// The number of the last decision in the backup target between clusters that both have our ID. It doesn't say which
-    /// of them was kept. See [`Standing::is_passed_over`].
-    pub last_kept: u64,
 }
 
-/// A member of a separate cluster, as it last described itself.
+/// A member of a separate cluster that is in our `--auto-cluster` list, or that serves clients and has us in its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rival {
@@ -71,171 +56,110 @@ pub struct Rival {
     pub name: String,
     /// Its cluster ID.
     pub cluster_id: u64,
-    /// Its member ID.
-    pub id: MemberId,
-    /// The revision of its store, unless it runs version 1.1.0.
+    /// The revision of its store.
     pub revision: Option<Revision>,
-    /// One of its client URLs, unless it runs version 1.1.0.
+    /// One of its client URLs.
     pub client_url: Option<String>,
-    /// The peer URLs in its list, if it lists us or has our cluster ID.
-    pub listed: BTreeSet<String>,
-    /// Whether it knows that its cluster has been replaced.
-    pub is_replaced: bool,
-    /// Whether nothing but our own list connects it with our cluster, so that it may be somebody else's.
-    pub is_unrelated: bool,
+    /// Whether it is in our list.
+    pub is_listed: bool,
     /// Whether it has a quorum and accepts writes.
     pub is_serving: bool,
-    /// Whether our cluster has had a majority of the listed members since this rival last accepted writes.
-    pub is_outvoted: bool,
 }
 
 /// Why a member is fenced.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     /// The cluster with this ID has replaced ours.
     Replaced(u64),
-    /// The listed members are separate clusters, and ours doesn't have most of them.
-    Split,
-    /// See [`Fence::unconfirmed`].
-    Unconfirmed(String),
+    /// The other listed members could be a cluster without us, for example if a snapshot was restored on each volume.
+    Minority,
 }
 
 impl Fence {
     /// Why the member must refuse writes, if it must.
     pub fn reason(&self) -> Option<Reason> {
-        let is_undecided = |rival: &Rival| {
-            !rival.is_outvoted && !rival.is_replaced && self.standing.against(rival.cluster_id).is_le()
-        };
-        match self.standing.successors().next() {
-            Some(id) => Some(Reason::Replaced(id)),
-            None if self.rivals.values().any(is_undecided) => Some(Reason::Split),
-            None => self.unconfirmed.clone().map(Reason::Unconfirmed),
-        }
+        let replaced = self.standing.replacements().next().map(Reason::Replaced);
+        replaced.or((self.has_list && !self.has_served).then_some(Reason::Minority))
     }
 
-    /// Whether [`Fence::keep`] would stop a working cluster that may be somebody else's.
-    pub fn has_unrelated_rival(&self) -> bool {
-        let standing = &self.standing;
-        self.rivals.values().any(|rival| {
-            let id = rival.cluster_id;
-            let is_known = standing.replaces.contains_key(&id) || standing.replaced_by.contains_key(&id);
-            rival.is_unrelated && rival.is_serving && !is_known && standing.original != Some(id)
-        })
+    /// Lets the member in for good, if its cluster's `voters` are a majority of the `listed` members.
+    pub fn note_voters(&mut self, voters: usize, listed: usize) {
+        self.has_served |= 2 * voters > listed;
     }
 
-    /// Lifts the fence, because the operator has chosen this cluster over all others that it knows of, and over any
-    /// `twin`, which is a separate cluster with our own ID. Those clusters are fenced in turn when they hear of it.
-    ///
-    /// The decision is numbered as in a hybrid logical clock. It overrules every decision that we have heard of whatever
-    /// the time is, and `unix_ms` orders it among the others.
-    pub fn keep(&mut self, twin: Option<u64>, unix_ms: u64) {
-        let standing = &mut self.standing;
-        let known = standing
+    /// Takes note of the members that `--force-new-cluster` has removed. That makes a new cluster, which hasn't served.
+    pub fn note_forced(&mut self, evicted: &[MemberId]) {
+        let before = self.standing.evicted.len();
+        self.standing.note_evicted(evicted);
+        self.has_served &= self.standing.evicted.len() == before;
+    }
+
+    /// Lifts the fence on an operator's word. This affects no other cluster, and a later replacement counts again.
+    pub fn lift(&mut self) {
+        self.standing
             .replaced_by
-            .keys()
-            .chain(standing.replaces.keys())
-            .copied();
-        let rivals = self.rivals.values().map(|rival| rival.cluster_id);
-        for id in Vec::from_iter(known.chain(rivals).chain(standing.original).chain(twin)) {
-            let last = number(&standing.replaced_by, id).max(standing.last_kept);
-            standing.note_replaces(id, last.saturating_add(1).max(unix_ms));
-        }
-        self.unconfirmed = None;
+            .values_mut()
+            .for_each(|is_disregarded| *is_disregarded = true);
+        self.has_served |= self.has_list;
     }
 }
 
 impl Standing {
     /// The standing of a new cluster that replaces these clusters.
     pub fn replacing(ids: impl IntoIterator<Item = u64>) -> Standing {
-        let mut standing = Standing::default();
-        ids.into_iter().for_each(|id| standing.note_replaces(id, 1));
-        standing
+        Standing {
+            replaces: ids.into_iter().take(ENTRIES_MAX).collect(),
+            ..Standing::default()
+        }
+    }
+
+    /// The IDs of the clusters that ours replaces.
+    pub fn replaces(&self) -> &BTreeSet<u64> {
+        &self.replaces
     }
 
     /// The IDs of the clusters that have replaced ours.
-    pub fn successors(&self) -> impl Iterator<Item = u64> {
-        self.replaced_by
-            .keys()
-            .copied()
-            .filter(|id| self.against(*id).is_lt())
+    pub fn replacements(&self) -> impl Iterator<Item = u64> {
+        (self.replaced_by.iter()).filter_map(|(id, is_disregarded)| (!is_disregarded).then_some(*id))
+    }
+
+    /// The IDs of the clusters that were only recorded as replacements by mistake.
+    pub fn disregarded(&self) -> impl Iterator<Item = u64> {
+        (self.replaced_by.iter()).filter_map(|(id, is_disregarded)| is_disregarded.then_some(*id))
     }
 
     /// Whether any cluster has replaced ours.
     pub fn is_replaced(&self) -> bool {
-        self.successors().next().is_some()
+        self.replacements().next().is_some()
     }
 
-    /// Takes note of a decision that our cluster replaces the cluster `id`.
-    pub fn note_replaces(&mut self, id: u64, decision: u64) {
-        // A full map must never keep the operator from reversing a decision.
-        let has_room = self.replaces.len() < ENTRIES_MAX || self.replaced_by.contains_key(&id);
-        raise(&mut self.replaces, id, decision, has_room);
-    }
-
-    /// Takes note of a decision that the cluster `id` replaces ours.
-    pub fn note_replaced_by(&mut self, id: u64, decision: u64) {
-        let has_room = self.replaced_by.len() < ENTRIES_MAX;
-        raise(&mut self.replaced_by, id, decision, has_room);
-    }
-
-    /// Takes note of members that `--force-new-cluster` has removed.
-    pub fn note_evicted(&mut self, ids: &[MemberId]) {
-        extend(&mut self.evicted, ids);
-    }
-
-    /// Whether the target records that a cluster with our ID, `own`, was kept, and we haven't heard that it was ours.
-    pub fn is_passed_over(&self, own: u64) -> bool {
-        self.last_kept > number(&self.replaces, own)
-    }
-
-    /// Adds what a member of a separate cluster knows about the decisions between its cluster and ours.
-    pub fn hear_rival(&mut self, own: &Position<'_>, rival: &Position<'_>, theirs: &Standing) {
-        self.note_replaced_by(rival.cluster_id, number(&theirs.replaces, own.cluster_id));
-        if own.cluster_id != rival.cluster_id {
-            if theirs.predecessors.contains(&own.id) {
-                self.note_replaced_by(rival.cluster_id, 1);
-            }
-            if self.predecessors.contains(&rival.id) {
-                self.note_replaces(rival.cluster_id, 1);
-            }
-        }
+    /// Takes note of a record which says that the cluster `id` replaces ours.
+    pub fn note_replaced_by(&mut self, id: u64) {
+        self.note_record(id, false);
     }
 
     /// Adds what another member of our own cluster knows.
     pub fn merge(&mut self, other: &Standing) {
-        for (id, decision) in &other.replaced_by {
-            self.note_replaced_by(*id, *decision);
+        for (id, is_disregarded) in &other.replaced_by {
+            self.note_record(*id, *is_disregarded);
         }
-        for (id, decision) in &other.replaces {
-            self.note_replaces(*id, *decision);
-        }
+        let room = ENTRIES_MAX.saturating_sub(self.replaces.len());
+        self.replaces.extend(other.replaces.iter().take(room));
         self.note_evicted(&other.evicted);
-        extend(&mut self.predecessors, &other.predecessors);
-        self.original = self.original.or(other.original);
-        self.last_kept = self.last_kept.max(other.last_kept);
     }
 
-    /// `Greater` if the last decision between our cluster and the cluster `id` was in our favour.
-    fn against(&self, id: u64) -> std::cmp::Ordering {
-        number(&self.replaces, id).cmp(&number(&self.replaced_by, id))
-    }
-}
-
-fn extend(known: &mut Vec<MemberId>, ids: &[MemberId]) {
-    for id in ids {
-        if known.len() < ENTRIES_MAX && !known.contains(id) {
-            known.push(*id);
+    fn note_record(&mut self, id: u64, is_disregarded: bool) {
+        if self.replaced_by.len() < ENTRIES_MAX || self.replaced_by.contains_key(&id) {
+            *self.replaced_by.entry(id).or_default() |= is_disregarded;
         }
     }
-}
 
-fn number(decisions: &BTreeMap<u64, u64>, id: u64) -> u64 {
-    decisions.get(&id).copied().unwrap_or(0)
-}
-
-fn raise(decisions: &mut BTreeMap<u64, u64>, id: u64, decision: u64, has_room: bool) {
-    if decision > number(decisions, id) && (has_room || decisions.contains_key(&id)) {
-        decisions.insert(id, decision);
+    fn note_evicted(&mut self, ids: &[MemberId]) {
+        for id in ids {
+            if self.evicted.len() < ENTRIES_MAX && !self.evicted.contains(id) {
+                self.evicted.push(*id);
+            }
+        }
     }
 }
 
@@ -243,18 +167,10 @@ impl std::fmt::Display for Reason {
     /// A clause that can follow "because".
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Reason::Replaced(id) => write!(
+            Reason::Replaced(id) => write!(f, "a recovery has replaced its cluster with the cluster {id:x}"),
+            Reason::Minority => write!(
                 f,
-                "a recovery, a restore or an operator has replaced its cluster with a separate one (cluster ID {id:x})"
-            ),
-            Reason::Split => write!(
-                f,
-                "the listed members are separate clusters, and its own doesn't have a majority of them"
-            ),
-            Reason::Unconfirmed(why) => write!(
-                f,
-                "--auto-restore may have replaced its cluster while all members were down, and the backup target can't \
-                 tell it: {why}"
+                "its data comes from a cluster whose voters aren't a majority of the --auto-cluster list"
             ),
         }
     }
@@ -264,87 +180,63 @@ impl std::fmt::Display for Reason {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_last_decision_holds_and_a_majority_only_counts_without_one() {
-        for (replaces, replaced_by, lacks_majority, wanted) in [
-            (0, 0, false, None),
-            (0, 0, true, Some(Reason::Split)),
-            (1, 0, true, None),
-            (0, 1, false, Some(Reason::Replaced(7))),
-            (2, 1, true, None),
-            (1, 1, true, Some(Reason::Split)),
-            (0, u64::MAX, false, Some(Reason::Replaced(7))),
-        ] {
-            let rival = Rival {
-                cluster_id: 7,
-                is_outvoted: !lacks_majority,
-                ..Rival::default()
-            };
-            let mut fence = Fence {
-                rivals: [(String::new(), rival)].into(),
-                ..Fence::default()
-            };
-            fence.standing.note_replaces(7, replaces);
-            fence.standing.note_replaced_by(7, replaced_by);
-            assert_eq!(fence.reason(), wanted, "{fence:?}");
-            let mut peer = fence.clone();
-            fence.keep(None, 0);
-            fence.standing.merge(&peer.standing);
-            peer.standing.merge(&fence.standing);
-            assert_eq!((fence.reason(), peer.reason()), (None, None), "{fence:?}");
-        }
-    }
-
-    /// Lets two members of separate clusters hear each other, and returns which of them are fenced.
-    fn meet(fences: &mut [Fence; 2], cluster_ids: [u64; 2]) -> [bool; 2] {
-        let position = |at: usize| Position {
-            cluster_id: cluster_ids[at],
-            id: MemberId(at as u64 + 1),
-            ..Position::default()
-        };
-        [(0, 1), (1, 0)].map(|(own, other)| {
-            let theirs = fences[other].standing.clone();
-            let fence = &mut fences[own];
-            fence
-                .standing
-                .hear_rival(&position(own), &position(other), &theirs);
-            fence.rivals.entry(String::new()).or_default().cluster_id = cluster_ids[other];
-            fence.reason().is_some()
-        })
-    }
-
-    #[test]
-    fn the_clock_only_orders_decisions_that_were_unaware_of_each_other() {
-        for ids in [[7, 7], [7, 8]] {
-            let mut fences = <[Fence; 2]>::default();
-            assert_eq!(meet(&mut fences, ids), [true, true]);
-            fences[0].keep(Some(ids[0]), 1000);
-            fences[1].keep(Some(ids[1]), 2000);
-            assert_eq!(meet(&mut fences, ids), [true, false]);
-            fences[0].keep(Some(ids[0]), 5);
-            assert_eq!(meet(&mut fences, ids), [false, true]);
-        }
-    }
-
-    #[test]
-    fn a_cluster_of_unknown_id_is_recognised_by_its_members() {
-        let mut fences = <[Fence; 2]>::default();
-        fences[0].standing.predecessors.push(MemberId(2));
-        assert_eq!(meet(&mut fences, [7, 8]), [false, true]);
-        assert_eq!(fences[1].reason(), Some(Reason::Replaced(7)));
-        fences[1].keep(None, 0);
-        assert_eq!(meet(&mut fences, [7, 8]), [true, false]);
-    }
-
-    #[test]
-    fn a_flood_of_records_can_still_be_overruled() {
-        let mut fence = Fence {
-            standing: Standing::replacing(1000..2000),
+    fn listed() -> Fence {
+        Fence {
+            has_list: true,
             ..Fence::default()
-        };
-        (0..1000).for_each(|id| fence.standing.note_replaced_by(id, 1));
-        assert_eq!(fence.standing.replaced_by.len(), ENTRIES_MAX);
-        fence.keep(None, 0);
+        }
+    }
+
+    #[test]
+    fn a_minority_waits_until_it_has_served_once() {
+        let mut fence = listed();
+        fence.note_voters(1, 2);
+        assert_eq!(fence.reason(), Some(Reason::Minority));
+        fence.note_voters(1, 1);
+        fence.note_voters(1, 3);
         assert_eq!(fence.reason(), None);
+        for reason in [Some(Reason::Minority), None] {
+            fence.note_forced(&[MemberId(2)]);
+            assert_eq!(fence.reason(), reason);
+            fence.lift();
+        }
+    }
+
+    #[test]
+    fn a_disregarded_record_stays_so_but_a_new_one_counts() {
+        let mut fence = Fence::default();
+        fence.standing.note_replaced_by(7);
+        let mut peer = fence.standing.clone();
+        fence.lift();
+        fence.standing.merge(&peer);
+        fence.standing.note_replaced_by(7);
+        peer.merge(&serde_json::from_str(&serde_json::to_string(&fence.standing).unwrap()).unwrap());
+        assert_eq!((fence.reason(), peer.is_replaced()), (None, false));
+        assert!(fence.standing.replaces().is_empty());
+        fence.standing.note_replaced_by(8);
+        assert_eq!(fence.reason(), Some(Reason::Replaced(8)));
+    }
+
+    #[test]
+    fn the_fences_of_version_1_2_stay_in_place() {
+        #[rustfmt::skip]
+        let table = [
+            (r#"{"standing":{},"rivals":{}}"#, None, &[][..]),
+            (r#"{"standing":{"replaces":{"7":1}}}"#, None, &[7]),
+            (r#"{"standing":{"replaced_by":{"7":1}}}"#, Some(Reason::Replaced(7)), &[]),
+            (r#"{"standing":{"replaced_by":{"7":1},"replaces":{"7":99}}}"#, None, &[]),
+            (r#"{"standing":{"replaced_by":{"7":99},"replaces":{"7":1}}}"#, Some(Reason::Replaced(7)), &[]),
+            (r#"{"rivals":{"http://m2":{"name":"m2"}}}"#, Some(Reason::Minority), &[]),
+            (r#"{"standing":{"evicted":[2]}}"#, Some(Reason::Minority), &[]),
+        ];
+        for (text, reason, replaces) in table {
+            let mut fence: Fence = serde_json::from_str(text).unwrap();
+            for _ in 0..2 {
+                fence.has_list = true;
+                assert_eq!(fence.reason(), reason, "{text}");
+                assert!(fence.standing.replaces().iter().eq(replaces), "{text}");
+                fence = serde_json::from_str(&serde_json::to_string(&fence).unwrap()).unwrap();
+            }
+        }
     }
 }

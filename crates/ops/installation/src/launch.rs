@@ -250,18 +250,12 @@ impl Launch {
             if let Some(path) = backup.target.strip_prefix("file://").and_then(translate) {
                 backup.target = format!("file://{path}");
             }
-            files.push(&mut backup.work_dir);
+            files.extend([&mut backup.work_dir, &mut backup.key_file]);
             // The backup target may be a URL and `encrypt_to` may be a list of keys, so only translate them if they are
             // absolute paths.
             let others = [&mut backup.target, &mut backup.encrypt_to];
             files.extend(others.into_iter().filter(|text| text.starts_with('/')));
         }
-        files.extend(
-            config
-                .auto_cluster
-                .as_mut()
-                .map(|settings| &mut settings.restore_key_file),
-        );
         for file in files.into_iter().filter(|file| !file.is_empty()) {
             if let Some(path) = translate(file) {
                 *file = path;

@@ -289,7 +289,7 @@ impl Admin {
                 match self.call(&url, "Cluster/MemberAdd", &request).await {
                     Err(error) if error.is_one_of(&[error::MEMBER_BAD_URLS]) => {
                         return Err(Error::Settings(format!(
-                            "read replicas need a newer Mainstay on every member, but {} runs etcd or Mainstay 1.0.0; \
+                            "read replicas need Mainstay on every member, but {} runs etcd; \
                              upgrade it first",
                             self.leader_label
                         )));

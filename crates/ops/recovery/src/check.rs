@@ -69,7 +69,7 @@ pub fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Fi
         let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
         let found = look().or_else(|_| look());
         files.refusals.extend(found.unwrap_or_else(|error| match error {
-            // `recover --rejoin` has replaced the WAL with a marker that tells the member to join a cluster. That is fine
+            // `rejoin` has replaced the WAL with a marker that tells the member to join a cluster. That is fine
             // if the member is configured to join.
             wal::Error::MustJoin(_) if joins => None,
             wal::Error::MustJoin(_) | wal::Error::Exchanging(_) => Some(error.to_string()),
@@ -165,7 +165,7 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
             match wal::snapshot_record_before(&*files.disk, &files.wal_dir, LogIndex::ZERO) {
                 Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
                     report.problems.push(format!(
-                        "the data file {db} is missing, and 'mainstay recover --rejoin' has run without --wal-dir; run it \
+                        "the data file {db} is missing, and 'mainstay rejoin' has run without --wal-dir; run it \
                          again with that flag"
                     ));
                 }

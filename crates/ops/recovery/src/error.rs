@@ -12,9 +12,6 @@ use crate::refusal::Refusal;
 /// Advice about a file that should be a snapshot, but doesn't begin like one.
 pub const NOT_A_SNAPSHOT: &str =
     "if a backup tool has packed or encrypted the file, undo that first; otherwise use another backup";
-/// Both `recover` and `--auto-restore` give this advice.
-pub(crate) const IMPOSSIBLE_REVISION: &str = "search the file names of the target and the records in its folders 'successors' \
-    for this number, and move that file away; if there is none, move the local data file away";
 
 /// Why files could not be read, written or replaced.
 #[derive(Debug, thiserror::Error)]
@@ -56,9 +53,6 @@ pub enum Error {
     /// The entries of the WAL can't be applied to the copy of the data.
     #[error(transparent)]
     Replay(backup::Error),
-    /// The swap of the old and the new files couldn't begin.
-    #[error(transparent)]
-    Commit(Box<Error>),
     /// The swap has begun, and has to be finished before the member can start.
     #[error(transparent)]
     Finish(Box<Error>),
@@ -134,13 +128,9 @@ impl Error {
     /// What the operator can do about the error, unless the message already says so.
     pub fn advice(&self) -> Option<String> {
         let text = match self {
-            Error::Refused(Refusal::ImpossibleRevision(_)) => IMPOSSIBLE_REVISION,
             Error::Backup(error) if !error.advice().is_empty() => error.advice(),
             Error::Scratch(..) => "set TMPDIR to a directory with room for the data file",
             Error::Lock(..) => "run the command as root",
-            Error::Commit(_) => {
-                "the WAL directory must be on the same disk as its parent; if it is a link, give its target as --wal-dir"
-            }
             Error::Finish(_) => "the member does not start until this command has succeeded",
             Error::IsDirectory(_) => {
                 "name the snapshot file in it. In a data directory that is member/snap/db, which 'snapshot restore' \

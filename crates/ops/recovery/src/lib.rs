@@ -45,6 +45,6 @@ pub use error::{Error, NOT_A_SNAPSHOT};
 pub use exchange::{Directories, RESTORE_STAGING};
 pub use local::{Files, Local, Survivor};
 pub use members::{Members, label};
-pub use recover::{Action, Event, Goal, Options, Outcome, Rebuild, Recovery, Summary};
+pub use recover::{Action, Event, Goal, Options, Outcome, Rebuild, Recovery, Rejoin, Summary, is_at_work};
 pub use refusal::Refusal;
 pub use remains::Remains;

@@ -37,9 +37,6 @@ pub struct Local {
     pub cluster_id: Option<u64>,
     /// The member ID in the WAL.
     pub member_id: Option<MemberId>,
-    /// The ID of a cluster whose files an interrupted recovery prepared but never installed. That cluster has therefore
-    /// never run.
-    pub abandoned_id: Option<u64>,
     /// The open data file. No member can start while we hold it open.
     pub db: Option<Db>,
     /// Whether the data file itself is missing or damaged. This is false if the problem is in the WAL, or if the WAL
@@ -135,14 +132,12 @@ impl Local {
         {
             return Err(Error::Io(path, error));
         }
-        let abandoned_id = identity(dirs, &dirs.staged_wal_dir()).and_then(|staged| staged.cluster_id);
         let identity = identity(dirs, &dirs.wal_dir())
             .or_else(|| salvaged_identity(dirs))
             .unwrap_or_default();
         let mut local = Local {
             cluster_id: identity.cluster_id,
             member_id: identity.node_id.map(MemberId),
-            abandoned_id,
             cannot_follow: dirs.exists(&dirs.data.join(CANNOT_FOLLOW)).unwrap_or(false),
             ..Local::default()
         };
@@ -251,7 +246,7 @@ impl Local {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Files, Error> {
         let (disk, wal_dir, mut path) = (&*dirs.disk, dirs.wal_dir(), dirs.data_file());
-        // If the default WAL directory has a join marker, `--rejoin` has deliberately moved away the data file that
+        // If the default WAL directory has a join marker, `rejoin` has deliberately moved away the data file that
         // belonged to this WAL. A missing data file then doesn't count as damage.
         let has_wal = wal::exists(disk, &wal_dir)? && !dirs.exists(&wal_dir.join(wal::JOIN_MARKER))?;
         let is_member = has_wal && !wal::awaits_join(disk, &dirs.data.join("member/wal"));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use api::raftpb::ConfChange;
 use api::version::{ReleaseLine, Version};
-use backup::Successor;
 use bbolt::{Batch, Db, Wait};
 use bytes::Bytes;
 use disk::Disk;
@@ -28,32 +27,33 @@ pub(crate) const REVISION_STEP: i64 = 2 * doctor::RECOVERY_LEAP;
 const REVISIONS_PER_SECOND: i64 = 10_000;
 const REVISION_EPOCH: i64 = 1_767_225_600;
 
-/// Turns the staged data file `db` into a new cluster whose only member is `member`. This is the last step of both
-/// `recover` and `--auto-restore`. Returns the record that announces the new cluster in the backup target, to which the
-/// caller adds whether it is only a copy.
+/// A cluster that a recovery has made.
+#[derive(Clone, Copy, Debug)]
+pub struct NewCluster {
+    /// Its ID.
+    pub id: u64,
+    /// Its first revision.
+    pub revision: Revision,
+}
+
+/// Turns the staged data file `db` into a new cluster whose only member is `member`.
 ///
-/// `elsewhere` is the highest revision in the data that isn't being used. The `successors` count too, because an earlier
-/// recovery may have served clients and then lost its disks before its first backup.
-pub fn stage_successor(
+/// `elsewhere` is the highest revision in the data that isn't being used. We also leave room for the `earlier` replacements
+/// of the same cluster, because each may have served clients and then lost its disks before its first backup.
+pub(crate) fn stage_new_cluster(
     dirs: &Directories,
     db: &Db,
     member: &Member,
     elsewhere: Revision,
-    successors: &[Successor],
-) -> Result<Successor, Error> {
-    let others = successors.iter().map(|successor| successor.revision);
-    let others = others.fold(elsewhere, Revision::max);
-    let revision = first_revision(
-        revision_of(&db.snapshot())?.max(Revision(1)),
-        others,
-        backup::now(),
-    )?;
+    earlier: usize,
+) -> Result<NewCluster, Error> {
+    let staged = revision_of(&db.snapshot())?.max(Revision(1));
+    let revision =
+        first_revision(staged, elsewhere, backup::now())?.saturating_add(REVISION_STEP * earlier as i64);
     stage(dirs, db, member, revision)?;
-    Ok(Successor {
-        cluster_id: state_machine::cluster_id([member.id]),
-        peer_urls: member.peer_urls.clone(),
+    Ok(NewCluster {
+        id: state_machine::cluster_id([member.id]),
         revision,
-        copy: None,
     })
 }
 

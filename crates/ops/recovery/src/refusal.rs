@@ -42,10 +42,12 @@ pub enum Refusal {
     Forked,
     #[error("there is neither data on this machine nor a backup")]
     NoData,
-    #[error("the newest backup has this member at {0}, so it has either moved since or is a clone")]
-    MovedOrCloned(String),
     #[error("an earlier recovery has made the cluster {0} from this one")]
     Recovered(String),
+    #[error("it isn't stated whether the new cluster is a copy or a replacement")]
+    NoPurpose,
+    #[error("a snapshot file doesn't say which cluster it comes from")]
+    UnknownCluster,
     #[error("the answer must name exactly the other members, and the ID of the cluster")]
     Unconfirmed,
     #[error("another recovery or a member has run since the question")]
@@ -70,6 +72,8 @@ pub enum Refusal {
     ForceNewCluster,
     #[error("--initial-advertise-peer-urls is not set")]
     NoPeerUrl,
+    #[error("{} is a mount point, so its files can't be exchanged", .0.display())]
+    MountPoint(PathBuf),
     #[error("the new files need {} in {path}, and {} are free", human_bytes(*needed), human_bytes(*free))]
     NoRoom { path: String, needed: u64, free: u64 },
 
@@ -122,10 +126,6 @@ pub enum Refusal {
     NoLeaderToJoin { urls: String, response: String },
     #[error("{0} has no quorum without this member, or refuses writes")]
     NoQuorumToJoin(String),
-    #[error("--rejoin names another cluster, and these may be the last intact files of {0:x}")]
-    LastFiles(u64),
-    #[error("the data file is intact, and we can't tell whether the running cluster has its writes")]
-    Unverified(u64),
-    #[error("the cluster has a leader")]
-    LooksIntact(u64),
+    #[error("giving up this member's data is not confirmed")]
+    RejoinUnconfirmed,
 }

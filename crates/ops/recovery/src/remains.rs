@@ -55,8 +55,8 @@ impl Remains {
     }
 }
 
-/// When the request in a normal entry was proposed, in Unix milliseconds. Returns `None` for a request from etcd or
-/// Mainstay 1.1, which has no stamp.
+/// When the request in a normal entry was proposed, in Unix milliseconds. Returns `None` for a request from etcd,
+/// which has no stamp.
 pub(crate) fn stamped_ms(entry: &Entry) -> Option<u64> {
     let committed = state_machine::Committed {
         index: entry.index,

@@ -138,7 +138,7 @@ impl Contact {
             process: self.process,
             // A status doesn't read its index and its revision at the same moment.
             applied: None,
-            evicted: host.map_or(&[], |host| &host.fence.standing.evicted),
+            evicted: host.map_or(&[], |host| &host.evicted),
         })
     }
 
@@ -242,7 +242,7 @@ impl Contact {
         Ok(())
     }
 
-    /// Gathers facts through etcd's standard API, for members that run etcd or Mainstay 1.0.
+    /// Gathers facts through etcd's standard API, for members that run etcd.
     async fn ask_as_etcd(&mut self, options: &Options, deadline: Instant) -> Result<(), Error> {
         let mut login_error = None;
         match &options.client.identity {

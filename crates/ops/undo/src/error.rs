@@ -112,6 +112,11 @@ impl Error {
     /// What the user can do about it, in terms of the flags of `mainstay undo`.
     pub fn tip(&self) -> Option<String> {
         Some(match self {
+            Error::NoDeletionUnder { searched, .. }
+            | Error::NoDeletionOf(_, searched)
+            | Error::NamespaceNotDeleted { searched, exists: false, .. }
+                if matches!(searched, Searched::Backups { is_complete: false }) => "see the notes above. If the backups \
+                are only behind, try again after the next upload, which normally comes within a minute".into(),
             Error::Connect(_)
             | Error::Status(_)
             | Error::TimedOut { .. }
@@ -179,7 +184,10 @@ pub enum Searched {
         reason: String,
     },
     /// Through the history and the backups.
-    Backups,
+    Backups {
+        /// Whether the backups have all changes that the history has lost, as far back as they go.
+        is_complete: bool,
+    },
 }
 
 impl fmt::Display for Searched {
@@ -190,7 +198,12 @@ impl fmt::Display for Searched {
                 f,
                 " since the compaction at revision {revision}, and there are no backups to search: {reason}"
             ),
-            Searched::Backups => f.write_str(" in the cluster's history or in its backups"),
+            Searched::Backups { is_complete: true } => {
+                f.write_str(" in the cluster's history or in its backups")
+            }
+            Searched::Backups { is_complete: false } => {
+                f.write_str(" in the cluster's history or in its backups, but the backups lack some changes")
+            }
         }
     }
 }

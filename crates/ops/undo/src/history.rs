@@ -218,8 +218,7 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    /// The revision at a time, according to the times in the log. Only a member of version 1.1.0 can give a lower answer
-    /// than the others, so the highest counts.
+    /// The revision at a time, according to the times in the log. If the members disagree, the highest counts.
     pub(crate) fn revision_at(&mut self, moment: &Moment) -> Result<i64, Error> {
         let answer = |response: &serde_json::Value| {
             Some((response["revision"].as_i64()?, response["is_approximate"] == true))
@@ -230,7 +229,8 @@ impl<'a> History<'a> {
                     .or_else(|| self.times(&self.other_members(), "at", *time, answer).next())
         {
             if is_approximate {
-                self.host.note("The writes around that time went through etcd or an older Mainstay, so their times are approximate.");
+                self.host
+                    .note("The writes around that time went through etcd, so their times are approximate.");
             }
             return Ok(revision);
         }
@@ -406,8 +406,17 @@ impl<'a> History<'a> {
                 return Ok(recent);
             }
         }
-        match (self.backups().map(drop), self.options.is_foreign) {
-            (Ok(()), _) => self.searched = Searched::Backups,
+        match (
+            self.backups()
+                .map(|backups| backups.blind_spots(Revision(compacted))),
+            self.options.is_foreign,
+        ) {
+            (Ok(blind_spots), _) => {
+                blind_spots.iter().for_each(|text| self.host.note(text));
+                self.searched = Searched::Backups {
+                    is_complete: blind_spots.is_empty(),
+                };
+            }
             (Err(error), true) => return Err(Error::Backups(error)),
             (Err(error), false) => {
                 self.searched = Searched::SinceCompaction {

@@ -37,6 +37,10 @@ pub trait Backups {
     /// The last revision that can be restored.
     fn newest_revision(&self) -> Option<Revision>;
 
+    /// Sentences about the changes up to the revision `compacted` that the backups lack: those that haven't been uploaded
+    /// yet, those in a gap, and those before a recovery.
+    fn blind_spots(&self, compacted: Revision) -> Vec<String>;
+
     /// Loads the state at a moment.
     fn state_at(&self, moment: &Moment) -> Result<Restored, HostError>;
 

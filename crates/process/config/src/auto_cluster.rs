@@ -1,4 +1,4 @@
-//! `--auto-cluster` and `--auto-restore`, and the defaults that let every member run with identical settings.
+//! `--auto-cluster`, and the defaults that let every member run with identical settings.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,10 +32,6 @@ pub struct AutoCluster {
     pub url: String,
     /// The settings that the mode has filled in, as one `--flag=value` on each line.
     pub derived: String,
-    /// `--auto-restore`.
-    pub restore: bool,
-    /// `--backup-key-file`, or empty.
-    pub restore_key_file: String,
 }
 
 impl AutoCluster {
@@ -103,10 +99,8 @@ pub(crate) fn fill_in(
     notices: &mut Vec<Notice>,
 ) -> Result<Option<AutoCluster>, ConfigError> {
     let invalid = |text: &str| Err(ConfigError::Invalid(text.to_owned()));
-    let restore = given.get("auto-restore") == Some(&Value::Bool(true));
     let file = text(given, "auto-cluster-file");
     let list = match (text(given, "auto-cluster").as_str(), file.as_str()) {
-        ("", "") if restore => return invalid("--auto-restore needs --auto-cluster"),
         ("", "") => return Ok(None),
         (list, "") => {
             AutoCluster::parse_list(list).map_err(|error| format!("invalid --auto-cluster: {error}"))
@@ -117,8 +111,11 @@ pub(crate) fn fill_in(
         _ => return invalid("set either --auto-cluster or --auto-cluster-file, but not both"),
     };
     let list = list.map_err(ConfigError::Invalid)?;
-    if restore && text(given, "backup-target").is_empty() {
-        return invalid("--auto-restore needs --backup-target");
+    if given.get("force-new-cluster") == Some(&Value::Bool(true)) {
+        return invalid(
+            "--force-new-cluster can split a cluster that uses --auto-cluster, so remove it. If the cluster has lost its \
+             quorum for good, stop all members and run 'mainstay recover' on one of them",
+        );
     }
     if ["discovery-srv", "discovery-token"]
         .iter()
@@ -158,8 +155,6 @@ pub(crate) fn fill_in(
         list,
         file,
         url: own.to_string(),
-        restore,
-        restore_key_file: text(given, "backup-key-file"),
     }))
 }
 
@@ -295,8 +290,9 @@ mod tests {
             ("--auto-cluster-file=missing", "invalid --auto-cluster-file missing"),
             ("--auto-cluster-file=list --auto-cluster=a=http://a:1", "not both"),
             ("--auto-cluster-file=list --initial-advertise-peer-urls=http://x:1", "remove that flag"),
-            ("--auto-cluster-file=list --auto-restore", "needs --backup-target"),
-            ("--auto-restore", "needs --auto-cluster"),
+            ("--auto-cluster-file=list --force-new-cluster", "run 'mainstay recover'"),
+            ("--auto-cluster-file=list --auto-restore", "(ETCD_AUTO_RESTORE) was removed"),
+            ("--backup-compress=false", "always compressed"),
         ];
         for (args, wanted) in table {
             let found = describe(args);

@@ -12,7 +12,7 @@ pub struct Backup {
     pub keep: String,
     pub prune: bool,
     pub encrypt_to: String,
-    pub compress: bool,
+    pub key_file: String,
     pub rate_limit: String,
     pub work_dir: String,
 }

@@ -5,7 +5,7 @@ use gocompat::quote;
 
 use super::flags::Target;
 use super::secrets::{HIDDEN, shown_value};
-use super::table::RENAMED;
+use super::table::DROPPED;
 use super::value;
 use super::{ConfigError, Given, Notice};
 
@@ -24,8 +24,7 @@ pub fn apply(
     given: &mut Given,
     notices: &mut Vec<Notice>,
 ) -> Result<(), ConfigError> {
-    let old_names = RENAMED.iter().filter(|(_, new)| given.get(new).is_some());
-    let taken = Vec::from_iter(given.names().chain(old_names.map(|(old, _)| *old)).map(variable));
+    let taken = Vec::from_iter(given.names().map(variable));
     for (name, _) in env {
         if taken.contains(name) {
             return Err(ConfigError::Shadowed(name.clone()));
@@ -75,6 +74,17 @@ pub fn apply(
     failure.map_or(Ok(()), |text| Err(ConfigError::Invalid(text)))
 }
 
+/// Fails if any source sets one of our own flags that no longer exists.
+pub(super) fn refuse_dropped(given: &Given) -> Result<(), String> {
+    match DROPPED.iter().find(|(name, _, _)| given.get(name).is_some()) {
+        Some((name, _, advice)) => Err(format!(
+            "--{name} ({}) was removed in Mainstay 2.0, so take it out of the settings. {advice}",
+            variable(name)
+        )),
+        None => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::value::Value;
@@ -85,27 +95,6 @@ mod tests {
             .iter()
             .map(|(k, v)| ((*k).to_string(), (*v).to_string()))
             .collect()
-    }
-
-    #[test]
-    fn the_old_name_of_a_renamed_flag_works_in_every_source() {
-        let vars = env(&[("ETCD_AUTO_RESTORE_KEY_FILE", "key")]);
-        let (mut sources, notices) = (<[Given; 3]>::default(), &mut Vec::new());
-        crate::flags::parse(
-            &["--auto-restore-key-file=key".to_owned()],
-            &mut sources[0],
-            notices,
-        )
-        .unwrap();
-        crate::file::apply("auto-restore-key-file: key", &mut sources[1], notices).unwrap();
-        apply(&vars, &mut sources[2], notices).unwrap();
-        for given in &sources {
-            assert_eq!(given.get("backup-key-file"), Some(&Value::Text("key".into())));
-        }
-        assert!(matches!(
-            apply(&vars, &mut sources[0], notices),
-            Err(ConfigError::Shadowed(_))
-        ));
     }
 
     #[test]

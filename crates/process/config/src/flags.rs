@@ -5,7 +5,7 @@
 use api::url;
 use gocompat::quote;
 
-use super::table::{self, FLAGS, FlagSupport, RENAMED, RETIRED, Replacement};
+use super::table::{self, DROPPED, FLAGS, FlagSupport, RETIRED, Replacement};
 use super::value::{self, Kind, Value};
 use super::{Given, Leftover, Notice, usage};
 
@@ -31,11 +31,12 @@ pub struct Target {
 impl Target {
     /// Finds a flag of 3.7 or of an older release.
     pub fn find(name: &str) -> Option<Target> {
-        let renamed = RENAMED.iter().find(|(old, _)| *old == name);
-        if let Some(flag) = table::find(renamed.map_or(name, |(_, new)| new)) {
+        let dropped = DROPPED.iter().find(|(old, _, _)| *old == name);
+        let current = table::find(name).map(|flag| (flag.name, flag.kind));
+        if let Some((name, kind)) = current.or(dropped.map(|(name, kind, _)| (*name, *kind))) {
             return Some(Target {
-                name: flag.name,
-                kind: flag.kind,
+                name,
+                kind,
                 replacement: None,
             });
         }
@@ -47,11 +48,11 @@ impl Target {
         })
     }
 
-    /// The names of all flags, old ones included. A renamed flag's old name comes first, so that the new one wins.
+    /// The names of all flags, old ones included.
     pub fn all() -> impl Iterator<Item = &'static str> {
         let retired = RETIRED.iter().map(|(name, _, _)| *name);
-        let renamed = RENAMED.iter().map(|(old, _)| *old);
-        renamed.chain(FLAGS.iter().map(|flag| flag.name)).chain(retired)
+        let dropped = DROPPED.iter().map(|(name, _, _)| *name);
+        dropped.chain(FLAGS.iter().map(|flag| flag.name)).chain(retired)
     }
 
     /// Whether this flag was removed in etcd 3.7, which therefore ignores its environment variable and its key in the

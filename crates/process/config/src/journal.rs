@@ -30,7 +30,7 @@ const CONTRADICTIONS: [(&[&str], &str); 8] = [
         "members add themselves to the journal's cluster when they start",
     ),
     (
-        &["auto-restore", "backup-key-file", "force-new-cluster"],
+        &["force-new-cluster"],
         "there is no quorum to lose, and 'mainstay journal import' restores a journal",
     ),
     (

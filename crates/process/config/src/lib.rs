@@ -439,6 +439,7 @@ fn read_sources(
             );
         }
     }
+    env::refuse_dropped(&given).map_err(ConfigError::Invalid)?;
     flags::set_replacements(&mut given, notices);
     let journal = journal::fill_in(&mut given, sources)?;
     let auto_cluster = auto_cluster::fill_in(&mut given, sources, notices)?;

@@ -327,7 +327,7 @@ fn backup(s: &Settings<'_>) -> Option<Backup> {
         retention: text("retention"),
         keep: text("keep"),
         prune: s.flag("backup-prune"),
-        compress: s.flag("backup-compress"),
+        key_file: text("key-file"),
         rate_limit: text("rate-limit"),
         encrypt_to: text("encrypt-to"),
         work_dir: text("work-dir"),

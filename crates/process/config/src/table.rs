@@ -40,9 +40,13 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
-/// Mainstay's own flags that have been renamed, as (old name, new name). An old name still works as a flag, a variable
-/// and a key in the configuration file, but we never show it.
-pub const RENAMED: &[(&str, &str)] = &[("auto-restore-key-file", "backup-key-file")];
+/// Mainstay's own flags that have been removed, each with its syntax and with what to do instead.
+#[rustfmt::skip]
+pub const DROPPED: &[(&str, Kind, &str)] = &[
+    ("auto-restore", BOOL, "Members that have lost all their disks now wait until you run 'mainstay recover' beside one of them"),
+    ("auto-restore-key-file", TEXT, "Use --backup-key-file instead"),
+    ("backup-compress", BOOL, "Backups are always compressed, and 'mainstay backup snapshot' or 'zstd -d' gives you a plain snapshot"),
+];
 
 /// The replacement for a flag of 3.5 or 3.6 that 3.7 does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -302,7 +306,7 @@ const MEMBER: [Flag; 30] = section("Member", [
 ]);
 
 #[rustfmt::skip]
-const CLUSTERING: [Flag; 37] = section("Clustering", [
+const CLUSTERING: [Flag; 36] = section("Clustering", [
     ("initial-advertise-peer-urls", URLS, "http://localhost:2380", USED, "URLs that other members use to reach this member."),
     ("initial-cluster", TEXT, "default=http://localhost:2380", USED, "All members of a new cluster with their peer URLs, as name=url,name=url."),
     ("initial-cluster-state", Kind::OneOf(&["new", "existing"]), "new", USED, "Whether a member without data starts a cluster (new) or joins one (existing)."),
@@ -310,7 +314,6 @@ const CLUSTERING: [Flag; 37] = section("Clustering", [
     ("advertise-client-urls", URLS, "http://localhost:2379", USED, "URLs that clients use to reach this member."),
     ("auto-cluster", TEXT, "", USED, "The members that the cluster should have, as name=url,name=url with their peer URLs. With the same list, members form the cluster, replace a lost disk, follow a changed address, and grow or shrink the cluster."),
     ("auto-cluster-file", TEXT, "", USED, "File with the list for --auto-cluster. Changes to the file take effect without a restart."),
-    ("auto-restore", BOOL, "false", USED, "With --auto-cluster, restore the cluster from --backup-target if every member has lost its data."),
     ("join", URLS, "", USED, "Client URLs of a running cluster. If this member has no data, it adds itself to that cluster and never starts a new one."),
     ("join-replaces", TEXT, "", USED, "Name or ID of a lost member to remove before joining. Not needed if the lost member had the same peer URL."),
     ("join-cacert", TEXT, "", USED, "CA certificates that verify the cluster for --join. The default is --trusted-ca-file, or else --peer-trusted-ca-file."),
@@ -454,7 +457,7 @@ const FEATURES: [Flag; 28] = section("Features", [
 ]);
 
 #[rustfmt::skip]
-const BACKUPS: [Flag; 12] = section("Backups", [
+const BACKUPS: [Flag; 11] = section("Backups", [
     ("backup-target", TEXT, "", USED, "Turn on backups, and store them at file:///path, s3://bucket/prefix, gs://bucket/prefix or az://account/container/prefix."),
     ("backup-interval", TEXT, "6h", USED, "Time between full backups."),
     ("backup-log-interval", TEXT, "1m", USED, "Start uploading each change to the log archive within this time. 0 turns off the log archive, and with it point-in-time recovery."),
@@ -463,8 +466,7 @@ const BACKUPS: [Flag; 12] = section("Backups", [
     ("backup-keep", TEXT, "daily=14", USED, "Older backups to keep as well. For example, daily=14 keeps one for each of 14 days. Takes hourly=N, daily=N, weekly=N, monthly=N, yearly=N or none."),
     ("backup-prune", BOOL, "true", USED, "Delete expired backups automatically."),
     ("backup-encrypt-to", TEXT, "", USED, "Encrypt backups for these age public keys (age1...), or for the keys listed in this file."),
-    ("backup-key-file", TEXT, "", USED, "File with the private key that --auto-restore needs for encrypted backups."),
-    ("backup-compress", BOOL, "true", USED, "Compress backups with zstd once all members can read them. With false, the whole cluster keeps the format of Mainstay 1.0.0."),
+    ("backup-key-file", TEXT, "", USED, "File with the private key of encrypted backups, for 'mainstay recover' and for repairing a damaged data file."),
     ("backup-rate-limit", TEXT, "0", USED, "Maximum bytes per second for uploading a full backup and reading it back, such as 20MiB. 0 means no limit. The log archive is never limited."),
     ("backup-work-dir", TEXT, "", USED, "Directory for the temporary copy of the data during a backup. The default is the data directory."),
 ]);

@@ -202,9 +202,13 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
     (
         "recover",
         "  etcdctl recover --dry-run -- --config-file=/etc/etcd/etcd.yaml
-  etcdctl recover --gone=m2,m3 --confirm=4f1c2a9be07d3311
-  etcdctl recover --before=4021190 --backup-key-file=backup.key
-  etcdctl recover --rejoin=https://10.0.0.1:2379",
+  etcdctl recover --as=replacement --gone=m2,m3 --confirm=4f1c2a9be07d3311
+  etcdctl recover --before=4021190 --backup-key-file=backup.key",
+    ),
+    (
+        "rejoin",
+        "  etcdctl rejoin
+  etcdctl rejoin https://10.0.0.1:2379 --confirm=4f1c2a9be07d3311",
     ),
     (
         "backup now",

@@ -22,8 +22,6 @@ pub(crate) enum Kind {
     Bool,
     /// A string.
     Text,
-    /// An optional string, written as `--flag` or `--flag TEXT`.
-    OptionalText,
     /// Comma-separated strings. Repeating the flag appends to the list.
     List,
     /// A decimal number.
@@ -44,8 +42,6 @@ pub(crate) struct Flag {
     pub(crate) help: &'static str,
     /// Set for a flag that still works, but that the help no longer shows.
     is_hidden: bool,
-    /// The name that the flag had in an earlier release. It still works, but we never show it.
-    old_name: Option<&'static str>,
 }
 
 /// What a flag's value looks like, for the help and for errors.
@@ -67,7 +63,6 @@ pub(crate) const fn flag(name: &'static str, kind: Kind, default: &'static str, 
         default,
         help,
         is_hidden: false,
-        old_name: None,
     }
 }
 
@@ -106,24 +101,11 @@ impl Flag {
         }
     }
 
-    /// Keeps the name from an earlier release working.
-    pub(crate) const fn formerly(self, name: &'static str) -> Flag {
-        Flag {
-            old_name: Some(name),
-            ..self
-        }
-    }
-
-    fn is_called(&self, name: &str) -> bool {
-        self.name == name || self.old_name == Some(name)
-    }
-
     /// Converts the flag to a clap argument. Set `is_page` if the argument is for a help page or a completion script,
     /// and not for parsing. It then shows a boolean flag simply as `--flag`, without the optional `=true`.
     fn arg(&self, is_page: bool) -> Arg {
         let arg = Arg::new(self.name)
             .long(self.name)
-            .aliases(self.old_name)
             .short(self.short)
             .help(self.help)
             .hide(self.is_hidden);
@@ -150,11 +132,6 @@ impl Flag {
                 .default_missing_value("true")
                 .value_parser(|text: &str| gocompat::parse_bool(text).ok_or("write true or false")),
             Kind::Text => arg.value_name("text"),
-            Kind::OptionalText => arg
-                .value_name("text")
-                .num_args(0..=1)
-                .allow_hyphen_values(false)
-                .default_missing_value(""),
             Kind::List => arg
                 .value_name("list")
                 .action(ArgAction::Append)
@@ -184,8 +161,6 @@ pub(crate) struct Command {
     pub(crate) usage: &'static str,
     pub(crate) help: &'static str,
     pub(crate) flags: &'static [Flag],
-    /// The last word of the path in an earlier release. It still works, but we never show it.
-    pub(crate) old_name: Option<&'static str>,
     /// Whether the command is only kept for existing scripts.
     pub(crate) is_hidden: bool,
 }
@@ -201,20 +176,11 @@ pub(crate) const fn command(
         usage,
         help,
         flags: &[],
-        old_name: None,
         is_hidden: false,
     }
 }
 
 impl Command {
-    /// Keeps the command's last word from an earlier release working.
-    pub(crate) const fn formerly(self, word: &'static str) -> Command {
-        Command {
-            old_name: Some(word),
-            ..self
-        }
-    }
-
     pub(crate) const fn hidden(self) -> Command {
         Command {
             is_hidden: true,
@@ -394,7 +360,7 @@ impl Tool {
     /// Splits a command line into the words that name the command (such as `lease grant`) and all other arguments.
     /// etcd's tools accept flags anywhere on the line, but clap expects them after the command's name.
     fn split<'a>(&self, line: &'a [String]) -> (Vec<&'a str>, Vec<&'a str>) {
-        let is_known = |name: &str| name == "help" || self.flags().any(|flag| flag.is_called(name));
+        let is_known = |name: &str| name == "help" || self.flags().any(|flag| flag.name == name);
         let takes_value = |is_meant: &dyn Fn(&Flag) -> bool| {
             self.flags().any(|flag| flag.kind != Kind::Bool && is_meant(flag))
         };
@@ -418,7 +384,7 @@ impl Tool {
                     // Stop at an unknown flag, because we can't tell whether the next word is its value or part of the
                     // command's name. clap will then report the unknown flag, instead of an unknown command.
                     Some(name) if !name.contains('=') && !is_known(name) => break,
-                    Some(name) => takes_value(&|flag| flag.is_called(name)),
+                    Some(name) => takes_value(&|flag| flag.name == name),
                     None => {
                         let is_switch = |letter: &char| !takes_value(&|flag| flag.short == Some(*letter));
                         arg[1..].chars().skip_while(is_switch).count() == 1
@@ -566,7 +532,6 @@ impl Tool {
             "--help"
         };
         clap::Command::new(command.path[command.path.len() - 1])
-            .aliases(command.old_name)
             .hide(command.is_hidden)
             .about(command.help)
             .override_usage(format!("{program} {path} {}", command.usage))

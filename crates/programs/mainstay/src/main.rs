@@ -86,6 +86,8 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
                 "recover",
                 "Recover from quorum loss, restore a backup, or repair a member",
             ),
+            ("rejoin", "Set a member's data aside, so that it can join anew"),
+            ("unfence", "Let a fenced cluster accept writes again"),
             ("snapshot", "Save, inspect and restore snapshots"),
             ("make-mirror", "Copy keys to another cluster continuously"),
         ],

@@ -4,7 +4,6 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,9 +30,6 @@ pub struct Fencing {
     path: PathBuf,
     /// The command that lifts the fence.
     command: String,
-    /// Only members with `--auto-cluster` can tell their cluster from another one with the same ID.
-    is_auto_cluster: bool,
-    has_read_target: AtomicBool,
     log: Log,
     fence: Mutex<Fence>,
     /// What the file holds. It has its own lock, so that a hung disk doesn't block those who read `fence`.
@@ -63,33 +59,31 @@ impl Fencing {
             }
         };
         let mut fence = stored.clone();
-        fence.standing.note_evicted(&shared.evicted);
-        match &config.auto_cluster {
-            Some(settings) if settings.restore => {
-                fence.unconfirmed = Some("it hasn't responded yet".to_owned())
-            }
-            Some(_) => {}
-            None => fence.rivals.clear(),
+        fence.note_forced(&shared.evicted);
+        if let Some(settings) = &config.auto_cluster {
+            let info = shared.cluster_info();
+            let voters = info.members.iter().filter(|member| !member.is_learner);
+            fence.note_voters(voters.count(), settings.list.len());
+            fence.has_list = true;
         }
-        shared.set_fenced(fence.reason().is_some());
         let endpoint = config
             .advertise_client_urls
             .first()
-            .filter(|_| !shared.member_id.is_replica())
             .map(|url| format!(" --endpoints={url}"));
-        Ok(Arc::new(Fencing {
+        let this = Arc::new(Fencing {
             process: RandomState::new().hash_one(()),
             shared: shared.clone(),
             disk: disk.clone(),
             path,
-            command: format!("mainstay recover --keep{}", endpoint.unwrap_or_default()),
-            is_auto_cluster: config.auto_cluster.is_some(),
-            has_read_target: AtomicBool::new(false),
+            command: format!("mainstay unfence{}", endpoint.unwrap_or_default()),
             log: log.clone(),
-            logged: Mutex::new(fence.unconfirmed.clone().map(Reason::Unconfirmed)),
+            logged: Mutex::default(),
             fence: Mutex::new(fence),
             stored: Mutex::new(stored),
-        }))
+        });
+        // A forced removal is only in the log until the next snapshot, so it has to be stored now.
+        this.update(|_| ());
+        Ok(this)
     }
 
     pub fn current(&self) -> Fence {
@@ -104,11 +98,7 @@ impl Fencing {
         self.announce(fence.reason());
         drop(fence);
         let mut stored = lock(&self.stored);
-        let wanted = Fence {
-            unconfirmed: None,
-            has_old_majority: false,
-            ..self.current()
-        };
+        let wanted = self.current();
         // On a full disk, the fence stays in effect, and the next update tries again.
         if wanted != *stored && state_file::write(&*self.disk, &self.path, &wanted).is_ok() {
             *stored = wanted;
@@ -116,94 +106,30 @@ impl Fencing {
         result
     }
 
-    /// Takes note of what the backup target says.
-    pub fn note_target(&self, standing: &Standing) {
-        let is_first = !self.has_read_target.swap(true, Ordering::SeqCst);
-        self.update(|fence| {
-            fence.standing.merge(standing);
-            // A cluster that hasn't served yet loses nothing by waiting for its peers, and must not add to the backups
-            // of the one that was kept.
-            let must_wait = self.is_auto_cluster
-                && fence.standing.is_passed_over(self.shared.cluster_id)
-                && (is_first || fence.unconfirmed.is_some());
-            fence.unconfirmed =
-                must_wait.then(|| "it only says that one cluster with this ID was kept".to_owned());
-        });
-    }
-
-    fn is_voter(&self, id: MemberId) -> bool {
-        let members = &self.shared.cluster_info().members;
-        members.iter().any(|member| member.id == id && !member.is_learner)
-    }
-
-    /// Call this when the wait for the first look is over. Until then, an unconfirmed start is normal and isn't logged.
-    pub fn end_first_look(&self) {
-        lock(&self.logged).take_if(|reason| matches!(reason, Reason::Unconfirmed(_)));
-        self.update(|_| ());
-    }
-
     fn announce(&self, reason: Option<Reason>) {
-        match (
-            std::mem::replace(&mut *lock(&self.logged), reason.clone()),
-            reason,
-        ) {
-            (before, now) if before == now => {}
-            (Some(Reason::Unconfirmed(_)), Some(Reason::Unconfirmed(_))) => {}
-            (_, None) => self.log.info("this member accepts writes").emit(),
-            (_, Some(reason)) => {
+        match reason {
+            _ if std::mem::replace(&mut *lock(&self.logged), reason) == reason => {}
+            None => self.log.info("this member accepts writes").emit(),
+            Some(reason) => {
                 let advice = format!(
                     "its data is unchanged, and 'mainstay doctor' shows your choices. Only if you are sure that this is \
-                     the cluster to keep, run '{}'{}",
-                    self.command,
-                    if self.shared.member_id.is_replica() {
-                        " against a voter"
-                    } else {
-                        ""
-                    }
+                     the cluster to keep, run '{}'",
+                    self.command
                 );
-                self.log
-                    .error("this member refuses writes")
-                    .show("reason", reason)
-                    .text("advice", advice)
-                    .emit();
+                let line = self.log.error("this member refuses writes");
+                line.show("reason", reason).text("advice", advice).emit();
             }
         }
     }
 
-    /// Carries out `mainstay recover --keep`, and returns why the member was fenced, if it was.
-    ///
-    /// # Errors
-    /// If this member has no quorum. Keeping its cluster would fence the other one, and leave none that accepts writes.
-    /// Also if it has no vote, or if the other cluster may be somebody else's.
-    pub fn keep(&self) -> Result<Option<Reason>, &'static str> {
-        if !self.shared.is_ready() || self.shared.raft_status.leader() == MemberId::NONE {
-            return Err(
-                "this member has no quorum; start the other members of its cluster, or stop all members and run \
-                        'mainstay recover' on its machine",
-            );
-        }
-        if !self.is_voter(self.shared.member_id) {
-            return Err("this member has no vote; run the command with the endpoint of a voter");
-        }
-        if self.current().has_unrelated_rival() {
-            return Err(
-                "the --auto-cluster list leads to a member of a working cluster that has nothing to do with this one, and \
-                 which this command would stop; correct the list, or stop that member first",
-            );
-        }
-        Ok(self.update(|fence| {
-            let reason = fence.reason();
-            self.log
-                .warn("an operator has chosen to keep this cluster")
-                .emit();
-            let twin = (self.is_auto_cluster && !fence.has_old_majority).then_some(self.shared.cluster_id);
-            match reason {
-                // The operator only wants to start without the target, and may not know of any other cluster.
-                Some(Reason::Unconfirmed(_)) => fence.unconfirmed = None,
-                _ => fence.keep(twin, crate::clock::unix_ms()),
-            }
-            reason
-        }))
+    /// Carries out `mainstay unfence`, and returns why the member was fenced, if it was.
+    pub fn lift(&self) -> Option<Reason> {
+        self.update(|fence| {
+            let reason = fence.reason()?;
+            self.log.warn("an operator has lifted the fence").emit();
+            fence.lift();
+            Some(reason)
+        })
     }
 
     /// The value of [`STANDING_HEADER`].
@@ -218,15 +144,11 @@ impl Fencing {
 
     /// Takes another member's [`STANDING_HEADER`], if we exchange Raft messages with it. This never waits for the disk.
     pub fn hear(self: &Arc<Self>, header: &str) {
-        let Ok((cluster_id, sender, mut theirs)) = serde_json::from_str::<(u64, MemberId, Standing)>(header)
+        let Ok((cluster_id, sender, theirs)) = serde_json::from_str::<(u64, MemberId, Standing)>(header)
         else {
             return;
         };
         let is_peer = cluster_id == self.shared.cluster_id && self.shared.active_since(sender).is_some();
-        // Two clusters with the same ID can share a learner, so it can't tell us that ours is the one that was kept.
-        if !self.is_voter(sender) {
-            theirs.replaces.remove(&cluster_id);
-        }
         let mut merged = self.current().standing;
         merged.merge(&theirs);
         // The sender repeats its news, so we can skip it while a thread is still storing the previous news.
@@ -234,13 +156,6 @@ impl Fencing {
             let this = self.clone();
             let _ =
                 std::thread::Builder::new().spawn(move || this.update(|fence| fence.standing.merge(&theirs)));
-        }
-    }
-
-    /// Updates the explanation of an unconfirmed start. This never waits for the disk.
-    pub fn note_unreadable_target(&self, error: String) {
-        if let Some(why) = &mut lock(&self.fence).unconfirmed {
-            *why = error;
         }
     }
 }

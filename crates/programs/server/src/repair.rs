@@ -42,19 +42,12 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// How long a running member waits before it downloads its backups for another trial.
 const TRIAL_PAUSE: Duration = Duration::from_secs(3600);
 
-/// A member's backups, and where its keys for them are.
-#[derive(Clone)]
-pub struct Backups {
-    pub settings: backup::Settings,
-    pub auto_cluster: Option<config::AutoCluster>,
-}
-
 /// A member that isn't open yet.
 pub struct Stopped<'a> {
     pub repairs_max: usize,
     pub config: &'a member::Config,
     pub dirs: &'a Directories,
-    pub backups: Option<&'a Backups>,
+    pub backups: Option<&'a backup::Settings>,
     pub dialer: &'a Dialer,
     pub listeners: &'a [Listener],
     pub log: &'a Log,
@@ -168,7 +161,12 @@ fn pause(began: Instant) -> Duration {
 
 /// Waits in the background until a running member that knows of damage can stop, and then sends
 /// [`Event::MayRepair`]. Gives up if a snapshot from the leader replaces the data file first.
-pub fn wait_for_turn(common: &Arc<Common>, backups: Option<Backups>, events: Sender<Event>, log: &Log) {
+pub fn wait_for_turn(
+    common: &Arc<Common>,
+    backups: Option<backup::Settings>,
+    events: Sender<Event>,
+    log: &Log,
+) {
     static WAITING: Mutex<()> = Mutex::new(());
     let (common, thread_log) = (common.clone(), log.clone());
     let wait = move || {
@@ -245,7 +243,7 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
 struct Others<'a> {
     dialer: &'a Dialer,
     dirs: &'a Directories,
-    backups: Option<&'a Backups>,
+    backups: Option<&'a backup::Settings>,
     /// The IDs of our cluster and our member.
     ids: (u64, MemberId),
     /// `None` while the member is running, and only asks.
@@ -258,7 +256,7 @@ struct Others<'a> {
 }
 
 impl<'a> Others<'a> {
-    fn new(dialer: &'a Dialer, dirs: &'a Directories, backups: Option<&'a Backups>) -> Others<'a> {
+    fn new(dialer: &'a Dialer, dirs: &'a Directories, backups: Option<&'a backup::Settings>) -> Others<'a> {
         Others {
             dialer,
             dirs,
@@ -271,8 +269,8 @@ impl<'a> Others<'a> {
         }
     }
 
-    fn inventory(&self, backups: &Backups) -> Result<(Archive, Inventory), Obstacle> {
-        let archive = backups.settings.location.archive(self.ids.0);
+    fn inventory(&self, backups: &backup::Settings) -> Result<(Archive, Inventory), Obstacle> {
+        let archive = backups.location.archive(self.ids.0);
         let mut inventory = archive.inventory().map_err(failed)?;
         // A backup that a client has taken doesn't record its last entry, so nothing proves that it has our history.
         let has_witness = |entry: &backup::Entry| entry.manifest().is_some_and(|it| it.point.is_some());
@@ -306,7 +304,7 @@ impl<'a> Others<'a> {
         match response.status {
             200 => serde_json::from_str(&text).map_err(|error| Obstacle::Passing(error.to_string())),
             404 => Err(Obstacle::Lasting(
-                "it runs etcd or an older Mainstay, which has no checksums".to_owned(),
+                "it runs etcd, which has no checksums".to_owned(),
             )),
             409 => Err(Obstacle::Lasting(text)),
             _ => Err(Obstacle::Passing(text)),
@@ -354,14 +352,9 @@ impl Sources for Others<'_> {
             return Err(obstacle.clone());
         }
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
-        let all = self.backups.ok_or_else(|| lasting("there are none"))?;
-        let (backups, auto_cluster) = (&all.settings, &all.auto_cluster);
-        let identities = match auto_cluster {
-            Some(settings) => auto_cluster::identities(backups, settings).ok(),
-            None => backups.options.recipients.is_empty().then(Vec::new),
-        };
-        let identities = identities.ok_or_else(|| lasting("this member can't decrypt them"))?;
-        let (archive, inventory) = self.inventory(all)?;
+        let backups = self.backups.ok_or_else(|| lasting("there are none"))?;
+        let identities = (backups.identities()).map_err(|_| lasting("this member can't decrypt them"))?;
+        let (archive, inventory) = self.inventory(backups)?;
         if let Some((inbox, _)) = &self.inbox {
             *lock(&inbox.reason) = "it is restoring a backup".to_owned();
         }

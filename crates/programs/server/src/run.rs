@@ -342,9 +342,6 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
             has_waited = true;
             continue;
         };
-        if matches!(event, Event::Ready | Event::Readable) && server.holds_clients() {
-            continue;
-        }
         is_waiting &= !matches!(event, Event::Ready);
         if has_waited && matches!(event, Event::Ready) {
             has_waited = false;

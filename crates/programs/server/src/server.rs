@@ -67,9 +67,8 @@ pub struct Server {
     log: Log,
     traces: Option<Exporter>,
     backups: Option<backups::Backups>,
-    auto_cluster: Option<Arc<auto_cluster::Running>>,
     has_repaired: bool,
-    pub repair_backups: Option<repair::Backups>,
+    pub repair_backups: Option<backup::Settings>,
     /// The address of each listener, with the port that the kernel has chosen.
     #[cfg(test)]
     pub addresses: Vec<(ListenerKind, String)>,
@@ -97,13 +96,6 @@ impl Server {
         if let Some(first) = self.fronts.first() {
             let _ = first.send(FrontCommand::Accept(listeners, self.fronts.clone()));
         }
-    }
-
-    /// Whether the caller has to ignore that the member is ready. [`Event::Ready`] is sent again when the wait ends.
-    pub fn holds_clients(&self) -> bool {
-        self.auto_cluster
-            .as_ref()
-            .is_some_and(|running| running.holds_clients())
     }
 
     /// Starts accepting client connections.
@@ -197,7 +189,6 @@ impl Server {
             .log_failure()
             .unwrap_or(match shared.raft_status.leader() {
                 MemberId::NONE => "there is no leader",
-                _ if self.holds_clients() => "no second member has a copy of the restored data yet",
                 _ => "its name and URLs are not committed yet",
             });
         reason.to_owned()
@@ -281,7 +272,7 @@ struct Resolved {
     lacks_line: bool,
     /// Whether this process has replaced a damaged data file.
     has_repaired: bool,
-    repair_backups: Option<repair::Backups>,
+    repair_backups: Option<backup::Settings>,
     root_password: Option<RootPassword>,
     backups: Option<backup::Settings>,
     tls_configs: TlsConfigs,
@@ -306,7 +297,6 @@ struct Opened {
     fencing: Arc<Fencing>,
     auto_cluster: Option<Arc<auto_cluster::Running>>,
     backups: Option<backups::Backups>,
-    peer_kinds: PeerKinds,
     /// Each thread that looks for a cluster that has replaced ours holds a sender until it has looked once.
     first_look: (Sender<()>, Receiver<()>),
 }
@@ -363,10 +353,7 @@ fn resolve(mut config: Config, log: Log, disk: Arc<dyn Disk>) -> Result<Resolved
     let clock = Clock::start();
     let member = member_config(&config, fronts, &log)?;
     let tls = tls_configs.for_dialing(&config.peer_tls.server_name, &log);
-    let repair_backups = backups.clone().map(|settings| repair::Backups {
-        settings,
-        auto_cluster: config.auto_cluster.clone(),
-    });
+    let repair_backups = backups.clone();
     Ok(Resolved {
         dialer: peers::dialer(&config, tls.map_err(Settings)?),
         disk: Arc::new(MeasuredDisk::new(disk, metrics.clone(), log.clone())),
@@ -395,9 +382,6 @@ impl Resolved {
     fn bootstrap(mut self) -> Result<Bootstrapped, StartError> {
         let (given, member) = (&self.config, &mut self.member);
         let (disk, dialer, listeners, log) = (&self.disk, &self.dialer, &self.listeners, &self.log);
-        if given.force_new_cluster {
-            auto_cluster::may_force(given, &**disk, dialer)?;
-        }
         match &self.bootstrap {
             Bootstrap::Static => {
                 bootstrap::before_opening(member, given, &**disk, dialer, log)?;
@@ -482,15 +466,11 @@ impl Bootstrapped {
             let running =
                 auto_cluster::Running::open(config, settings, disk, shared, views, &fencing, dialer);
             auto_cluster = Some(running?);
-            if let Some(backups) = setup.backups.as_ref().filter(|_| settings.restore) {
-                let archive = backups.location.archive(shared.cluster_id);
-                auto_cluster::warn_of_other_clusters(archive, settings, log)?;
-            }
         }
-        let (peer_kinds, first_look) = (PeerKinds::default(), mpsc::channel());
+        let first_look = mpsc::channel();
         let backups = setup.backups.take().map(|settings| {
             let (journal, looked) = (config.journal.clone(), first_look.0.clone());
-            let source = Source::new(shared, views, dialer, disk, &setup.member, &peer_kinds, journal);
+            let source = Source::new(shared, views, dialer, disk, &setup.member, journal);
             backups::start(
                 settings,
                 source,
@@ -506,7 +486,6 @@ impl Bootstrapped {
             member,
             fencing,
             auto_cluster,
-            peer_kinds,
             first_look,
         })
     }
@@ -524,7 +503,7 @@ impl Opened {
             clock,
             log: log.clone(),
             metrics: setup.metrics.clone(),
-            peer_kinds: self.peer_kinds,
+            peer_kinds: PeerKinds::default(),
             timeline: (config.console.mode != config::ConsoleMode::Off).then(Arc::default),
             auditor: crate::auditor::Auditor::start(&config, &self.member, clock, &log)?,
             warning_apply_duration: config.warning_apply_duration,
@@ -605,7 +584,6 @@ impl Opened {
             let parts = auto_cluster::Parts {
                 driver: driver.clone(),
                 submit: Box::new(submit),
-                events: sender.clone(),
                 dialer: setup.dialer,
                 metrics: setup.metrics,
                 log: log.clone(),
@@ -622,7 +600,6 @@ impl Opened {
             log,
             traces,
             backups: self.backups,
-            auto_cluster: self.auto_cluster,
             has_repaired: setup.has_repaired,
             repair_backups: setup.repair_backups,
             #[cfg(test)]
@@ -634,7 +611,6 @@ impl Opened {
         // A cluster that has been replaced should find out before it accepts its first write.
         drop(first_look);
         let _ = first_looks.recv_timeout(FIRST_LOOK_MAX);
-        self.fencing.end_first_look();
         Ok(server)
     }
 }

@@ -3,7 +3,7 @@
 /// Why data was set aside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// `recover` has replaced the member's files, with or without `--rejoin`.
+    /// `recover` or `rejoin` has replaced the member's files.
     Recovery,
     /// `recover` has rebuilt a damaged data file.
     Rebuild,
@@ -11,7 +11,7 @@ pub enum Reason {
     Repair,
     /// `--auto-cluster` has emptied a removed member.
     Removed,
-    /// `--auto-restore` has installed a backup.
+    /// The `--auto-restore` of version 1.2 has installed a backup.
     Restore,
     /// A cache belonged to a journal that has been replaced.
     ReplacedJournal,

@@ -51,7 +51,7 @@ pub enum Error {
     #[error("{}: 'mainstay recover' has not finished; run it again", .0.display())]
     Exchanging(PathBuf),
     /// The directory contains [`crate::JOIN_MARKER`], which means that the member has to join the cluster again.
-    #[error("{}: 'mainstay recover --rejoin' has moved the data away; start the member with --join or ETCD_JOIN", .0.display())]
+    #[error("{}: 'mainstay rejoin' has moved the data away; start the member with --join or ETCD_JOIN", .0.display())]
     MustJoin(PathBuf),
     /// `create` found an existing WAL.
     #[error("{}: a WAL exists already; remove the directory to create a new one", dir.display())]

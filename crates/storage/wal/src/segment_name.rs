@@ -17,7 +17,7 @@ use crate::error::At;
 /// nor create a new one.
 pub const EXCHANGE_MARKER: &str = "ffffffffffffffff-0000000000000000.wal";
 
-/// The name of a marker directory that `mainstay recover --rejoin` leaves after moving a member's data away. Like
+/// The name of a marker directory that `mainstay rejoin` leaves after moving a member's data away. Like
 /// [`EXCHANGE_MARKER`], it prevents a normal start. It is removed once the member has joined the cluster again.
 pub const JOIN_MARKER: &str = "fffffffffffffffe-0000000000000000.wal";
 

@@ -4,6 +4,8 @@ use std::fs;
 
 use conformance::cluster::Cluster;
 use conformance::{Harness, Program, Stop, eventually, page};
+
+use crate::split::{cluster_id, try_offline};
 use serde_json::Value;
 
 /// Makes the cluster read its list from a file, and elect its leaders quickly.
@@ -134,9 +136,9 @@ fn one_list_forms_repairs_shrinks_grows_and_moves_a_cluster() {
 }
 
 #[test]
-fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
+fn a_cluster_without_disks_waits_until_a_person_restores_it() {
     let harness = Harness::find();
-    let mut cluster = Cluster::own(&harness, "auto-restore", 2);
+    let mut cluster = Cluster::own(&harness, "auto-recover", 2);
     configure(&mut cluster, &[0, 1]);
     let target = cluster.members[0].dir.join("backups");
     let target_flag = format!("--backup-target={}", target.display());
@@ -149,13 +151,14 @@ fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
     wait_for_reason(&cluster, 0, "it can't be read");
     fs::create_dir(&target).expect("the test's own files");
 
-    // The second restore has to choose between the backups of two clusters.
+    // For the second restore, the operator has to choose between the backups of two clusters.
     for key in ["first", "second"] {
         wait_for_voters(&cluster, &[0, 1]);
         cluster.put(0, key);
         let before = get(&cluster, 0, key)["header"]["revision"]
             .as_i64()
             .expect("a revision");
+        let id = cluster_id(&cluster, 0);
         let endpoints = format!("--endpoints={}", cluster.endpoint(0));
         let (is_saved, text) =
             conformance::run(&harness.mainstay, &["backup", "now", &target_flag, &endpoints]);
@@ -164,26 +167,35 @@ fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
         cluster.stop(1, Stop::Kill);
         fs::rename(cluster.members[1].data(), cluster.members[1].dir.join(key))
             .expect("the test's own files");
-        if key == "first" {
-            spawn_all(&mut cluster);
-            wait_for_reason(&cluster, 0, "set --auto-restore");
-            cluster
-                .all()
-                .into_iter()
-                .for_each(|at| cluster.stop(at, Stop::Kill));
-            cluster.flags.push("--auto-restore".to_owned());
-        }
         spawn_all(&mut cluster);
+        wait_for_reason(&cluster, 1, "run 'mainstay recover'");
+        let mut args = vec![
+            "--gone=m1".to_owned(),
+            format!("--confirm={id:x}"),
+            "--as=replacement".to_owned(),
+        ];
+        let mut attempt = |flag: Option<String>| {
+            args.extend(flag);
+            try_offline(
+                &cluster,
+                0,
+                "recover",
+                &Vec::from_iter(args.iter().map(String::as_str)),
+            )
+        };
+        let (mut is_done, mut text) = attempt(None);
+        if key == "second" {
+            assert!(!is_done && text.contains("(replaced)"), "{text}");
+            (is_done, text) = attempt(Some(format!("--cluster-id={id:x}")));
+        }
+        assert!(is_done && text.contains("starts by itself"), "{text}");
         let found = get(&cluster, 0, key);
         assert_eq!(found["count"], 1);
         assert!(found["header"]["revision"].as_i64().expect("a revision") > before);
-        let log = cluster.server(0).log();
-        let place = |text| log.find(text).unwrap_or_else(|| panic!("no {text:?} in {log}"));
-        assert!(place("writes-may-be-lost-until") < place("promote member"));
-        assert!(place("promote member") < place("serving client traffic"));
     }
 
-    // After all members have been down, only the target or the operator can rule out another restore.
+    // No cluster needs its target in order to serve.
+    wait_for_voters(&cluster, &[0, 1]);
     let unmounted = target.with_extension("unmounted");
     cluster
         .all()
@@ -191,11 +203,7 @@ fn a_cluster_without_disks_waits_for_its_backups_and_restores_them() {
         .for_each(|at| cluster.stop(at, Stop::Kill));
     fs::rename(&target, &unmounted).expect("the test's own files");
     spawn_all(&mut cluster);
-    wait_for_reason(&cluster, 1, "FENCED");
-    cluster.ctl_until_success(0, &["recover", "--keep"]);
-    cluster.put(1, "kept");
-    cluster.restart(0, Stop::Kill);
-    cluster.put(0, "rejoined");
+    cluster.put(1, "without the target");
     fs::rename(&unmounted, &target).expect("the test's own files");
 
     // A disk of the first cluster comes back, and must not revive that cluster.

@@ -102,7 +102,12 @@ fn restore_with_etcd(line: &'static str) {
 
     let restored = Member::new(&format!("backup-restored-{line}"));
     let file = restored.dir.join("newest.db");
-    fs::write(&file, bucket.objects(".db").pop().expect("a snapshot")).expect("a file");
+    tool(
+        &harness,
+        &cluster.members[0],
+        &format!("backup snapshot {}", file.display()),
+        0,
+    );
     restore_file(&harness, line, &file, &restored);
     let _server = restored.start(&harness, Program::Etcd(line), &[]);
     assert_eq!(hash(&harness, &restored), hash(&harness, &cluster.members[0]));

@@ -389,12 +389,14 @@ fn check(settings: &str) {
         Reach::Service => deployment.client_flags.replace("--endpoints", "--unrelated"),
         _ => String::new(),
     };
-    let plan = deployment.output_of(&format!("mainstay recover {unrelated} --dry-run"));
+    let plan = deployment.output_of(&format!(
+        "mainstay recover --as=replacement {unrelated} --dry-run"
+    ));
     let confirmation = plan
         .lines()
         .find_map(|line| line.strip_prefix("A script confirms this by "));
     deployment.output_of(&format!(
-        "mainstay recover {unrelated} {}",
+        "mainstay recover --as=replacement {unrelated} {}",
         confirmation.expect(&plan)
     ));
     let _servers = deployment.start(1, server);

@@ -315,7 +315,7 @@ fn a_removed_member_is_reported_on_its_machine_until_it_can_join() {
         errors.contains("Skipping an endpoint").then_some(())
     });
 
-    // Create the marker that `recover --rejoin` leaves behind. While it exists, the member only starts if it is told to
+    // Create the marker that `rejoin` leaves behind. While it exists, the member only starts if it is told to
     // join a cluster.
     let wal = cluster.members[0].data().join("member/wal");
     fs::remove_dir_all(cluster.members[0].data()).expect("removed");

@@ -122,6 +122,22 @@ fn history_goes_on_in_the_log_archive() {
 }
 
 #[test]
+fn a_write_that_only_a_full_backup_shows_has_no_time() {
+    let (shell, _server, _member) = with_backups("history-inferred", "--backup-log-interval=0");
+    shell.put("k=first");
+    shell.ok("backup now");
+    shell.ok("del k");
+    shell.ok(&format!("compaction {} --physical", shell.put("other=x")));
+    let listed = json(&shell.ok("history k -w json"));
+    let oldest = listed["changes"].as_array().and_then(|changes| changes.last());
+    let oldest = oldest.expect("a change");
+    assert!(
+        oldest["change"] == "created" && oldest["time"].is_null(),
+        "{listed}"
+    );
+}
+
+#[test]
 fn the_audit_log_has_changes_logins_and_refusals_but_no_secrets() {
     let (harness, member) = (Harness::find(), Member::new("audit"));
     let flags = [

@@ -3,7 +3,6 @@
 mod attacks;
 mod auto_cluster;
 mod backup;
-mod backup_formats;
 mod browser;
 mod catch_up;
 mod certificates;
@@ -48,6 +47,7 @@ mod nesting;
 mod observe;
 mod peer_tls;
 mod permissions;
+mod previous_release;
 mod recovery;
 mod reference;
 mod refusals;

@@ -19,10 +19,13 @@ const HAS_LEADER: &str = "the cluster has a leader; nothing was changed";
 const UNCLEAR: &str = "may be a member; nothing was changed";
 const UNCONFIRMED: &str = "must name exactly";
 
-/// Starts `recover` with the flags in `line`, followed by the settings of member `at`.
+/// Starts `recover` with the flags in `line`, unless that is a `rejoin` command, followed by the settings of member `at`.
 fn spawn(cluster: &Cluster, at: usize, line: &str) -> Child {
+    let has_target =
+        line.contains("--backup-target") || cluster.flags.iter().any(|flag| flag.contains("--backup-target"));
     Command::new(&cluster.harness.mainstay)
-        .arg("recover")
+        .args((!line.starts_with("rejoin")).then_some("recover"))
+        .args((has_target && !line.starts_with("rejoin")).then_some("--as=replacement"))
         .args(line.split_whitespace())
         .args(["--", &format!("--name=m{at}"), &cluster.initial(&cluster.all())])
         .args(&cluster.flags)
@@ -59,9 +62,16 @@ fn answer(mut child: Child, typed: &str, expected: &str) -> String {
     text
 }
 
-/// Runs `recover`, and confirms at the prompt that all other members are gone.
+/// Runs `recover`, and confirms at the prompt that all other members are gone. For `rejoin`, it types the ID.
 #[track_caller]
 fn recover(cluster: &Cluster, at: usize, line: &str, expected: &str) -> String {
+    if line.starts_with("rejoin") {
+        let plan = answer(spawn(cluster, at, &format!("{line} --dry-run")), "", "");
+        let id = plan
+            .split_once("this by --confirm=")
+            .and_then(|(_, rest)| rest.lines().next());
+        return answer(spawn(cluster, at, line), id.unwrap_or_default(), expected);
+    }
     let others = cluster.all().into_iter().filter(|other| *other != at);
     answer(
         spawn(cluster, at, line),
@@ -214,7 +224,7 @@ fn lose_two(program: Program) {
     assert!(String::from_utf8_lossy(&errors).contains("has been compacted"));
 
     // The disks of the lost members reappear.
-    let join = format!("--rejoin={}", cluster.endpoint(0));
+    let join = format!("rejoin {}", cluster.endpoint(0));
     refuses(&cluster, 1, "", "another cluster responds");
     recover(&cluster, 1, &join, "mainstay server --join=");
     cluster.spawn(1, &[&format!("--join={}", cluster.endpoint(2))]);
@@ -324,7 +334,7 @@ fn a_recovered_member_does_not_start_without_its_data_file() {
     refuses(
         &cluster,
         1,
-        &format!("--rejoin={}", cluster.endpoint(0)),
+        &format!("rejoin {}", cluster.endpoint(0)),
         "--wal-dir",
     );
 
@@ -338,7 +348,7 @@ fn a_recovered_member_does_not_start_without_its_data_file() {
 
     recover(&cluster, 0, "", READY);
     fs::remove_file(cluster.members[0].db()).expect("removed");
-    does_not_start(&mut cluster, 0, OURS, "recover --rejoin");
+    does_not_start(&mut cluster, 0, OURS, "rejoin");
     let data = cluster.members[0].data().display().to_string();
     assert!(!run(&harness.mainstay, &["utl", "check", &data]).0);
 }
@@ -454,7 +464,7 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
     // because uploads mean that some member is still running where this machine can't reach it.
     let away = outside.dir.join("away");
     fs::rename(&dir, &away).expect("renamed");
-    refuses(&cluster, 1, "--dry-run", "its mark is missing");
+    refuses(&cluster, 1, "--dry-run", "has none of its files");
     assert!(run(&harness.mainstay, &["backup", "mark", &target]).0);
     let asking = until_question(&cluster, 1, "");
     for entry in fs::read_dir(&away).expect("a directory").flatten() {
@@ -590,7 +600,7 @@ fn a_cluster_with_stopped_members_is_left_alone() {
     let mut cluster = Cluster::start(&harness, "recover-stopped", &[OURS, OURS, leader], &[]);
     cluster.put(0, "a");
     let old = all_keys(&cluster, 0);
-    let (id, join) = (cluster_id(&old), format!("--rejoin={}", cluster.endpoint(1)));
+    let (id, join) = (cluster_id(&old), format!("rejoin {}", cluster.endpoint(1)));
     refuses(&cluster, 0, "", HAS_LEADER);
     refuses(&cluster, 0, &join, "a member runs on");
     cluster.make_leader(2);
@@ -598,7 +608,6 @@ fn a_cluster_with_stopped_members_is_left_alone() {
     for line in [
         "",
         "--revision=2",
-        &join,
         &format!(
             "--gone=m1,m2 --confirm={id} --unrelated={},{}",
             cluster.peer(1),
@@ -607,7 +616,8 @@ fn a_cluster_with_stopped_members_is_left_alone() {
     ] {
         refuses(&cluster, 0, line, HAS_LEADER);
     }
-    refuses(&cluster, 0, &join, "stop all old members");
+    answer(spawn(&cluster, 0, &join), "", "is not confirmed");
+    refuses(&cluster, 0, &join.replace("http://", ""), "isn't a URL");
     // Move the data directory away, as if the data disk weren't mounted.
     let (data, away) = (cluster.members[0].data(), cluster.members[0].dir.join("away"));
     fs::rename(&data, &away).expect("renamed");
@@ -764,25 +774,6 @@ fn interrupt_an_exchange(etcd_lines: &[&'static str]) {
 }
 
 #[test]
-fn a_successor_with_an_impossible_revision_is_refused() {
-    let harness = Harness::find();
-    let mut cluster = Cluster::start(&harness, "recover-forged", &[OURS], &[]);
-    let dir = cluster.members[0].dir.join("target");
-    let target = format!("--backup-target={}", dir.display());
-    cluster.put(0, "a");
-    crate::backup::tool(&harness, &cluster.members[0], &format!("backup now {target}"), 0);
-    let before = all_keys(&cluster, 0);
-    cluster.stop(0, Stop::Term);
-    let folder = dir.join(format!("{:0>16}/successors", cluster_id(&before)));
-    fs::create_dir(&folder).expect("a folder");
-    let record = format!(r#"{{"peer_urls":[],"revision":{}}}"#, i64::MAX);
-    fs::write(folder.join("00000000000000ab.json"), record).expect("a file");
-    answer(spawn(&cluster, 0, &target), "ab", "no cluster can reach");
-    start(&mut cluster, 0);
-    assert_eq!(revision(&all_keys(&cluster, 0)), revision(&before));
-}
-
-#[test]
 fn one_command_repairs_a_damaged_member_from_its_peers() {
     thread::scope(|scope| {
         for file in [
@@ -802,9 +793,9 @@ fn repair(damaged: Option<&str>) {
     let id = cluster_id(&all_keys(&cluster, 0));
     cluster.stop(0, Stop::Term);
     cluster.put(1, "after");
-    // `--rejoin` must work even if its list of endpoints includes the damaged member itself.
+    // `rejoin` must work even if its list of endpoints includes the damaged member itself.
     let endpoints = [0, 1, 2].map(|at| cluster.endpoint(at)).join(",");
-    let mut line = format!("--rejoin={endpoints}");
+    let mut line = format!("rejoin {endpoints}");
     cluster.flags.push(format!("--join={endpoints}"));
     match damaged {
         Some(name) => {
@@ -813,7 +804,7 @@ fn repair(damaged: Option<&str>) {
             // Overwrite both meta pages of the data file, or the WAL records that follow the cluster and member IDs.
             let (offset, bytes) = if name == "snap/db" { (0, 8192) } else { (128, 64) };
             file.write_all_at(&vec![0x55; bytes], offset).expect("written");
-            does_not_start(&mut cluster, 0, OURS, "mainstay recover --rejoin");
+            does_not_start(&mut cluster, 0, OURS, "mainstay rejoin");
         }
         None => line = format!("{line} --confirm={id}"),
     }
@@ -841,13 +832,14 @@ fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
     cluster.make_leader(1);
     kill(&mut cluster, &[0]);
     let stale = format!(
-        "--rejoin={} {confirm} --dial-timeout=1s --command-timeout=1s",
+        "rejoin {} {confirm} --dial-timeout=1s --command-timeout=1s",
         cluster.endpoint(1)
     );
     refuses(&cluster, 0, &stale, "nothing was changed");
     kill(&mut cluster, &[1]);
-    let foreign = format!("--rejoin={}", unrelated.endpoint(0));
-    refuses(&cluster, 0, &foreign, "the last intact files");
+    let foreign = format!("rejoin {}", unrelated.endpoint(0));
+    let plan = answer(spawn(&cluster, 0, &foreign), "", "is not confirmed");
+    assert!(plan.contains("1 key at revision 2"), "{plan}");
     recover(
         &cluster,
         0,
@@ -884,7 +876,7 @@ fn the_last_copy_is_kept_after_a_quorum_has_started_without_data() {
     cluster.stop(0, Stop::Term);
     fs::remove_dir_all(&data).expect("removed");
     fs::rename(&away, &data).expect("renamed");
-    for line in [String::new(), format!("--rejoin={}", cluster.endpoint(1))] {
+    for line in [String::new(), format!("rejoin {}", cluster.endpoint(1))] {
         // Retry, because during an election `recover` refuses with a different message.
         eventually("recover reports the loss", || {
             recover(&cluster, 0, &line, "nothing was changed")
@@ -922,7 +914,7 @@ fn outrun_m0(cluster: &mut Cluster) {
 
 /// Checks that `recover` on m0 knows of the loss, and then brings the key `old` back.
 fn recover_old_key(mut cluster: Cluster) {
-    for line in ["", "--rejoin"] {
+    for line in ["", "rejoin"] {
         eventually("recover reports the loss", || {
             let text = recover(&cluster, 0, line, "nothing was changed");
             text.contains("have lost data").then_some(())
@@ -1020,10 +1012,9 @@ fn a_member_whose_volume_was_rolled_back_is_told_how_to_rejoin() {
     fs::rename(&old, &data).expect("renamed");
     does_not_start(&mut cluster, 2, OURS, "mainstay recover --dry-run");
 
-    let plan = recover(&cluster, 2, "--dry-run", "mainstay recover --rejoin --confirm=");
+    let plan = recover(&cluster, 2, "--dry-run", "join again: mainstay rejoin");
     assert!(!plan.contains("is intact"), "{plan}");
-    let line = format!("--rejoin {}", word(&plan, "--confirm="));
-    let steps = recover(&cluster, 2, &line, "Start this member");
+    let steps = recover(&cluster, 2, "rejoin", "Start this member");
     cluster.spawn(2, &[word(&steps, "--join=")]);
     assert_eq!(all_keys(&cluster, 2)["count"], 2);
 }

@@ -153,11 +153,11 @@ fn replicas_need_mainstay_on_every_voter_and_leave_the_way_back_open() {
             cluster.restart(at, Stop::Term);
         };
         let first = join(&mut cluster, ours, &["--replica"]);
-        assert_exits_with(&mut cluster, first, "runs etcd or Mainstay 1.0.0");
+        assert_exits_with(&mut cluster, first, "runs etcd");
         for leader in [2, 0] {
             cluster.make_leader(leader);
             rejoin(&mut cluster, first, &["--replica"]);
-            assert_exits_with(&mut cluster, first, "runs etcd or Mainstay 1.0.0");
+            assert_exits_with(&mut cluster, first, "runs etcd");
         }
         assert_eq!(cluster.agree(&[0, 1, 2]), 3);
 

@@ -376,7 +376,10 @@ fn a_member_is_replaced_only_when_it_is_down_and_by_the_printed_commands() {
     install_unit(&cluster, 2, "");
     overwrite(&cluster, 2, SEGMENT, 128, &[0x55; 64]);
     let advice = follow_advice(&mut cluster, 2);
-    let steps = paste(&cluster, 2, after(&advice, "from them, run:"));
+    let rejoin = after(&advice, "from them, run:");
+    let plan = paste(&cluster, 2, &format!("{rejoin} --dry-run"));
+    let answer = after(&plan, "A script confirms this by");
+    let steps = paste(&cluster, 2, &format!("{rejoin} {answer}"));
     paste(&cluster, 2, after(&steps, "where to join:"));
     let join = format!(
         "--join={}",

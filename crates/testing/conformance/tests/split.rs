@@ -1,4 +1,5 @@
-//! Splits clusters in the ways that an operator might, and checks that only one side goes on accepting writes.
+//! Splits clusters in the ways that an operator might. Only a replacement may stop a cluster that is serving, and any other
+//! split is prevented at the start or reported.
 
 use std::fs;
 
@@ -24,15 +25,26 @@ fn assert_exits_with(cluster: &mut Cluster<'_>, at: usize, flags: &[&str], words
     assert!(log.contains(words), "{log}");
 }
 
-/// Runs `mainstay recover` with the settings of a member.
+/// Runs `recover` or `rejoin` with the settings of a member, and confirms whatever its dry run has shown.
 #[track_caller]
-fn recover(harness: &Harness, cluster: &Cluster<'_>, at: usize, args: &[&str]) -> String {
-    let (is_done, text) = try_recover(harness, cluster, at, args);
+fn offline(cluster: &Cluster<'_>, at: usize, command: &str, args: &[&str]) -> String {
+    let (is_done, plan) = try_offline(cluster, at, command, &[args, &["--dry-run"]].concat());
+    assert!(is_done, "{plan}");
+    let (_, rest) = plan
+        .split_once("A script confirms this by ")
+        .expect("a confirmation");
+    let answers = rest.lines().next().unwrap_or_default().split(' ');
+    let (is_done, text) = try_offline(
+        cluster,
+        at,
+        command,
+        &Vec::from_iter(args.iter().copied().chain(answers)),
+    );
     assert!(is_done, "{text}");
-    text
+    plan + &text
 }
 
-fn try_recover(harness: &Harness, cluster: &Cluster<'_>, at: usize, args: &[&str]) -> (bool, String) {
+pub fn try_offline(cluster: &Cluster<'_>, at: usize, command: &str, args: &[&str]) -> (bool, String) {
     let own = [
         format!("--name=m{at}"),
         format!("--data-dir={}", cluster.members[at].data().display()),
@@ -40,13 +52,27 @@ fn try_recover(harness: &Harness, cluster: &Cluster<'_>, at: usize, args: &[&str
     ];
     let settings = Vec::from_iter(own.iter().chain(&cluster.flags).map(String::as_str));
     conformance::run(
-        &harness.mainstay,
-        &[&["recover"], args, &["--"], &settings].concat(),
+        &cluster.harness.mainstay,
+        &[&[command], args, &["--"], &settings].concat(),
     )
 }
 
+pub fn cluster_id(cluster: &Cluster<'_>, at: usize) -> u64 {
+    get(cluster, at, "any")["header"]["cluster_id"]
+        .as_u64()
+        .expect("a cluster ID")
+}
+
+#[track_caller]
+fn wait_for_report(cluster: &Cluster<'_>, at: usize, words: &str) {
+    eventually("status reports the split", || {
+        let (has_passed, text) = cluster.try_ctl(at, &["status"], "");
+        (!has_passed && text.contains(words)).then_some(())
+    });
+}
+
 #[test]
-fn a_forced_or_copied_member_gives_way_to_the_majority() {
+fn a_forced_or_copied_member_does_not_serve_beside_the_majority() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "split-forced", 3);
     configure(&mut cluster, &[0, 1, 2]);
@@ -58,19 +84,17 @@ fn a_forced_or_copied_member_gives_way_to_the_majority() {
         &mut cluster,
         0,
         &["--force-new-cluster"],
-        "m1 is running with its data",
+        "run 'mainstay recover'",
     );
 
-    // With the others down, nothing speaks against the flag. The forced member then gets ahead of them.
+    // Without the list, the flag works as in etcd.
     cluster.stop(1, Stop::Kill);
     cluster.stop(2, Stop::Kill);
+    let flags = std::mem::take(&mut cluster.flags);
     cluster.spawn(0, &["--force-new-cluster"]);
     (0..8).for_each(|_| cluster.put(0, "forced"));
-    cluster.spawn(1, &[]);
-    assert_fenced(&cluster, 0);
-    // Neither the silence of the other side nor a restart lifts the fence.
-    cluster.stop(1, Stop::Kill);
     cluster.stop(0, Stop::Term);
+    cluster.flags = flags;
     cluster.spawn(0, &[]);
     assert_fenced(&cluster, 0);
     assert!(
@@ -82,15 +106,10 @@ fn a_forced_or_copied_member_gives_way_to_the_majority() {
     cluster.spawn(1, &[]);
     cluster.spawn(2, &[]);
     assert_eq!(get(&cluster, 1, "acknowledged")["count"], 1);
-    eventually("doctor names the split", || {
-        cluster
-            .try_ctl(1, &["doctor"], "")
-            .1
-            .contains("continues without m0")
-            .then_some(())
-    });
+    wait_for_report(&cluster, 1, "m0 belongs to a separate cluster");
     cluster.stop(0, Stop::Kill);
-    recover(&harness, &cluster, 0, &["--rejoin", &cluster.endpoint(1)]);
+    let text = offline(&cluster, 0, "rejoin", &[&cluster.endpoint(1), "--accept-loss"]);
+    assert!(text.contains("1 key at revision 9"), "{text}");
     cluster.spawn(0, &[]);
     wait_for_voters(&cluster, &[0, 1, 2]);
     assert_eq!(get(&cluster, 0, "acknowledged")["count"], 1);
@@ -114,7 +133,7 @@ fn a_forced_or_copied_member_gives_way_to_the_majority() {
 }
 
 #[test]
-fn separate_restores_wait_for_the_operator_who_may_change_their_mind() {
+fn separate_restores_wait_for_the_operator_and_report_a_split_of_their_making() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "split-restored", 2);
     cluster.spawn(0, &[&cluster.initial(&[0])]);
@@ -128,20 +147,30 @@ fn separate_restores_wait_for_the_operator_who_may_change_their_mind() {
         assert!(conformance::run(&harness.mainstay, &["snapshot", "restore", &file, &data]).0);
         cluster.spawn(at, &[]);
     }
-    assert_fenced(&cluster, 1);
-    for (kept, other) in [(0, 1), (1, 0)] {
-        assert_fenced(&cluster, kept);
-        cluster.ctl(kept, &["recover", "--keep"]);
-        cluster.ctl(kept, &["put", "key", "value"]);
-        eventually("the other side hears of the decision", || {
-            cluster
-                .try_ctl(other, &["doctor", "-w", "json", "--window=1s"], "")
-                .1
-                .contains("has replaced")
-                .then_some(())
-        });
-        assert_fenced(&cluster, other);
+    for at in [0, 1] {
+        assert_fenced(&cluster, at);
+        cluster.ctl(at, &["unfence"]);
+        cluster.ctl(at, &["put", "key", "value"]);
     }
+    for at in [0, 1] {
+        wait_for_report(&cluster, at, "A separate cluster accepts writes");
+        cluster.ctl(at, &["put", "key", "value"]);
+    }
+}
+
+#[test]
+fn a_single_member_that_takes_up_a_longer_list_serves_once_it_has_grown() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-growing", 2);
+    cluster.spawn(0, &[&cluster.initial(&[0])]);
+    cluster.put(0, "kept");
+    cluster.stop(0, Stop::Term);
+    configure(&mut cluster, &[0, 1]);
+    cluster.spawn(0, &[]);
+    assert_fenced(&cluster, 0);
+    cluster.spawn(1, &[]);
+    wait_for_voters(&cluster, &[0, 1]);
+    assert_eq!(get(&cluster, 1, "kept")["count"], 1);
 }
 
 #[test]
@@ -152,20 +181,12 @@ fn a_drill_is_never_told_to_touch_the_real_members() {
     cluster.spawn(0, &[&cluster.initial(&[0])]);
     cluster.put(0, "kept");
     cluster.ctl(0, &["snapshot", "save", &file]);
-    let drill = ["--as=copy", "--snapshot", &file];
-    let plan = recover(&harness, &cluster, 1, &[&drill[..], &["--dry-run"]].concat());
-    let answers = plan
-        .split_whitespace()
-        .filter(|word| word.starts_with("--gone=") || word.starts_with("--confirm="));
-    let steps = recover(&harness, &cluster, 1, &Vec::from_iter(answers.chain(drill)));
+    let text = offline(&cluster, 1, "recover", &["--as=copy", "--snapshot", &file]);
     for harmful in ["replace", "stop all", "old or new"] {
-        assert!(
-            !plan.contains(harmful) && !steps.contains(harmful),
-            "{plan}{steps}"
-        );
+        assert!(!text.contains(harmful), "{text}");
     }
     // An operator who has lost the steps runs the command again, perhaps without its flags.
-    let (_, again) = try_recover(&harness, &cluster, 1, &[]);
+    let (_, again) = try_offline(&cluster, 1, "recover", &[]);
     assert!(again.contains("machine of the copy"), "{again}");
     cluster.spawn(1, &[]);
     cluster.put(1, "in the copy");
@@ -184,30 +205,19 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     cluster.spawn(0, &[&cluster.initial(&[0])]);
     cluster.put(0, "kept");
     cluster.ctl_until_success(0, &["backup", "now", &target_flag]);
-    let old = get(&cluster, 0, "kept")["header"]["cluster_id"]
-        .as_u64()
-        .expect("a cluster ID");
-    let (confirm, from) = (format!("--confirm={old:x}"), format!("--cluster-id={old:x}"));
+    let from = format!("--cluster-id={:x}", cluster_id(&cluster, 0));
     cluster.stop(0, Stop::Term);
 
-    let copy = recover(
-        &harness,
+    let (is_done, text) = try_offline(
         &cluster,
         1,
-        &[&confirm, &from, "--gone=m0", "-w", "json"],
+        "recover",
+        &["--gone=m0", &from.replace("cluster-id", "confirm")],
     );
-    let copy = copy
-        .lines()
-        .find_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
-        .expect("JSON");
-    assert_eq!(copy["is_copy"], true);
-    let records = target.join("decisions");
-    fs::create_dir_all(&records).expect("the test's own files");
-    fs::write(records.join(format!("7-replaces-{old:016x}.1")), "{}").expect("the test's own files");
+    assert!(!is_done && text.contains("add --as=replacement"), "{text}");
+    offline(&cluster, 1, "recover", &["--as=copy"]);
+    assert!(!target.join("decisions").exists());
     cluster.spawn(0, &[]);
-    eventually("the unreadable record is noticed", || {
-        cluster.server(0).log().contains("7-replaces").then_some(())
-    });
     cluster.put(0, "after the drill");
     let flags = std::mem::take(&mut cluster.flags);
     cluster.spawn(3, &["--replica", &format!("--join={}", cluster.endpoint(0))]);
@@ -216,13 +226,7 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     cluster.stop(0, Stop::Term);
 
     cluster.flags = flags;
-    let gone = format!("--gone=m0,m3,{}", copy["new_cluster_id"].as_str().expect("an ID"));
-    recover(
-        &harness,
-        &cluster,
-        2,
-        &[&confirm, &from, &gone, "--as=replacement"],
-    );
+    offline(&cluster, 2, "recover", &[&from, "--as=replacement"]);
     cluster.spawn(0, &[]);
     assert_fenced(&cluster, 0);
     cluster.spawn(2, &[]);
@@ -233,10 +237,16 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     assert_fenced(&cluster, 3);
     assert!(!cluster.try_ctl(3, &["get", "kept"], "").0);
 
-    cluster.ctl(0, &["recover", "--keep"]);
+    // An expiry rule deletes the record, and the new cluster writes it again.
+    fs::remove_dir_all(target.join("decisions")).expect("the test's own files");
+    eventually("the record is back", || {
+        fs::read_dir(target.join("decisions")).ok()?.next()?.ok()
+    });
+
+    cluster.ctl(0, &["unfence"]);
     assert_eq!(get(&cluster, 0, "refused")["count"], serde_json::Value::Null);
     cluster.put(3, "kept through the replica");
-    assert_fenced(&cluster, 2);
+    cluster.ctl(2, &["put", "the other cluster", "goes on"]);
 
     // Once the only voter is gone, the replica has the last copy.
     lose_disk(&mut cluster, 0);
@@ -245,144 +255,26 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
     wait_for_reason(&cluster, 0, &format!("{} has data", cluster.peer(3)));
 }
 
-/// Machines that share a backup target, and on each of which a cluster of one member can run.
-fn sites<'a>(harness: &'a Harness, name: &str, machines: usize) -> Cluster<'a> {
-    let mut cluster = Cluster::own(harness, name, machines);
-    let target = cluster.members[0].dir.join("backups");
-    fs::create_dir(&target).expect("the test's own files");
-    cluster.flags = vec![
-        format!("--backup-target={}", target.display()),
-        "--backup-log-interval=1s".to_owned(),
-    ];
-    cluster
-}
-
-fn start_alone(cluster: &mut Cluster<'_>, at: usize) {
-    cluster.spawn(
-        at,
-        &["--name=m0", &format!("--auto-cluster=m0={}", cluster.peer(at))],
-    );
-}
-
-/// Starts the member at `to` on a copy of the disk of the stopped member at `from`.
-fn move_disk(cluster: &mut Cluster<'_>, from: usize, to: usize) {
-    let _ = fs::remove_dir_all(cluster.members[to].data());
-    conformance::copy(&cluster.members[from].data(), &cluster.members[to].data());
-    start_alone(cluster, to);
-    eventually("the member has stored its new address", || {
-        let (_, members) = cluster.try_ctl(to, &["member", "list"], "");
-        members.contains(&cluster.peer(to)).then_some(())
-    });
-}
-
-/// Waits until the cluster at `at` has a backup with that address, and has archived a new key.
-fn put_and_archive(cluster: &Cluster<'_>, at: usize, key: &str) {
-    cluster.put(at, key);
-    let id = get(cluster, at, key)["header"]["cluster_id"]
-        .as_u64()
-        .expect("a cluster ID");
-    let folder = cluster.members[0].dir.join(format!("backups/{id:016x}/full"));
-    let line = [
-        "backup",
-        "get",
-        key,
-        "--at=latest",
-        &cluster.flags[0],
-        &format!("--cluster-id={id:x}"),
-    ];
-    eventually("the key and the address are in the target", || {
-        let mut files = fs::read_dir(&folder).ok()?.flatten();
-        let has_address = files
-            .any(|file| fs::read_to_string(file.path()).is_ok_and(|text| text.contains(&cluster.peer(at))));
-        let (_, text) = conformance::run(&cluster.harness.mainstay, &line);
-        (has_address && text.lines().any(|line| line == key)).then_some(())
-    });
-}
-
 #[test]
-fn keeping_a_moved_cluster_fences_its_old_disks_through_the_target() {
-    let harness = Harness::find();
-    let mut cluster = sites(&harness, "split-moved", 3);
-    start_alone(&mut cluster, 0);
-    cluster.put(0, "old");
-    // Both clusters will talk to this replica.
-    cluster.spawn(2, &["--replica", &format!("--join={}", cluster.endpoint(0))]);
-    cluster.put(2, "through the replica");
-    cluster.stop(0, Stop::Term);
-    move_disk(&mut cluster, 0, 1);
-    cluster.put(2, "after the move");
-    assert!(
-        cluster
-            .try_ctl(2, &["recover", "--keep"], "")
-            .1
-            .contains("has no vote")
-    );
-    cluster.ctl(1, &["recover", "--keep"]);
-    eventually("the target has the decision", || {
-        fs::read_dir(cluster.members[0].dir.join("backups/decisions"))
-            .ok()?
-            .next()?
-            .ok()
-    });
-
-    start_alone(&mut cluster, 0);
-    eventually("the old cluster gives way", || {
-        cluster
-            .server(0)
-            .log()
-            .contains("has replaced its cluster")
-            .then_some(())
-    });
-    assert_fenced(&cluster, 0);
-    cluster.ctl(1, &["put", "new", "x"]);
-}
-
-#[test]
-fn a_cluster_that_has_failed_over_and_moved_back_restores_its_own_data() {
-    let harness = Harness::find();
-    let mut cluster = sites(&harness, "split-failback", 2);
-    cluster.flags.push("--auto-restore".to_owned());
-    start_alone(&mut cluster, 0);
-    put_and_archive(&cluster, 0, "old");
-    lose_disk(&mut cluster, 0);
-    start_alone(&mut cluster, 1);
-    put_and_archive(&cluster, 1, "failed over");
-    cluster.stop(1, Stop::Term);
-    move_disk(&mut cluster, 1, 0);
-    put_and_archive(&cluster, 0, "moved back");
-    lose_disk(&mut cluster, 0);
-    start_alone(&mut cluster, 0);
-    assert_eq!(get(&cluster, 0, "moved back")["count"], 1);
-}
-
-#[test]
-fn keeping_a_cluster_that_was_restored_elsewhere_fences_its_original() {
-    let harness = Harness::find();
-    let mut cluster = sites(&harness, "split-failover", 2);
-    cluster.flags.push("--auto-restore".to_owned());
-    start_alone(&mut cluster, 0);
-    put_and_archive(&cluster, 0, "old");
-    cluster.stop(0, Stop::Kill);
-    start_alone(&mut cluster, 1);
-    cluster.put(1, "new");
-    start_alone(&mut cluster, 0);
-    cluster.put(0, "a copy doesn't stop it");
-    cluster.ctl(1, &["recover", "--keep"]);
-    assert_fenced(&cluster, 0);
-}
-
-#[test]
-fn keeping_a_cluster_spares_an_unrelated_one_that_is_listed_by_mistake() {
+fn an_unrelated_cluster_that_is_listed_by_mistake_is_reported_and_stops_nobody() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "split-unrelated", 2);
-    start_alone(&mut cluster, 1);
+    cluster.spawn(1, &[&format!("--auto-cluster=m1={}", cluster.peer(1))]);
     configure(&mut cluster, &[0]);
     cluster.spawn(0, &[]);
     (0..2).for_each(|at| cluster.put(at, "own"));
     set_list(&cluster, &[0, 1]);
-    assert_fenced(&cluster, 0);
-    let (is_done, text) = cluster.try_ctl(0, &["recover", "--keep"], "");
-    assert!(!is_done && text.contains("correct the list"), "{text}");
+    for at in 0..2 {
+        wait_for_report(&cluster, at, "A separate cluster accepts writes");
+        cluster.ctl(at, &["put", "key", "value"]);
+    }
+    let (_, text) = cluster.try_ctl(1, &["doctor", "--window=0s"], "");
+    assert!(
+        text.contains("correct that list") && !text.contains("rejoin"),
+        "{text}"
+    );
+    set_list(&cluster, &[0]);
+    cluster.ctl_until_success(0, &["status"]);
 }
 
 #[test]
@@ -396,9 +288,7 @@ fn a_fenced_voter_takes_the_leadership_from_etcd() {
     ];
     let mut cluster = Cluster::start(&harness, "split-etcd", &programs, &[]);
     cluster.put(0, "old");
-    let id = get(&cluster, 0, "old")["header"]["cluster_id"]
-        .as_u64()
-        .expect("a cluster ID");
+    let id = cluster_id(&cluster, 0);
     cluster.make_leader(1);
     cluster.stop(0, Stop::Term);
     let target = cluster.members[0].dir.join("backups");
@@ -420,7 +310,7 @@ fn a_fenced_voter_takes_the_leadership_from_etcd() {
                 .0
         );
     }
-    let keep = ["recover", "--keep", "--endpoints", &cluster.endpoint(0)];
+    let keep = ["unfence", "--endpoints", &cluster.endpoint(0)];
     assert!(conformance::run(&harness.mainstay, &keep).0);
     cluster.put(1, "kept");
 }

@@ -60,6 +60,19 @@ journalctl() { cat "$here/log"; }
 
 eventually() { until "$@"; do sleep 0.2; done; }
 
+# Answers prompts as a reader would: that of `rejoin` with the cluster ID in its plan, and others with the variable `typed`.
+answer_prompts() {
+    mainstay() {
+        if [[ $1 = rejoin ]]; then
+            command mainstay "$@" <<<"$(command mainstay rejoin --dry-run "${@:2}" | sed -n 's/.*--confirm=//p')"
+        elif [[ -n ${typed-} ]]; then
+            command mainstay "$@" <<<"$typed"
+        else
+            command mainstay "$@"
+        fi
+    }
+}
+
 has_voters() { # COUNT
     [ "$(etcdctl member list | grep -c ', started, .*false$')" = "$1" ] && etcdctl endpoint health --cluster
 }

@@ -365,6 +365,15 @@ fn undo_falls_back_on_the_log_archive_after_a_compaction() {
 }
 
 #[test]
+fn undo_says_when_the_backups_are_behind() {
+    let (shell, _server, _member) = with_backups("undo-behind", "--backup-log-interval=0");
+    shell.put("app/a=1");
+    shell.ok("del app/a");
+    shell.ok(&format!("compaction {}", shell.put("other=x")));
+    shell.expect("undo app/a --yes", 1, &["The backups end at", "try again"]);
+}
+
+#[test]
 fn undo_finds_a_deletion_that_came_after_the_last_backup() {
     let (shell, _server, _member) = with_backups("undo-snapshot", "--backup-log-interval=0");
     shell.put("app/a=1 app/old=2");

@@ -154,9 +154,12 @@ fn force(cluster: &mut Cluster<'_>) {
         .all()
         .into_iter()
         .for_each(|at| cluster.stop(at, Stop::Kill));
+    let with_list = std::mem::take(&mut cluster.flags);
     start(cluster, 2, &["--force-new-cluster"]);
-    cluster.spawn(0, &[]);
-    cluster.spawn(1, &[]);
+    cluster.put(2, "forced");
+    cluster.stop(2, Stop::Term);
+    cluster.flags = with_list;
+    (0..3).for_each(|at| cluster.spawn(at, &[]));
 }
 
 #[test]

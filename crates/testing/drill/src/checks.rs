@@ -70,8 +70,8 @@ fn destroyed_write(world: &World) -> Result<Excuses, String> {
     ))
 }
 
-/// Members that can know of each other don't keep accepting writes as separate clusters. If they are doing so now, this
-/// waits until one side stops.
+/// A cluster that can know of its replacement stops accepting writes, and any other split that the members can see makes
+/// `status` fail. If that hasn't happened yet, this waits for it.
 fn split_cluster(world: &mut World) -> Result<Excuses, String> {
     let (start, mut promises) = (Instant::now(), BTreeSet::new());
     loop {
@@ -98,6 +98,11 @@ fn split_cluster(world: &mut World) -> Result<Excuses, String> {
             );
             let reason = match judge_split(world, &ours, &theirs) {
                 Verdict::MustEnd(reason) => reason,
+                Verdict::MustBeReported(at) if passed_members(world, at).is_some() => "status should fail",
+                Verdict::MustBeReported(_) => {
+                    excuses.insert(excuses::REPORTED);
+                    continue;
+                }
                 Verdict::Excused(excuse) => {
                     excuses.insert(excuse);
                     continue;

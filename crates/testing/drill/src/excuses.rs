@@ -26,21 +26,23 @@ excuses! {
     REPLACED: "the operator has replaced the cluster",
         "once you have replaced the cluster by a restore, a recovery or `--force-new-cluster`";
     LED_BY_ETCD: "the old cluster's leader runs etcd",
-        "The same goes for an old cluster whose leader runs etcd";
+        "or whose leader runs etcd";
     UNINFORMED: "the old cluster can reach neither the target nor the new members",
-        "An old cluster that can reach neither the target nor the new members keeps serving";
+        "A replaced cluster that can reach neither the target nor the new members";
     COPY: "one side is a deliberate copy at a new address",
-        "A cluster that is restored at new addresses counts as a copy and doesn't stop the old one";
+        "A copy never affects its original";
+    REPORTED: "nobody has replaced either side, and status fails",
+        "If serving clusters find each other all the same, both go on";
     UNRELATED: "one side is an unrelated cluster",
         "Without `--auto-cluster`, members behave as in etcd";
     UNLISTED: "no --auto-cluster, and no replacement with a target",
         "Without `--auto-cluster`, members behave as in etcd";
     OUT_OF_REACH: "neither side can reach the other through its list",
-        "Separate clusters that can't reach each other both keep serving";
+        "Clusters that can't reach each other don't notice a split";
     FIRST_START: "no target, and no data on a listed member or on one that reaches them",
         "Without a target, losing or not mounting every voter's disk looks like a first start";
     FORCED_EMPTY: "no --auto-cluster, and a member was forced before it had any data",
-        "A member that you start with `--force-new-cluster` and without `--auto-cluster`";
+        "`--force-new-cluster` is obeyed";
     EMPTY_DISK: "no --auto-cluster or --join, and an empty disk",
         "an empty disk starts a new cluster unless you set `--join`";
     NAMESAKE: "a member is out of reach, and another machine has its name and ID",

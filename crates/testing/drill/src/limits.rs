@@ -14,6 +14,8 @@ const GRACE_SECONDS: u32 = 5;
 /// What the guarantees say about a split, and why.
 pub enum Verdict {
     MustEnd(&'static str),
+    /// Both may go on, but `status` has to fail on this machine.
+    MustBeReported(usize),
     Excused(Excuse),
 }
 
@@ -68,19 +70,32 @@ pub fn judge_split(world: &World, a: &Side, b: &Side) -> Verdict {
         })
     };
     let is_cut = |at: usize| world.machines[at].is_cut();
-    let is_decided =
-        a.cluster_id != b.cluster_id && world.replacements.family(a.cluster_id).contains(&b.cluster_id);
-    let informs = |a: &Side, b: &Side| {
-        world.replacements.has_retired(a.cluster_id) || b.sees_target(world) && !world.is_target_unwritable
+    let pairs = world
+        .all()
+        .flat_map(|one| world.all().map(move |other| (one, other)));
+    let is_across = |one, other| either(&|a, b| a.members.contains(&one) && b.members.contains(&other));
+    let mut pairs = pairs.filter(|(one, other)| is_across(*one, *other) && !is_cut(*one) && !is_cut(*other));
+    let lister = pairs
+        .find(|(one, other)| lists(world, *one, *other))
+        .map(|(one, _)| one);
+    let record = |old: &Side, new: &Side| world.replacements.find(old.cluster_id, new.cluster_id);
+    let is_decided = either(&|old, new| record(old, new).is_some());
+    let hears_of_it = |old: &Side, new: &Side| {
+        let can_write = new.sees_target(world) && !world.is_target_unwritable;
+        world.story.has("target")
+            && old.sees_target(world)
+            && record(old, new).is_some_and(|left_word| left_word || can_write)
     };
     if world.story.has("journal") {
         Verdict::MustEnd("they share a journal")
     } else if either(&|side, _| world.machines[side.writer].is_stranger) {
         Verdict::Excused(excuses::UNRELATED)
-    } else if any_members(&|one, other| lists(world, one, other) && !is_cut(one) && !is_cut(other)) {
-        Verdict::MustEnd("one side lists the other and can reach it")
-    } else if is_decided && either(&|a, b| a.sees_target(world) && informs(a, b)) {
+    } else if is_decided && lister.is_some() {
+        Verdict::MustEnd("one side has replaced the other, and one lists the other")
+    } else if either(&hears_of_it) {
         Verdict::MustEnd("one side has replaced the other, and they share a target")
+    } else if let Some(at) = lister {
+        Verdict::MustBeReported(at)
     } else if is_decided && either(&|side, _| side.may_be_led_by_etcd(world)) {
         Verdict::Excused(excuses::LED_BY_ETCD)
     } else if is_decided {
@@ -100,12 +115,12 @@ fn lists(world: &World, one: usize, other: usize) -> bool {
     one != other && world.is_auto(one) && hosts.any(|host| world.names.get(host) == Some(&other))
 }
 
-/// The clusters that Mainstay has restored or recovered in the place of others, in a story with a backup target.
+/// The clusters that the operator has recovered in the place of others.
 #[derive(Default)]
 pub struct Replacements {
     /// The IDs of the old and the new cluster, and whether the new one could leave word in the target when it began.
     all: Vec<(u64, u64, bool)>,
-    /// Whether the operator has chosen between clusters since, which may have reversed a replacement.
+    /// Whether the operator has lifted a fence, which may have voided any of them.
     pub may_be_reversed: bool,
     /// The latest write under each member name.
     latest: BTreeMap<String, Ack>,
@@ -114,24 +129,15 @@ pub struct Replacements {
 }
 
 impl Replacements {
-    fn has_retired(&self, id: u64) -> bool {
-        !self.may_be_reversed && (self.all.iter()).any(|(old, _, left_word)| *old == id && *left_word)
-    }
-
-    /// The clusters that a chain of replacements connects with `id`.
-    fn family(&self, id: u64) -> BTreeSet<u64> {
-        let mut family = BTreeSet::from([id]);
-        while let Some((old, new, _)) =
-            (self.all.iter()).find(|(old, new, _)| family.contains(old) != family.contains(new))
-        {
-            family.extend([old, new]);
-        }
-        family
+    /// If `new` has replaced `old`, returns whether it could leave word of that.
+    fn find(&self, old: u64, new: u64) -> Option<bool> {
+        let mut all = self.all.iter().filter(|_| !self.may_be_reversed);
+        all.find_map(|(from, to, left_word)| ((*from, *to) == (old, new)).then_some(*left_word))
     }
 }
 
 /// Looks for members that have come back with the same history under a new cluster ID. Unless that is the work of
-/// `etcdutl`, which knows nothing of the target, the new cluster has replaced the old one.
+/// `etcdutl`, the new cluster has replaced the old one.
 pub fn note_replacements(world: &mut World) {
     let acks = world.client.acks();
     let seen = std::mem::replace(&mut world.replacements.acks_seen, acks.len());
@@ -145,12 +151,10 @@ pub fn note_replacements(world: &mut World) {
             && is_new
             && is_ours
             && before.origin == ack.origin
-            && world.story.has("target")
         {
             replacements
                 .all
                 .push((before.cluster_id, ack.cluster_id, left_word));
-            replacements.may_be_reversed = false;
         }
     }
 }

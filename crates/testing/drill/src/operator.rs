@@ -8,8 +8,7 @@ use serde_json::Value;
 use crate::service::is_healthy;
 use crate::world::{World, count};
 
-/// The drill also runs on version 1.1.0, so its own commands use the old spellings of `--dry-run` and `--rejoin`.
-pub const PREVIEW: &str = " --plan";
+const PREVIEW: &str = " --dry-run";
 
 /// The snapshot that the operator has saved.
 pub const SNAPSHOT: &str = "$TMPDIR/snapshot.db";
@@ -46,16 +45,16 @@ pub fn follow(world: &mut World, at: usize, advice: &str) {
             }
             continue;
         }
-        if line.contains("recover --keep") {
+        if line.contains("unfence") {
             // There may be one such command for each side of a split, and the operator prefers this machine's side.
             let is_here =
-                |other: &&String| other.contains("--keep") && other.contains(&world.machines[at].address);
+                |other: &&String| other.contains("unfence") && other.contains(&world.machines[at].address);
             let line = queue.iter().find(is_here).unwrap_or(&line);
             paste(world, at, line);
             return;
         }
-        let output = match line.starts_with("mainstay recover") {
-            true => recover(world, at, &line.replace(" --dry-run", "").replace(PREVIEW, "")),
+        let output = match is_offline(&line) {
+            true => recover(world, at, &line.replace(PREVIEW, "")),
             false => Some(paste(world, at, &line).1),
         };
         let Some(output) = output else { return };
@@ -82,7 +81,7 @@ pub fn complaints(world: &World, at: usize) -> String {
     Vec::from_iter(fields.filter_map(Value::as_str)).join("\n")
 }
 
-/// Stops the member, runs a `recover` command, and starts the member again. Returns the output if the command refuses.
+/// Stops the member, runs `recover` or `rejoin`, and starts the member again. Returns the output if the command refuses.
 pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     world.machines[at].kill();
     let confirmed = confirmed(world, at, line);
@@ -90,8 +89,7 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     if is_done {
         world.doubt(at);
         world.machines[at].is_recovered = true;
-        // `--join` is also the end of `--rejoin`.
-        world.is_replaced |= !line.contains("join") && !world.machines[at].is_outsider();
+        world.is_replaced |= !line.contains("rejoin") && !world.machines[at].is_outsider();
     }
     let join = output
         .split_once("ETCD_JOIN=")
@@ -160,19 +158,28 @@ pub fn interrupt_recover(world: &mut World, at: usize) {
     running.into_iter().for_each(|at| world.start(at));
 }
 
-/// Adds the flags that confirm the plan of a `recover` command.
+/// Whether a command needs the member on its machine to be stopped.
+pub fn is_offline(line: &str) -> bool {
+    line.starts_with("mainstay recover") || line.starts_with("mainstay rejoin")
+}
+
+/// Adds the flags that confirm the plan of such a command. If asked, the operator wants a replacement wherever one is possible.
 pub fn confirmed(world: &World, at: usize, line: &str) -> String {
-    let with = |flags: &str| line.replacen("recover", &format!("recover {flags}"), 1);
-    let (_, plan) = world.run(at, &with(PREVIEW.trim()));
-    let flags = plan
-        .lines()
-        .find_map(|line| line.strip_prefix("A script confirms this by "));
-    flags.map_or(line.to_owned(), with)
+    let (own, settings) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
+    let (_, plan) = world.run(at, &format!("{own}{PREVIEW}{settings}"));
+    let purpose = match plan.contains("That is the plan for --as=replacement") {
+        true if plan.contains("derived from the file's members") => " --as=copy",
+        true => " --as=replacement",
+        false => "",
+    };
+    let mut lines = plan.lines();
+    let flags = lines.find_map(|line| line.strip_prefix("A script confirms this by"));
+    format!("{own}{purpose}{}{settings}", flags.unwrap_or_default())
 }
 
 pub fn paste(world: &mut World, at: usize, line: &str) -> (bool, String) {
     let (is_done, output) = world.run(at, line);
-    if is_done && (line.contains("recover --keep") || line.contains("journal import")) {
+    if is_done && (line.contains("unfence") || line.contains("journal import")) {
         (world.is_replaced, world.replacements.may_be_reversed) = (true, true);
     }
     // Our advice may give up a member that is in trouble, but never a healthy voter.
@@ -183,9 +190,7 @@ pub fn paste(world: &mut World, at: usize, line: &str) -> (bool, String) {
             .chain(world.find("r1"))
             .for_each(|at| world.doubt(at));
     }
-    let is_name = |word: &&str| {
-        word.bytes().all(|byte| byte.is_ascii_lowercase()) || ["--join", "--rejoin", "--keep"].contains(word)
-    };
+    let is_name = |word: &&str| word.bytes().all(|byte| byte.is_ascii_lowercase());
     let name = Vec::from_iter(line.split_whitespace().filter(is_name)).join(" ");
     count(
         if is_done {

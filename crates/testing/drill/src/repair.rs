@@ -20,9 +20,6 @@ const IDLE_MAX: usize = 4;
 /// The checks that affect no client, but stand between the operator and a complete cluster.
 const FOLLOW_UPS: [&str; 2] = ["learner-ready", "peer-url"];
 
-/// The one piece of advice that is a setting instead of a command.
-const AUTO_RESTORE: &str = "set --auto-restore";
-
 /// How a piece of advice begins if the steps before it have said to stop all members.
 const STOP_ALL: &str = "stop all members; ";
 
@@ -182,13 +179,7 @@ impl Operator<'_> {
             self.take((at, line.to_owned()), depth);
             return self.members.iter().for_each(|at| self.world.start(*at));
         }
-        if line == AUTO_RESTORE {
-            self.world.story.setup.push("auto-restore");
-            return self.restart_all();
-        }
-        let output = match line.starts_with("mainstay recover") && !line.contains("--keep")
-            || line.contains(SAVE_REPLICA)
-        {
+        let output = match operator::is_offline(&line) || line.contains(SAVE_REPLICA) {
             true => self.recover(at, &line),
             false if line.contains("member replace") => self.replace(at, &line),
             false => Some(paste(self.world, at, &line))
@@ -213,7 +204,7 @@ impl Operator<'_> {
         let with_flag = with_flag.map(|flag| (at, format!("{line} --{flag}")));
         let mut next = Vec::from_iter(self.here(at, tip).into_iter().chain(with_flag));
         // An operator who has named the cluster to join has made up their mind.
-        next.sort_by_key(|next| !(line.contains("--rejoin http") && next.1.contains("--gone=")));
+        next.sort_by_key(|next| !(line.contains("rejoin http") && next.1.contains("--accept-loss")));
         next.sort_by_key(|next| self.taken.contains_key(next));
         let next = next.into_iter().find(|next| *next != (at, line.clone()));
         if let Some(next) = next.filter(|_| depth < 3) {
@@ -221,15 +212,10 @@ impl Operator<'_> {
         }
     }
 
-    fn restart_all(&mut self) {
-        self.members.iter().for_each(|at| self.world.machines[*at].kill());
-        self.members.iter().for_each(|at| self.world.start(*at));
-    }
-
     /// Returns the output if `recover` refuses.
     fn recover(&mut self, at: usize, line: &str) -> Option<String> {
         let line = line.replace(" --dry-run", "");
-        if line.contains("--rejoin") {
+        if line.contains("rejoin") {
             return operator::recover(self.world, at, &line);
         }
         let plan = match line.contains(SAVE_REPLICA) {
@@ -258,7 +244,7 @@ impl Operator<'_> {
         };
         let refusal = operator::recover(self.world, at, &line);
         self.world.wait(2);
-        let join = format!("mainstay recover --rejoin {}", self.world.machines[at].endpoint());
+        let join = format!("mainstay rejoin {}", self.world.machines[at].endpoint());
         for other in self.members.clone().into_iter().filter(|other| *other != at) {
             match refusal {
                 None => drop(operator::recover(self.world, other, &join)),
@@ -281,7 +267,7 @@ impl Operator<'_> {
             Some((before, _)) if before.ends_with("another history, ") => {
                 self.members.iter().any(has_met_other_history)
             }
-            Some((before, _)) => !before.contains("--rejoin"),
+            Some((before, _)) => !before.contains("rejoin"),
             None => false,
         }
     }
@@ -314,15 +300,10 @@ impl Operator<'_> {
             let (_, rest) = text.split_once(&format!("{command}' on "))?;
             self.world.named(rest.get(..2)?)
         };
-        let setting = text.contains(AUTO_RESTORE).then(|| AUTO_RESTORE.to_owned());
         let file = text
             .contains("--snapshot names a backup")
             .then(|| format!("mainstay recover --snapshot={SNAPSHOT}"));
-        let commands = commands_in(text)
-            .into_iter()
-            .filter(is_step)
-            .chain(setting)
-            .chain(file);
+        let commands = commands_in(text).into_iter().filter(is_step).chain(file);
         let places = |command: String| {
             let is_for_others = text.contains("each of their machines")
                 && command.ends_with(&self.world.machines[at].endpoint());

@@ -104,10 +104,7 @@ pub fn take(world: &mut World, step: &Step) {
         "grow-list" | "grow-list-onto-leftovers" => neighbours::grow_list(world, step.verb != "grow-list"),
         "rehearse-restore" => {
             let at = world.find("x1").expect("the story has that machine");
-            match world.story.has("auto-restore") {
-                true => world.start(at),
-                false => operator::restore_copy(world, at, "mainstay recover --at=latest"),
-            }
+            operator::restore_copy(world, at, "mainstay recover --at=latest");
         }
         verb if verb.ends_with("-postgres") || verb == "promote-standby" => database::take(world, verb),
         "repair" => {
@@ -226,7 +223,7 @@ fn act(world: &mut World, verb: &str, at: usize) {
         }
         "recover" => drop(operator::recover(world, at, "mainstay recover")),
         "interrupt-recover" => operator::interrupt_recover(world, at),
-        "rejoin" => operator::follow(world, at, "$ mainstay recover --join"),
+        "rejoin" => operator::follow(world, at, "$ mainstay rejoin"),
         "import" => {
             let import = "mainstay journal import --replace --bump-revision=1000000000";
             operator::follow(world, at, &format!("$ {import} {data}/member/snap/db"));

@@ -12,7 +12,7 @@ use fastrand::Rng;
 /// `plain` is like `static`, but has nothing that etcd lacks, and keeps the default timeouts. Its stories are also played
 /// with `only-etcd`, as a control. `no-fsync` serves to show that a power cut can lose writes, and
 /// `detect-silence` to measure `--detect-silent-leader`. Random stories have neither.
-pub const SETUP_WORDS: [&str; 17] = [
+pub const SETUP_WORDS: [&str; 16] = [
     "static",
     "join",
     "auto",
@@ -21,7 +21,6 @@ pub const SETUP_WORDS: [&str; 17] = [
     "single",
     "five",
     "target",
-    "auto-restore",
     "replica",
     "etcd",
     "only-etcd",
@@ -279,13 +278,11 @@ impl Story {
             }
             let next = possible.iter().filter(|next| verb.sequels.contains(&next.name));
             sequels.extend(next.map(|next| (*next, args.clone())));
-            // An automatic restore only begins once the target has been silent for a while.
-            let may_restore = story.has("auto-restore") && args == story.voters();
             if verb.takes == Takes::ManyAndMillis {
                 args.push(random_millis(rng, verb.name));
             }
             story.push(verb.name, args);
-            story.wait(pick(rng, if may_restore { &[3, 25, 25] } else { &[0, 3, 8] }));
+            story.wait(pick(rng, &[0, 3, 8]));
         }
         story.push("end-faults", Vec::new());
         story.wait(8);
@@ -420,7 +417,7 @@ impl Story {
         story.setup.retain(|_| stays.next() == Some(true));
         story.steps.retain(|_| stays.next() == Some(true));
         // The harm may have needed the time that the missing steps took.
-        story.wait(if story.has("auto-restore") { 30 } else { 12 });
+        story.wait(12);
         story.to_string().parse().ok()
     }
 
@@ -499,9 +496,6 @@ impl FromStr for Story {
             setup,
             steps: Vec::new(),
         };
-        if story.has("auto-restore") && !story.has("auto target") {
-            return Err("auto-restore needs auto and target".to_owned());
-        }
         if story.has("plain target") || story.has("plain replica") {
             return Err("a plain story can only have what etcd has".to_owned());
         }
@@ -547,7 +541,6 @@ fn random_setup(rng: &mut Rng) -> Vec<&'static str> {
         ("single", size < 2 && !has_etcd && mode != "join"),
         ("five", size == 2),
         ("target", has_target),
-        ("auto-restore", mode == "auto" && has_target && rng.u8(..3) > 0),
         (
             "replica",
             mode != "journal" && !is_plain && !has_etcd && rng.u8(..3) == 0,

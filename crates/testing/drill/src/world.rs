@@ -312,7 +312,6 @@ impl World {
             (is_ours && !join.is_empty(), &format!("--join={join}")),
             (!is_ours && !join.is_empty(), "--initial-cluster-state=existing"),
             (self.is_auto(at), &list),
-            (self.is_auto(at) && story.has("auto-restore"), "--auto-restore"),
             (
                 has_target,
                 &format!("--backup-target=file://{}", target().display()),

@@ -113,13 +113,16 @@ fn check_seconds(
         // later span is used.
         let span = spans.iter().rfind(|span| span.from.time <= second);
         if span.is_some_and(|span| second <= span.to.time) {
-            let checked = restorer
-                .restore(&Moment::Time(second))
-                .map_err(Box::from)
-                .and_then(|restored| {
-                    check_time(archiving, second, &restored)?;
-                    check_state(&restored.snapshot, model)
-                });
+            let restored = restorer.restore(&Moment::Time(second));
+            // Two clocks can differ by twice the skew, and a restore refuses to guess if that is more than a minute.
+            let blames_clock = |error: &backup::Error| error.to_string().contains("a wrong clock has dated");
+            if archiving.skew_seconds_max > 30 && restored.as_ref().is_err_and(blames_clock) {
+                continue;
+            }
+            let checked = restored.map_err(Box::from).and_then(|restored| {
+                check_time(archiving, second, &restored)?;
+                check_state(&restored.snapshot, model)
+            });
             checked.map_err(|error| format!("at {}: {error}", backup::format_time(second)))?;
             count += 1;
         }

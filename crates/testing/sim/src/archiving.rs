@@ -2,20 +2,20 @@
 //!
 //! Each process gets the real [`Archiver`], which reads the member's WAL and writes the real file formats to an
 //! in-memory target. In addition to the usual faults, the target fails and hangs, and the members' wall clocks disagree
-//! and jump. Members also come back from a restart with another backup format, as in an upgrade or a rollback. At the
+//! and jump. At the
 //! end of the run, `archive_checker` restores from the target and checks the result.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
 use backup::{
-    Action, Archive, Archiver, ArchiverOptions, Cluster, Error, Format, Input, Lane, Location, MemberHash,
+    Action, Archive, Archiver, ArchiverOptions, Cluster, Error, Input, Lane, Location, MemberHash,
     Observation, Outcome, Output, Policy, Rules, Schedule, Settings, StoreOptions, Time, Voter, Worker,
 };
-use types::{LogIndex, MemberId, Revision, Term};
+use types::{LogIndex, Revision, Term};
 use wal::CommittedReader;
 
 use crate::backup_target::MemTarget;
@@ -27,8 +27,8 @@ use crate::simulation::{Event, Simulation};
 /// roughly doubles the run's duration.
 const RUNS_ONE_IN: u8 = 6;
 pub(crate) const TICK: Duration = Duration::from_millis(100);
-/// The true time of day when a run begins.
-pub(crate) const EPOCH_SECONDS: i64 = 1_800_000_000;
+/// The true time of day when a run begins. It must be in the past, because restores distrust files from the future.
+pub(crate) const EPOCH_SECONDS: i64 = 1_705_651_200;
 
 /// The backup and log archiving state of one simulation run.
 pub(crate) struct Archiving {
@@ -43,7 +43,6 @@ pub(crate) struct Archiving {
     /// Upper bound on the error of any member's wall clock.
     pub(crate) skew_seconds_max: i64,
     has_target_faults: bool,
-    has_old_members: bool,
     /// Simulates a hanging backup target: the archivers' actions make no progress until this time.
     pub(crate) hangs_until: Instant,
     /// The progress of the cluster at each tick.
@@ -63,8 +62,6 @@ pub(crate) struct Progress {
 
 pub(crate) struct Machine {
     pub(crate) has_target: bool,
-    /// The newest backup format that the member's current binary can read.
-    format: Format,
     clock_error_ms: i64,
     process: Option<Process>,
 }
@@ -107,6 +104,7 @@ pub(crate) fn set_up(sim: &mut Simulation) {
             ..StoreOptions::default()
         },
         encrypt_to: String::new(),
+        key_file: String::new(),
         prunes: true,
         work_dir: std::env::temp_dir(),
     };
@@ -116,7 +114,6 @@ pub(crate) fn set_up(sim: &mut Simulation) {
         node.config.segment_bytes = 16 << 10;
         Machine {
             has_target: all_have_target || rng.bool(),
-            format: Format::V2,
             clock_error_ms: 0,
             process: None,
         }
@@ -130,7 +127,6 @@ pub(crate) fn set_up(sim: &mut Simulation) {
         machines,
         skew_seconds_max: [0, 0, 3, 100, 7200][rng.usize(..5)],
         has_target_faults: rng.u8(..4) > 0,
-        has_old_members: rng.bool(),
         hangs_until: Instant::default(),
         progress: Vec::new(),
         seconds: BTreeSet::new(),
@@ -151,8 +147,6 @@ fn with(sim: &mut Simulation, work: impl FnOnce(&mut Archiving, &mut Simulation)
 /// Creates the archiver for a newly started process. This must happen before the process can purge WAL segments.
 pub(crate) fn on_start(sim: &mut Simulation, node_index: usize) {
     with(sim, |archiving, sim| {
-        let is_old = archiving.has_old_members && archiving.rng.u8(..4) == 0;
-        archiving.machines[node_index].format = if is_old { Format::V1 } else { Format::V2 };
         let node = &sim.nodes[node_index];
         let Some(running) = node
             .running
@@ -355,10 +349,6 @@ impl Archiving {
 
     fn handle(&mut self, sim: &mut Simulation, node_index: usize, input: Input) {
         let time = self.time(sim, node_index);
-        let nodes = sim.nodes.iter().zip(&self.machines);
-        let formats = nodes
-            .filter_map(|(node, machine)| Some((node.id()?, machine.format)))
-            .collect();
         let (Some(running), Some(process)) = (
             &sim.nodes[node_index].running,
             &mut self.machines[node_index].process,
@@ -369,14 +359,13 @@ impl Archiving {
         let seen = observe(
             &shared,
             &running.member.views.load(),
-            &formats,
             &sim.nodes[node_index].config,
         );
         let outputs = process.archiver.handle(input, &seen, time);
         self.seconds.insert(time.unix_seconds + 1);
         let takes_backup = outputs
             .iter()
-            .any(|output| matches!(output, Output::Run(_, Action::BackUp(_))));
+            .any(|output| matches!(output, Output::Run(_, Action::BackUp)));
         for output in &outputs {
             if let Output::Archived(end) = output {
                 self.archived = self.archived.max(end.index);
@@ -384,15 +373,6 @@ impl Archiving {
         }
         for output in outputs {
             match output {
-                Output::Run(
-                    _,
-                    Action::BackUp(Format::V2)
-                    | Action::Upload {
-                        format: Format::V2, ..
-                    },
-                ) if seen.formats.keys().any(|id| formats.get(id) == Some(&Format::V1)) => sim.fail(format!(
-                    "m{node_index} writes a backup format that a member cannot read"
-                )),
                 Output::Run(lane, action) => {
                     let at = self.draw_time(sim.now);
                     if let Some(process) = &mut self.machines[node_index].process {
@@ -424,14 +404,7 @@ impl Archiving {
     }
 }
 
-fn observe(
-    shared: &member::Shared,
-    view: &mvcc::View,
-    formats: &BTreeMap<MemberId, Format>,
-    config: &member::Config,
-) -> Observation {
-    let is_known = |id| id == shared.member_id || shared.active_since(id).is_some();
-    let format = |id| formats.get(&id).copied().filter(|_| is_known(id));
+fn observe(shared: &member::Shared, view: &mvcc::View, config: &member::Config) -> Observation {
     let info = shared.cluster_info();
     let others = info
         .members
@@ -452,14 +425,8 @@ fn observe(
         own: shared.member_id,
         leader: shared.raft_status.leader(),
         running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
-        peer_urls: Default::default(),
         has_peers: info.members.len() > 1,
         election_timeout: config.tick * config.election_ticks,
-        formats: info
-            .members
-            .iter()
-            .map(|member| (member.id, format(member.id)))
-            .collect(),
     }
 }
 

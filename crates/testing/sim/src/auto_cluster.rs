@@ -14,7 +14,8 @@
 //! - Once the faults end, the voters come to match the list. If too much was lost for that, every machine says why.
 //!
 //! In the third kind, the operator's `mistakes` create separate clusters. Then no member may give up its data unless its
-//! own cluster has removed it, and once the network is calm, at most one cluster may accept writes.
+//! own cluster has removed it, and only a replacement may stop a cluster that has served. Once the network is calm,
+//! replaced clusters refuse writes, and if several others accept them, each of those reports the split.
 
 mod mistakes;
 
@@ -23,11 +24,11 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use auto_cluster::{
-    Action, Activity, Answer, Change, Empty, List, Member, Newcomer, Reconciler, Reply, Report, Running,
+    Action, Answer, Backups, Change, Empty, List, Member, Newcomer, Reconciler, Reply, Report, Running,
     Start, State, Step, Survey, Target,
 };
 use fence::Fence;
-use types::{LogIndex, Lookup, MemberId};
+use types::{LogIndex, MemberId};
 
 use crate::coverage::Counter;
 use crate::plan::Plan;
@@ -82,6 +83,7 @@ struct World {
     rng: fastrand::Rng,
     kind: Kind,
     has_target: bool,
+    /// Whether the operator restores the backups when all members wait for that.
     restores: bool,
     now: u64,
     /// Gives each event, ticket and address the next number.
@@ -97,8 +99,9 @@ struct World {
     clusters: Vec<Cluster>,
     current: usize,
     kept: Option<usize>,
+    /// The IDs of the clusters that the operator has replaced.
+    replaced: BTreeSet<u64>,
     has_backup: bool,
-    heartbeats: u64,
     target_is_down: bool,
     used_ids: BTreeSet<MemberId>,
     counts: BTreeMap<Counter, u64>,
@@ -112,6 +115,8 @@ struct Cluster {
     leader: Option<usize>,
     /// The history from which the disk of one of several voters was copied.
     copy_of: Option<usize>,
+    /// Whether it was forced or restored, and its voters have never been a majority of the list since.
+    is_minority: bool,
 }
 
 /// The state of a cluster after a prefix of its log.
@@ -417,6 +422,7 @@ impl World {
         }
         machine.url = machine.list.get(&name).unwrap_or(&machine.url).clone();
         machine.started_at = self.now;
+        machine.disk.fence.has_list = true;
         machine.process = match machine.disk.data {
             Some(_) => Process::Running(Box::default()),
             None => {
@@ -429,12 +435,7 @@ impl World {
                         backups: None,
                     }),
                 };
-                Process::Waiting(Box::new(Newcomer::new(
-                    name,
-                    machine.url.clone(),
-                    own,
-                    self.restores,
-                )))
+                Process::Waiting(Box::new(Newcomer::new(name, machine.url.clone(), own)))
             }
         };
         self.soon(self.task(at, Task::BeginRound));
@@ -477,7 +478,7 @@ impl World {
                     .collect::<BTreeSet<_>>()
                     == log.founders,
                 dropped: dropped.cloned().collect(),
-                process: Some(machine.life * MACHINES as u64 + at as u64),
+                process: machine.life * MACHINES as u64 + at as u64,
                 has_quorum: leader.is_some(),
                 is_fenced: machine.disk.fence.reason().is_some(),
                 standing: machine.disk.fence.standing.clone(),
@@ -625,7 +626,6 @@ impl World {
     }
 
     fn act(&mut self, at: usize, action: Action) -> Result<(), String> {
-        let clock = self.clock(at);
         let fresh_ticket = MemberId(self.number());
         let machine = &mut self.machines[at];
         let Process::Waiting(newcomer) = &mut machine.process else {
@@ -646,22 +646,20 @@ impl World {
                 newcomer.set_ticket(*machine.disk.ticket.insert(fresh_ticket));
                 return self.act(at, Action::Wait);
             }
-            Action::CheckBackups => {
-                let action = newcomer.handle_backups(
-                    match (self.target_is_down, self.has_backup) {
-                        (true, _) => Lookup::Unknown("timeout".to_owned()),
-                        (false, true) => Lookup::Found(Activity {
-                            mark: self.heartbeats,
-                            interval: Duration::from_secs(1),
-                        }),
-                        (false, false) => Lookup::Absent,
-                    },
-                    clock,
-                );
+            Action::CheckBackups
+                if !(self.restores && self.has_backup && self.list.keys().next() == Some(&name_of(at))) =>
+            {
+                let action = newcomer.handle_backups(match (self.target_is_down, self.has_backup) {
+                    (true, _) => Backups::Unknown("timeout".to_owned()),
+                    (false, true) => Backups::Present,
+                    (false, false) => Backups::Absent,
+                });
                 self.soon(self.task(at, Task::Act(action)));
                 return Ok(());
             }
-            Action::Restore => {
+            // The operator runs `recover` beside the first member.
+            Action::CheckBackups => {
+                machine.disk.fence.has_served = true;
                 let own = Member {
                     id,
                     name: name_of(at),
@@ -854,7 +852,6 @@ impl World {
         }
         if self.cluster().leader.is_some() && self.has_target && !self.target_is_down {
             self.has_backup |= self.rng.u8(..10) == 0;
-            self.heartbeats += 1;
         }
     }
 
@@ -949,6 +946,7 @@ impl World {
         // A member is disconnected before it hears of its own removal.
         let mut reached = self.followers(history);
         reached.retain(|at| self.id_of(*at).is_some_and(|id| !log.removed.contains(&id)));
+        self.clusters[history].is_minority &= 2 * log.voters().count() <= self.list.len();
         self.clusters[history].log = log;
         self.replicate(history, reached);
         Ok(())
@@ -968,7 +966,7 @@ impl World {
         let explanation = match self.machines.iter().any(has_data) {
             true if 2 * survivors <= self.voters().count() => Some("has data"),
             false if self.machines.iter().any(|machine| machine.disk.must_join) => Some("set aside"),
-            false if self.has_backup && !self.restores => Some("set --auto-restore"),
+            false if self.has_backup && !self.restores => Some("run 'mainstay recover'"),
             _ => None,
         };
         let is_settled = match explanation {

@@ -123,7 +123,7 @@ goals {
     RequestIdWraps => "runs in which the clock of request IDs wrapped around",
     RequestIdsExhausted => "runs in which processes reached the end of the request IDs",
     ClustersFormed => "clusters formed by --auto-cluster",
-    ClustersRestored => "clusters restored by --auto-restore",
+    ClustersRestored => "clusters restored after the loss of all disks",
     DisksLostWhileForming => "disks lost before their cluster had a leader",
     LostDisksReplaced => "members replaced after they had lost their disk",
     AddressesFollowed => "changed addresses followed",

@@ -220,7 +220,7 @@ impl Frontend {
         let info = self.shared.cluster_info();
         if let Some(old) = self.member_without_replicas(&info) {
             let text = format!(
-                "mainstay: read replicas need a newer Mainstay on every member, but {} runs etcd or Mainstay 1.0.0; \
+                "mainstay: read replicas need Mainstay on every member, but {} runs etcd; \
                  upgrade it first",
                 label(old)
             );
@@ -249,8 +249,8 @@ impl Frontend {
             Some(old) => Err(Status::with(
                 Code::FailedPrecondition,
                 format!(
-                    "mainstay: cannot add a learner, because the cluster has read replicas and {} runs etcd or Mainstay \
-                     1.0.0; upgrade that member or remove the replicas",
+                    "mainstay: cannot add a learner, because the cluster has read replicas and {} runs etcd; \
+                     upgrade that member or remove the replicas",
                     label(old)
                 ),
             )),

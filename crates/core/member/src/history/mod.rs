@@ -565,9 +565,9 @@ fn stop(leader: MemberId, evidence: Evidence, has_witness: bool) -> Verdict {
     let advice = match evidence {
         Evidence::NotRestored => {
             "To go back to the snapshot, stop all members and restore each one with a new cluster token. To keep the data \
-             of the running cluster, replace this member (mainstay recover --rejoin)"
+             of the running cluster, replace this member (mainstay rejoin)"
         }
-        Evidence::RemembersMore if !has_witness => "Replace this member (mainstay recover --rejoin)",
+        Evidence::RemembersMore if !has_witness => "Replace this member (mainstay rejoin)",
         _ => {
             "This happens when members lose their data and start afresh, or are restored with the old cluster token. This \
              member has stopped with its data unchanged, and may hold the only good copy, so do not delete its directory. \

@@ -51,7 +51,7 @@ pub(super) fn open_with_log(
     let default_wal_dir = config.member_dir().join("wal");
     if !exists && config.wal_dir() != default_wal_dir && wal::awaits_join(&**disk, &default_wal_dir) {
         return Err(Error::Refused(format!(
-            "the data file is missing, and 'mainstay recover --rejoin' has once run without --wal-dir, so {} may have \
+            "the data file is missing, and 'mainstay rejoin' has once run without --wal-dir, so {} may have \
              the old member; run it again with that flag",
             config.wal_dir().display()
         )));

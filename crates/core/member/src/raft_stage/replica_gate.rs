@@ -1,6 +1,6 @@
 //! Keeps a read replica out of every quorum, even the quorum of a member that takes it for a voter.
 //!
-//! Nothing stops an operator from starting etcd or Mainstay 1.0.0 in a cluster that has replicas. Such a member may
+//! Nothing stops an operator from starting etcd in a cluster that has replicas. Such a member may
 //! count a replica as a voter, and could then commit an entry that no majority of the real voters has. So a replica
 //! never answers a vote request, and only talks to a leader whose heartbeats say that it knows replicas. The other
 //! member's quorums then consist of real voters, and a majority of its larger set is also a majority of the real one.
@@ -31,11 +31,9 @@ impl ReplicaGate {
             MessageKind::Heartbeat if self.warned < message.term => {
                 self.warned = message.term;
                 log.log(
-                    LogLine::warn(
-                        "this read replica cannot follow a leader that runs etcd or Mainstay 1.0.0",
-                    )
-                    .with_id("leader-id", message.from)
-                    .with("advice", "upgrade that member, or remove the replicas"),
+                    LogLine::warn("this read replica cannot follow a leader that runs etcd")
+                        .with_id("leader-id", message.from)
+                        .with("advice", "upgrade that member, or remove the replicas"),
                 );
             }
             _ => {}

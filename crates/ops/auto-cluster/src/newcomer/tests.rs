@@ -15,7 +15,7 @@ fn newcomer(name: &str, ticket: u64) -> Newcomer {
         ticket: MemberId(ticket),
         ..Empty::default()
     };
-    Newcomer::new(name.to_owned(), format!("http://{name}:1"), own, false)
+    Newcomer::new(name.to_owned(), format!("http://{name}:1"), own)
 }
 
 fn empty(name: &str, ticket: u64) -> Report {
@@ -131,24 +131,13 @@ fn all_members_must_see_the_same_in_the_backup_target() {
         })
     };
     let unknown = Backups::Unknown("timeout".to_owned());
-    for (own, others, restores, wanted) in [
-        (Backups::Absent, Some(Backups::Absent), false, "Found"),
-        (Backups::Present, Some(Backups::Present), true, "Restore"),
-        (
-            Backups::Present,
-            Some(Backups::Present),
-            false,
-            "set --auto-restore",
-        ),
-        (
-            Backups::Absent,
-            Some(Backups::Present),
-            true,
-            "see different files",
-        ),
-        (Backups::Absent, Some(unknown.clone()), true, "b can't read"),
-        (Backups::Absent, None, true, "has not checked"),
-        (unknown, Some(Backups::Absent), true, "can't be read"),
+    for (own, others, wanted) in [
+        (Backups::Absent, Some(Backups::Absent), "Found"),
+        (Backups::Present, Some(Backups::Present), "run 'mainstay recover'"),
+        (Backups::Absent, Some(Backups::Present), "see different files"),
+        (Backups::Absent, Some(unknown.clone()), "b can't read"),
+        (Backups::Absent, None, "has not checked"),
+        (unknown, Some(Backups::Absent), "can't be read"),
     ] {
         let other = |name, ticket| {
             let mut other = newcomer(name, ticket);
@@ -156,58 +145,11 @@ fn all_members_must_see_the_same_in_the_backup_target() {
             answer(other.begin_round(list()).report)
         };
         let mut a = newcomer("a", 1);
-        (a.own.target, a.restores) = (target(None), restores);
+        a.own.target = target(None);
         round(&mut a, other("b", 2), other("c", 3));
         assert_eq!(round(&mut a, other("b", 2), other("c", 3)), Action::CheckBackups);
-        let own = match own {
-            Backups::Present => Lookup::Found(Activity {
-                mark: 0,
-                interval: Duration::from_secs(1),
-            }),
-            Backups::Absent => Lookup::Absent,
-            Backups::Unknown(reason) => Lookup::Unknown(reason),
-        };
-        a.silence.observe(
-            &Activity {
-                mark: 0,
-                interval: Duration::ZERO,
-            },
-            Duration::ZERO,
-            Duration::ZERO,
-        );
-        let found = format!("{:?} {}", a.handle_backups(own, LATER), a.note());
+        let found = format!("{:?} {}", a.handle_backups(own), a.note());
         assert!(found.contains(wanted), "{found}");
-    }
-}
-
-#[test]
-fn a_restore_waits_for_an_unbroken_silence() {
-    // The target is read every 20 s, and the cluster's interval is 10 s. A digit is the mark that a look finds.
-    for (looks, wanted) in [
-        ("11", false),
-        ("111", true),
-        ("12345", false),
-        ("11222", true),
-        ("11?11", false),
-    ] {
-        let mut a = newcomer("a", 1);
-        a.restores = true;
-        a.own.target = Some(Target {
-            url: String::new(),
-            backups: None,
-        });
-        let mut action = Action::Wait;
-        for (look, step) in looks.chars().zip(1..) {
-            let now = Duration::from_secs(20 * step);
-            a.begin_round(list().into_iter().take(1).collect());
-            a.end_round(now);
-            let found = look.to_digit(10).map(|mark| Activity {
-                mark: mark.into(),
-                interval: Duration::from_secs(10),
-            });
-            action = a.handle_backups(found.map_or(Lookup::Unknown(String::new()), Lookup::Found), now);
-        }
-        assert_eq!(action == Action::Restore, wanted, "{looks}");
     }
 }
 

@@ -9,6 +9,11 @@ use crate::report::{Empty, Reply, State};
 /// `processes` is a process that responds, written as `name:list`, followed by `-names` for the names that it has
 /// dropped, or by `!` if it is empty. `name:?` is a connected member without `--auto-cluster`.
 fn next(members: &str, processes: &str, seconds: u64) -> String {
+    next_with(Fence::default(), members, processes, seconds)
+}
+
+/// Like [`next`]. A process whose name is a capital letter belongs to another cluster.
+fn next_with(mut fence: Fence, members: &str, processes: &str, seconds: u64) -> String {
     let url = |name: char| format!("http://{name}:1");
     let members = members.chars().map(|letter| Member {
         id: match letter {
@@ -21,7 +26,7 @@ fn next(members: &str, processes: &str, seconds: u64) -> String {
         has_started: true,
     });
     let mut reports = processes.split(' ').map(|word| {
-        let name = word.chars().next().unwrap();
+        let name = word.chars().next().unwrap().to_ascii_lowercase();
         let rest = word[2..].trim_end_matches('!');
         let (list, dropped) = rest.split_once('-').unwrap_or((rest, ""));
         Report {
@@ -35,6 +40,7 @@ fn next(members: &str, processes: &str, seconds: u64) -> String {
                     ..Empty::default()
                 }),
                 false => State::Running(Running {
+                    cluster_id: u64::from(!word.starts_with(name)),
                     id: MemberId(name.into()),
                     leader: MemberId('a'.into()),
                     is_ready: true,
@@ -68,82 +74,60 @@ fn next(members: &str, processes: &str, seconds: u64) -> String {
         is_refused: false,
     };
     let mut reconciler = Reconciler::default();
-    reconciler.next(&survey, &mut Fence::default(), Duration::ZERO);
+    reconciler.next(&survey, &mut fence, Duration::ZERO);
     format!(
         "{:?}",
-        reconciler.next(&survey, &mut Fence::default(), Duration::from_secs(seconds))
+        reconciler.next(&survey, &mut fence, Duration::from_secs(seconds))
     )
 }
 
 #[test]
-fn in_a_split_only_a_majority_of_all_lists_continues() {
-    // Each round has the members of our cluster, our list, and the rivals that respond as `name:list`. A rival with a
-    // quorum ends in `+`, and a capital letter as its name means that it has another cluster ID.
+fn a_minority_only_grows_if_no_other_cluster_can_be_waiting() {
     #[rustfmt::skip]
-    let table: [(&[_], _); 9] = [
-        (&[("ab", "abc", "c:abc+")], false),
-        (&[("ab", "abc", "c:cde+")], true),
-        (&[("ab", "abc", "c:abc"), ("ab", "abcd", "")], false),
-        (&[("a", "abc", "b:abc")], true),
-        (&[("a", "a", "b:abc")], false),
-        (&[("a", "a", "b:abc+")], true),
-        (&[("a", "a", "B:abc+")], true),
-        (&[("abc", "abc", "D:adef+")], false),
-        (&[("a", "a", "b:abc+"), ("a", "a", "")], true),
+    let table = [
+        ("a", "a:abc b:abc! c:abc!", "added b"),
+        ("a", "a:abc b:abc!", "a refuses writes"),
+        ("a", "a:abc B:abc c:abc!", "a refuses writes"),
+        // Most of the list is ours, or a member without the flag is serving already.
+        ("ab", "a:abc b:abc C:abc", "c has the data of another cluster"),
+        ("ab", "a:abcd b:?", "Idle"),
     ];
-    // It makes no difference if we only hear the rival's questions.
-    for ((rounds, is_fenced), is_one_way) in table.into_iter().flat_map(|row| [(row, false), (row, true)]) {
-        let id = |name: char| MemberId(name.into());
-        let report = |name: &str, list: &str, state| Report {
-            name: name.to_owned(),
-            list: list
-                .chars()
-                .map(|name| (name.to_string(), name.to_string()))
-                .collect(),
-            state: State::Running(state),
-            ..Report::of_onlooker(name)
+    for (members, processes, wanted) in table {
+        let fence = Fence {
+            has_list: true,
+            ..Fence::default()
         };
-        let mut fence = Fence::default();
-        for (members, list, rivals) in rounds {
-            let member = |name| Member {
-                id: id(name),
-                name: name.to_string(),
-                ..Member::default()
-            };
-            let mut own = Running {
-                id: id('a'),
-                members: members.chars().map(member).collect(),
-                ..Running::default()
-            };
-            own.standing.evicted = vec![id('x')];
-            let answers = rivals.split_once(':').map(|(name, list)| {
-                let (cluster_id, name) = (u64::from(name != name.to_lowercase()), &name.to_lowercase());
-                let state = Running {
-                    cluster_id,
-                    id: id('x'),
-                    process: Some(1),
-                    has_quorum: list.ends_with('+'),
-                    ..Running::default()
-                };
-                let reply = Reply {
-                    report: report(name, list.trim_end_matches('+'), state),
-                    asker_was_removed: false,
-                };
-                (name.to_owned(), Answer::Reply(Box::new(reply)))
-            });
-            let mut reconciler = Reconciler::default();
-            if let Some((_, answer)) = &answers {
-                reconciler.handle_question(answer.report().unwrap(), Duration::ZERO);
-            }
-            let survey = Survey {
-                own: report("a", list, own),
-                answers: answers.into_iter().filter(|_| !is_one_way).collect(),
-                connected: members.chars().skip(1).map(id).collect(),
-                is_refused: false,
-            };
-            reconciler.next(&survey, &mut fence, Duration::ZERO);
-        }
-        assert_eq!(fence.reason().is_some(), is_fenced, "{rounds:?}");
+        let found = next_with(fence, members, processes, 0);
+        assert!(found.contains(wanted), "{members} {processes}: {found}");
+    }
+}
+
+#[test]
+fn a_replacement_that_can_only_ask_us_fences_the_cluster_that_it_names() {
+    for (cluster_id, replaced, is_fenced) in [(7, 0, true), (7, 8, false), (0, 0, false)] {
+        let report = |state| Report {
+            state: State::Running(state),
+            ..Report::of_onlooker("a")
+        };
+        let (mut reconciler, mut fence) = (Reconciler::default(), Fence::default());
+        let asker = report(Running {
+            cluster_id,
+            standing: fence::Standing::replacing([replaced]),
+            ..Running::default()
+        });
+        reconciler.handle_question(&asker, Duration::ZERO);
+        let survey = Survey {
+            own: report(Running::default()),
+            answers: BTreeMap::new(),
+            connected: BTreeSet::new(),
+            is_refused: false,
+        };
+        reconciler.next(&survey, &mut fence, Duration::ZERO);
+        assert_eq!(
+            fence.reason().is_some(),
+            is_fenced,
+            "{cluster_id} replaces {replaced}"
+        );
     }
 }
 

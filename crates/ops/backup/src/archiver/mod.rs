@@ -68,7 +68,6 @@ impl Archiver {
             options: &self.options,
             seen,
             now,
-            log_format: self.scheduler.observe(seen, now),
             ready_revision: self.ready_revision,
             connected_since: self.pulse.observe(seen, now.monotonic),
             outputs: Vec::new(),

@@ -1,6 +1,6 @@
 //! The inputs and outputs of the [`crate::Archiver`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -8,7 +8,6 @@ use fence::Standing;
 use types::{LogIndex, MemberId, Revision, Term};
 
 use crate::catalog::Catalog;
-use crate::compression::Format;
 use crate::error::Error;
 use crate::heartbeat::Heartbeat;
 use crate::inventory::{Gap, Inventory};
@@ -24,8 +23,6 @@ use crate::settings::Settings;
 
 /// The pause before retrying after the first failure. The pause doubles with each further failure.
 pub(super) const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// A backup or log file dated more than this far into the future is assumed to come from a wrong clock.
-pub(super) const FUTURE_SECONDS_MAX: i64 = 3600;
 
 /// The settings that the archiver's decisions depend on.
 #[derive(Clone, Debug)]
@@ -115,23 +112,13 @@ pub struct Observation {
     pub leader: MemberId,
     /// The other members that this member is connected to.
     pub running: Vec<MemberId>,
-    /// The peer URLs of the voters.
-    pub peer_urls: BTreeSet<String>,
     /// Whether the cluster has other members, running or not.
     pub has_peers: bool,
     /// The member's election timeout.
     pub election_timeout: Duration,
-    /// The newest format that each member can read, including this member and any learners. It is `None` unless the
-    /// member is connected and has told us since it connected.
-    pub formats: BTreeMap<MemberId, Option<Format>>,
 }
 
 impl Observation {
-    /// The newest format that all members can read.
-    pub(super) fn format(&self) -> Format {
-        Format::agreed(self.formats.values().copied())
-    }
-
     /// Whether the member is ready and has a leader. If not, its data may be stale, so it skips its turns.
     pub(super) fn is_connected(&self) -> bool {
         self.is_ready && self.leader != MemberId::NONE
@@ -206,21 +193,15 @@ pub enum Action {
         folder: Folder,
         from: Point,
         marks: Vec<Mark>,
-        format: Format,
     },
     /// Lists the full backups and the log files. Yields [`Outcome::Inventory`].
     ListAll,
     /// Takes a backup. Yields [`Outcome::BackedUp`].
-    BackUp(Format),
+    BackUp,
     /// Deletes the files that have expired by the given Unix time, in seconds. Yields [`Outcome::Pruned`].
     Prune(i64),
-    /// Runs [`crate::Archive::exchange_decisions`] and [`crate::Archive::next_unclear_successor`]. Yields
-    /// [`Outcome::Decisions`].
-    #[allow(missing_docs)]
-    ExchangeDecisions {
-        known: Standing,
-        examined: BTreeSet<u64>,
-    },
+    /// Runs [`crate::Archive::exchange_records`]. Yields [`Outcome::Standing`].
+    ExchangeRecords(Standing),
     /// Records that the cluster lacks data that the target has. Yields [`Outcome::LossRecorded`].
     RecordLoss(Loss),
     /// Yields [`Outcome::LastHeartbeat`].
@@ -255,13 +236,8 @@ pub enum Outcome {
     },
     /// The backups that were deleted.
     Pruned(Vec<BackupId>),
-    /// The cluster's standing, the URLs of the records that deserve a warning, and the successors examined so far.
-    #[allow(missing_docs)]
-    Decisions {
-        standing: Standing,
-        unclear: Vec<String>,
-        examined: BTreeSet<u64>,
-    },
+    /// The cluster's standing, including what the target says about it.
+    Standing(Standing),
     /// The target has a record of this loss.
     LossRecorded(Loss),
     /// The newest heartbeat in the target.
@@ -283,8 +259,6 @@ pub(super) struct Context<'a> {
     pub(super) options: &'a ArchiverOptions,
     pub(super) seen: &'a Observation,
     pub(super) now: Time,
-    /// The format for new log files.
-    pub(super) log_format: Format,
     /// The member's revision when it became ready.
     pub(super) ready_revision: Option<Revision>,
     /// Since when the member has had a leader, without being paused.

@@ -3,20 +3,13 @@
 //! In each backup period, the member waits for its turn, lists the target, and takes a backup unless another member
 //! already has. Turns are shorter when the need is urgent, for example when there is no recent backup or the uploader
 //! needs one to start a new chain.
-//!
-//! The scheduler also decides on the format of log files, because that depends on the backups. Mainstay 1.0.0 takes a
-//! backup only if the current period has none that it can read, and it doesn't look inside log files. If we put log
-//! files that it can't read after such a backup, a cluster that is rolled back would be left without a usable log
-//! archive until the next period. So log files get the new format only once this period's backups have it.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use api::clock::Instant;
 
-use super::protocol::{Action, Context, Lane, Observation, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
-use crate::compression::Format;
+use super::protocol::{Action, Context, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
 use crate::error::Error;
 use crate::inventory::Inventory;
 use crate::loss::Loss;
@@ -32,12 +25,6 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
 /// that have no backup target configured.
 const URGENT_TURN_MIN: Duration = Duration::from_secs(5);
 const URGENT_BYTES_PER_SECOND: u64 = 10 << 20;
-/// How long a backup waits, after this member has become ready, for the others to say which formats they can read.
-/// Otherwise the first backup of a new cluster would often be uncompressed.
-const FORMAT_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Once all members can read the new format again, we list the target after this pause, to find out whether a backup in
-/// the old format was taken in the meantime. The pause limits the listings that an unstable connection can cause.
-const RELIST_PAUSE: Duration = Duration::from_secs(10);
 
 pub(super) struct Scheduler {
     state: State,
@@ -58,15 +45,9 @@ pub(super) struct Scheduler {
     retry_pause: Duration,
     /// Whether this member has taken a backup and has not pruned since.
     must_prune: bool,
-    ready_since: Option<Instant>,
-    /// The newest format that all members could read at the last step.
-    agreed: Format,
-    log_format: Format,
     start_check: StartCheck,
     /// Whether the target should be listed as soon as possible, even during the pause after a failure.
     must_list: bool,
-    /// The voters' peer URLs at the last step.
-    peer_urls: BTreeSet<String>,
 }
 
 /// The comparison of the member's data with what the target held when the member started. The uploader notices lost
@@ -109,25 +90,9 @@ impl Scheduler {
             attempt_began_at: now.monotonic,
             retry_pause: RETRY_PAUSE_MIN,
             must_prune: false,
-            ready_since: None,
-            agreed: Format::V2,
-            log_format: Format::V1,
             start_check: StartCheck::Unlisted,
             must_list: false,
-            peer_urls: BTreeSet::new(),
         }
-    }
-
-    /// Follows the formats that the members can read, and returns the format for new log files.
-    pub(super) fn observe(&mut self, seen: &Observation, now: Time) -> Format {
-        self.ready_since = self.ready_since.or(seen.is_ready.then_some(now.monotonic));
-        if std::mem::replace(&mut self.agreed, seen.format()) < self.agreed {
-            self.list_at = self.list_at.min(now.monotonic + RELIST_PAUSE);
-        }
-        self.must_list |= !self.peer_urls.is_subset(&seen.peer_urls);
-        self.peer_urls.clone_from(&seen.peer_urls);
-        self.log_format = self.log_format.min(self.agreed);
-        self.log_format
     }
 
     pub(super) fn list_soon(&mut self) {
@@ -201,12 +166,6 @@ impl Scheduler {
         let Some(delay) = cx.delay(&cx.options.schedule) else {
             return false;
         };
-        let is_new = self
-            .ready_since
-            .is_none_or(|since| !cx.has_waited(since, FORMAT_WAIT_MAX));
-        if is_new && cx.seen.formats.values().any(Option::is_none) {
-            return false;
-        }
         // A rate limit makes each turn longer by the time to upload the data and read it back. Otherwise the next
         // member would start a duplicate backup, and add to the traffic that the limit is meant to reduce.
         let (bytes, limit) = (cx.seen.data_file_bytes, cx.options.rate_limit);
@@ -228,16 +187,6 @@ impl Scheduler {
         may_prune: bool,
         cx: &mut Context<'_>,
     ) {
-        if let Ok(Outcome::Inventory(inventory)) = &result {
-            // The period isn't updated during an attempt, so a slow attempt can end in a later one.
-            let period = self.period.start..self.period.end.max(cx.now.unix_seconds + 1);
-            let current = inventory
-                .catalog
-                .complete()
-                .filter(|(entry, manifest)| manifest.policy.is_some() && period.contains(&entry.id.time));
-            let oldest_format = current.map(|(_, manifest)| manifest.format()).min();
-            self.log_format = oldest_format.unwrap_or(self.log_format).min(self.agreed);
-        }
         let next = match (self.state, result) {
             (State::Listing, Ok(Outcome::Inventory(inventory))) => {
                 self.listed(&inventory, request, may_prune, cx)
@@ -310,13 +259,7 @@ impl Scheduler {
             && inventory.stranded().is_some_and(|end| {
                 !scheduled().any(|(_, manifest)| manifest.point.is_some_and(|point| point.index >= end.index))
             });
-        // A restore recognizes a cluster by the addresses in its newest backup.
-        let backed_up = catalog.newest_voters();
-        let has_moved = !backed_up.is_empty()
-            && !cx.seen.peer_urls.is_empty()
-            && !backed_up.values().any(|url| cx.seen.peer_urls.contains(url));
-        let is_urgent =
-            is_stranded || has_moved || !usable().any(|(entry, _)| recent.contains(&entry.id.time));
+        let is_urgent = is_stranded || !usable().any(|(entry, _)| recent.contains(&entry.id.time));
         self.urgent_since = is_urgent.then(|| self.urgent_since.unwrap_or(now));
 
         if !self.is_due && !is_urgent && request.is_none() {
@@ -331,7 +274,7 @@ impl Scheduler {
             // to make room on the disk for the backup's temporary copy of the data.
             cx.outputs.push(Output::HoldWal(cx.seen.applied));
         }
-        Ok(run(Action::BackUp(self.agreed), State::BackingUp, cx))
+        Ok(run(Action::BackUp, State::BackingUp, cx))
     }
 
     fn finish(&mut self, may_prune: bool, cx: &mut Context<'_>) -> State {

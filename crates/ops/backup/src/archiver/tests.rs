@@ -7,8 +7,7 @@ use api::clock::Instant;
 use types::{MemberId, Revision, Term};
 
 use super::*;
-use crate::Format::{V1, V2};
-use crate::{Chain, Folder, Format, Inventory, LogFile, Point, RateLimit, Schedule};
+use crate::{Chain, Folder, Inventory, LogFile, Point, RateLimit, Schedule};
 
 const START: i64 = 1_000_000;
 
@@ -137,7 +136,7 @@ fn target(end: &LogFile) -> impl Fn(&Action) -> Option<Outcome> {
         )))),
         Action::ListBackups => Some(Outcome::Catalog(Default::default())),
         Action::ListAll => Some(Outcome::Inventory(Inventory::default())),
-        Action::BackUp(_) => Some(Outcome::BackedUp {
+        Action::BackUp => Some(Outcome::BackedUp {
             id: crate::BackupId {
                 time: 0,
                 index: LogIndex(1),
@@ -151,116 +150,25 @@ fn target(end: &LogFile) -> impl Fn(&Action) -> Option<Outcome> {
         Action::RecordLoss(loss) => Some(Outcome::LossRecorded(*loss)),
         Action::FindHeartbeat => Some(Outcome::LastHeartbeat(None)),
         Action::Beat(beat) => Some(Outcome::HeartbeatStored(beat.clone())),
-        Action::Upload { .. } | Action::Prune(_) | Action::ExchangeDecisions { .. } => None,
+        Action::Upload { .. } | Action::Prune(_) | Action::ExchangeRecords(_) => None,
     }
 }
 
 impl Leader {
-    /// Returns the seconds until the member takes a backup, and that backup's format.
-    fn first_backup(mut self) -> (u64, Format) {
+    /// Returns the seconds until the member takes a backup.
+    fn first_backup(mut self) -> u64 {
         let end = file(OWN, 5);
-        let answer = |action: &Action| target(&end)(action).filter(|_| !matches!(action, Action::BackUp(_)));
+        let answer = |action: &Action| target(&end)(action).filter(|_| !matches!(action, Action::BackUp));
         match self.until(1300, answer) {
-            Some((second, Action::BackUp(format))) => (second, format),
+            Some((second, Action::BackUp)) => second,
             other => panic!("{other:?}"),
         }
     }
-
-    /// Runs the archiver for `seconds` on a target with these scheduled backups, and then returns the format in which
-    /// it uploads a change.
-    fn log_format(&mut self, seconds: u64, backups: &[(i64, Format)]) -> Format {
-        let end = file(OWN, 5);
-        let answer = |action: &Action| match action {
-            Action::ListAll => Some(Outcome::Inventory(inventory(backups))),
-            Action::Prune(_) => Some(Outcome::Pruned(Vec::new())),
-            _ => target(&end)(action),
-        };
-        assert!(self.until(seconds, answer).is_none());
-        self.apply(11, 6);
-        let Some((_, Action::Upload { format, .. })) = self.until(100, answer) else {
-            panic!("no upload");
-        };
-        let uploaded = Outcome::Uploaded(LogFile {
-            to: Point {
-                index: LogIndex(11),
-                ..end.to
-            },
-            ..end.clone()
-        });
-        self.archiver
-            .handle(Input::Done(Lane::Log, Ok(uploaded)), &self.seen, self.now);
-        // Pretend that the change never happened, so that the next call can use the same target.
-        self.archiver.marks.set_archived(LogIndex(10));
-        self.apply(10, 5);
-        format
-    }
-}
-
-/// A listing with verified, scheduled backups of these times and formats.
-fn inventory(backups: &[(i64, Format)]) -> Inventory {
-    let golden = crate::tests::golden_archive("1.0.0")
-        .catalog()
-        .unwrap()
-        .entries
-        .remove(0);
-    let mut inventory = Inventory::default();
-    for &(time, format) in backups {
-        let manifest = crate::Manifest {
-            peer_urls: Default::default(),
-            format: format as u64,
-            recipients: Vec::new(),
-            ..golden.manifest().unwrap().clone()
-        };
-        inventory.catalog.entries.push(crate::Entry {
-            id: crate::BackupId { time, ..golden.id },
-            state: crate::State::Complete(Box::new(manifest)),
-            files: Vec::new(),
-        });
-    }
-    inventory
 }
 
 #[test]
 fn the_first_backup_waits_only_seconds_for_members_without_a_target() {
-    assert_eq!(Leader::new().first_backup(), (10, V2));
-}
-
-#[test]
-fn a_backup_waits_briefly_for_unknown_members_and_then_uses_the_old_format() {
-    for (peer, expected) in [(Some(V2), (0, V2)), (Some(V1), (0, V1)), (None, (5, V1))] {
-        let mut leader = Leader::new();
-        leader.seen.running.clear();
-        leader.seen.formats.insert(MemberId(2), peer);
-        assert_eq!(leader.first_backup(), expected, "{peer:?}");
-    }
-}
-
-#[test]
-fn log_files_keep_the_old_format_while_1_0_0_would_rely_on_them() {
-    let last_period = START - 6 * 3600;
-    for (backups, expected) in [
-        (&[(START, V2)][..], V2),
-        (&[(last_period, V1), (START, V2)], V2),
-        (&[(START, V1)], V1),
-        (&[(START - 1, V1), (START, V2)], V1),
-    ] {
-        assert_eq!(Leader::new().log_format(20, backups), expected, "{backups:?}");
-    }
-}
-
-#[test]
-fn after_an_outage_the_format_depends_on_the_backups_taken_meanwhile() {
-    for meanwhile in [V1, V2] {
-        let mut leader = Leader::new();
-        assert_eq!(leader.log_format(20, &[(START, V2)]), V2);
-        leader.seen.formats.insert(MemberId(2), None);
-        assert_eq!(leader.log_format(1, &[(START, V2)]), V1);
-        leader.seen.formats.insert(MemberId(2), Some(V2));
-        assert_eq!(
-            leader.log_format(20, &[(START, V2), (START + 1, meanwhile)]),
-            meanwhile
-        );
-    }
+    assert_eq!(Leader::new().first_backup(), 10);
 }
 
 #[test]
@@ -268,7 +176,7 @@ fn a_rate_limit_gives_the_earlier_members_time_to_finish() {
     let mut leader = Leader::new();
     leader.archiver.options.rate_limit = RateLimit::parse("1MiB").unwrap();
     leader.seen.data_file_bytes = 9 << 20;
-    assert_eq!(leader.first_backup().0, 2 * (5 + 18));
+    assert_eq!(leader.first_backup(), 2 * (5 + 18));
 }
 
 #[test]

@@ -22,10 +22,8 @@ use api::clock::Instant;
 use types::LogIndex;
 
 use super::marks::Marks;
-use super::protocol::{
-    Action, Context, FUTURE_SECONDS_MAX, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time,
-};
-use crate::catalog::{Catalog, check_encryption};
+use super::protocol::{Action, Context, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
+use crate::catalog::{Catalog, FUTURE_SECONDS_MAX, check_encryption};
 use crate::error::Error;
 use crate::inventory::Gap;
 use crate::log::format::{Mark, fingerprint};
@@ -109,7 +107,7 @@ enum Obstacle {
     EntriesMissing(Chain, Point),
     /// The end of the archive belongs to a different history than this member's WAL.
     Fork(Chain, Point),
-    /// A wrong clock has dated the end of the archive far into the future. Times never decrease within a chain, so it
+    /// A wrong clock has dated the end of the archive into the future. Times never decrease within a chain, so it
     /// takes a new chain to get correct times again.
     InTheFuture(Chain, Point),
 }
@@ -388,14 +386,17 @@ impl Uploader {
         // it started.
         let must_have_it = seen.is_ready && (leads || point.time <= self.started_at);
         let obstacle = match relation {
-            Relation::Same if leads && point.time > cx.now.unix_seconds + FUTURE_SECONDS_MAX => {
-                Obstacle::InTheFuture(chain, point)
-            }
             Relation::Same => {
                 if self.end.as_ref() != Some(&end) {
                     self.set_end(end.clone(), marks, cx);
                 }
-                return self.continue_chain(end, folder, marks, cx);
+                // If it is our own clock that is wrong, another member continues the chain while we wait. And a wrong time
+                // is better than a lost change, in case this is our last chance.
+                let may_wait = self.stopping.is_none() && seen.is_connected() && self.is_due(marks, cx);
+                if !may_wait || point.time <= cx.now.unix_seconds + FUTURE_SECONDS_MAX {
+                    return self.continue_chain(end, folder, marks, cx);
+                }
+                Obstacle::InTheFuture(chain, point)
             }
             Relation::Missing => Obstacle::EntriesMissing(chain, point),
             // The other members have already archived more than this member has applied.
@@ -456,17 +457,7 @@ impl Uploader {
             folder,
             marks: marks.len(),
         };
-        let format = cx.log_format;
-        Ok(run(
-            Action::Upload {
-                folder,
-                from,
-                marks,
-                format,
-            },
-            state,
-            cx,
-        ))
+        Ok(run(Action::Upload { folder, from, marks }, state, cx))
     }
 
     /// Notes an obstacle. The wait starts over if it is a new one, or if this member has no leader.
@@ -694,7 +685,6 @@ fn start_chain(
         folder: Folder { chain, part: 0 },
         from,
         marks: Vec::new(),
-        format: cx.log_format,
     };
     Ok(run(action, State::StartingChain(search.obstacle), cx))
 }

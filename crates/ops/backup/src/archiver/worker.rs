@@ -6,9 +6,8 @@ use types::LogIndex;
 use wal::CommittedReader;
 
 use super::protocol::{Action, Outcome};
-use crate::archive::{Archive, StoreOptions};
+use crate::archive::Archive;
 use crate::checksum::OnProgress;
-use crate::compression::Format;
 use crate::draft::{Cluster, Draft};
 use crate::error::Error;
 use crate::log::format::{Header, without_content};
@@ -51,40 +50,14 @@ impl Worker<'_> {
                 entry.map(Outcome::Entry).map_err(Error::Wal)
             }
             Action::ListBackups => self.archive.catalog().map(Outcome::Catalog),
-            Action::Upload {
-                folder,
-                from,
-                marks,
-                format,
-            } => {
+            Action::Upload { folder, from, marks } => {
                 let rules = self.rules;
-                self.upload(folder, &Header { from, marks, rules }, format)
+                self.upload(folder, &Header { from, marks, rules })
             }
             Action::ListAll => self.archive.inventory().map(Outcome::Inventory),
-            Action::BackUp(format) => self.back_up(format),
+            Action::BackUp => self.back_up(),
             Action::Prune(now) => self.prune(now),
-            Action::ExchangeDecisions {
-                mut known,
-                mut examined,
-            } => {
-                // Our own ID stands for this search, which we make once.
-                if !known.predecessors.is_empty() && examined.insert(self.archive.cluster_id) {
-                    for id in self.archive.find_predecessors(&known)? {
-                        known.note_replaces(id, 1);
-                    }
-                }
-                let (standing, mut unclear) = self.archive.exchange_decisions(known)?;
-                examined.extend(standing.replaced_by.keys());
-                // This only leads to a warning, so it must neither delay a fence nor keep the cluster waiting.
-                if !standing.is_replaced() {
-                    unclear.extend(self.archive.next_unclear_successor(&mut examined).unwrap_or(None));
-                }
-                Ok(Outcome::Decisions {
-                    examined,
-                    standing,
-                    unclear,
-                })
-            }
+            Action::ExchangeRecords(known) => self.archive.exchange_records(known).map(Outcome::Standing),
             Action::RecordLoss(loss) => self
                 .archive
                 .record_loss(loss)
@@ -97,7 +70,7 @@ impl Worker<'_> {
         }
     }
 
-    fn upload(&mut self, folder: Folder, header: &Header, format: Format) -> Result<Outcome, Error> {
+    fn upload(&mut self, folder: Folder, header: &Header) -> Result<Outcome, Error> {
         let mut entries = None;
         if let Some(last) = header.marks.last() {
             let read = self.wal.read(header.from.index + 1, (last.index, last.term));
@@ -123,7 +96,7 @@ impl Worker<'_> {
         } = self.settings;
         let file = self
             .archive
-            .store_log(folder, header, entries, format, &options.recipients, work_dir)?;
+            .store_log(folder, header, entries, &options.recipients, work_dir)?;
         if *prunes {
             // Ignore errors. A receipt only records that a log file exists, so a leftover receipt is harmless, and it
             // is deleted when that file expires.
@@ -132,14 +105,12 @@ impl Worker<'_> {
         Ok(Outcome::Uploaded(file))
     }
 
-    fn back_up(&self, format: Format) -> Result<Outcome, Error> {
+    fn back_up(&self) -> Result<Outcome, Error> {
         let draft = Draft::take(self.cluster, &self.settings.work_dir, self.progress)?;
         (self.on_draft)(&draft);
-        let options = StoreOptions {
-            format,
-            ..self.settings.options.clone()
-        };
-        let entry = self.archive.store(&draft, &options, self.progress)?;
+        let entry = self
+            .archive
+            .store(&draft, &self.settings.options, self.progress)?;
         Ok(Outcome::BackedUp {
             id: entry.id,
             bytes: draft.snapshot.content.bytes,
@@ -166,7 +137,6 @@ impl Worker<'_> {
             }
             self.archive
                 .delete_log(&inventory, &inventory.expired_log(policy, time))?;
-            self.archive.delete_spent_notices(&inventory.catalog)?;
         }
         Ok(Outcome::Pruned(deleted))
     }

@@ -7,9 +7,8 @@
 //! for each entry: u8 kind, u64 term, u32 length, data
 //! ```
 //!
-//! In [`Format::V1`], the contents are a gzip stream. In [`Format::V2`] they are a zstd frame, which follows a gzip
-//! stream of the text `MSTYZSTD`. That prefix makes Mainstay 1.0.0 say that the file needs a newer version, rather than
-//! that it is corrupt.
+//! The contents are a zstd frame, which follows a gzip stream of the text `MSTYZSTD`. Version 1.2 also wrote files in which
+//! the gzip stream holds the contents themselves.
 
 use std::io::{self, BufReader, Cursor, ErrorKind, Read, Write};
 
@@ -22,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use types::{LogIndex, Revision, Term};
 use wal::{Entry, EntryKind};
 
-use crate::compression::{Format, compress, decompress};
+use crate::compression::{compress, decompress};
 use crate::point::Point;
 use crate::replayer::Rules;
 
@@ -133,15 +132,11 @@ pub(crate) fn write_entry(entry: &Entry, to: &mut impl Write) -> io::Result<()> 
 }
 
 /// Compresses the contents of a log file.
-pub(crate) fn pack<'a>(contents: impl Read + 'a, format: Format) -> io::Result<Box<dyn Read + 'a>> {
+pub(crate) fn pack<'a>(contents: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     // A random gzip comment gives each upload a unique checksum, and therefore a unique name.
     let gzip = GzBuilder::new().comment(fastrand::u64(..).to_string());
-    // Use level 2, because level 1 has fixed Huffman codes that don't adapt to the data.
-    let level = Compression::new(2);
-    Ok(match format {
-        Format::V1 => Box::new(gzip.read(contents, level)),
-        Format::V2 => Box::new(gzip.read(&ZSTD_FOLLOWS[..], level).chain(compress(contents)?)),
-    })
+    let prefix = gzip.read(&ZSTD_FOLLOWS[..], Compression::fast());
+    Ok(Box::new(prefix.chain(compress(contents)?)))
 }
 
 /// Decompresses a log file of either format.

@@ -12,7 +12,6 @@ use super::name::{CHECKSUM_DIGITS, Folder, LogFile};
 use crate::age::{self, Identity, Recipient};
 use crate::archive::Archive;
 use crate::checksum::{Hashing, copy};
-use crate::compression::Format;
 use crate::error::Error;
 use crate::paced_file::{PacedFile, RESERVE_BYTES};
 
@@ -34,7 +33,6 @@ impl Archive {
         folder: Folder,
         header: &Header,
         entries: &mut dyn Iterator<Item = Result<Entry, wal::Error>>,
-        format: Format,
         recipients: &[Recipient],
         work_dir: &Path,
     ) -> Result<LogFile, Error> {
@@ -49,7 +47,7 @@ impl Archive {
             SECOND_RESERVE_BYTES
         };
         let mut encode = || {
-            let mut stream = pack(&mut encoder, format)?;
+            let mut stream = pack(&mut encoder)?;
             if !recipients.is_empty() {
                 stream = Box::new(age::encrypt(stream, recipients)?);
             }

@@ -70,7 +70,8 @@ impl Restorer<'_> {
             let Some(snapshot) = skip_damage(self.fetch(entry), &mut notes)? else {
                 continue;
             };
-            for change in history.advance(&snapshot, range)? {
+            for mut change in history.advance(&snapshot, range)? {
+                change.is_inferred = true;
                 report(entry.id.time, change);
             }
             if let Some((span, point)) = base {

@@ -19,7 +19,7 @@ use types::{LogIndex, Revision};
 
 use crate::age::Identity;
 use crate::archive::Archive;
-use crate::catalog::{Entry, State};
+use crate::catalog::{Entry, FUTURE_SECONDS_MAX, State};
 use crate::checksum::OnProgress;
 use crate::error::Error;
 use crate::inventory::{Inventory, Span};
@@ -234,7 +234,13 @@ impl Restorer<'_> {
     fn at_time(&self, spans: &[Span<'_>], time: i64, notes: &mut Vec<String>) -> Result<Restored, Error> {
         let span = spans.iter().rfind(|span| span.from.time <= time);
         if let Some(span) = span.filter(|span| time <= span.to.time) {
-            let (index, may_be_stale) = self.index_at(span, time, notes)?;
+            // No change in this span can really be later than the start of the next one, or than the present. But if even
+            // `time` seems to be in the future, it is our own clock that we can't trust.
+            let later = spans.iter().filter(|other| other.chain > span.chain);
+            let present = Some(crate::now()).filter(|now| time <= *now);
+            let limits = later.map(|next| next.from.time).chain(present);
+            let time_max = limits.min().map_or(i64::MAX, |limit| limit + FUTURE_SECONDS_MAX);
+            let (index, may_be_stale) = self.index_at(span, time, time_max, notes)?;
             let restored = self.of_span(span, Goal::index(index), notes)?;
             return Ok(Restored {
                 may_be_stale,
@@ -318,10 +324,12 @@ impl Restorer<'_> {
     }
 
     /// The highest index that any member had applied before a time, and whether the next entries were applied late.
+    /// Fails if those are dated after `time_max`, because we then don't know whether they were earlier too.
     fn index_at(
         &self,
         span: &Span<'_>,
         time: i64,
+        time_max: i64,
         notes: &mut Vec<String>,
     ) -> Result<(LogIndex, bool), Error> {
         let ends = span
@@ -354,6 +362,14 @@ impl Restorer<'_> {
         match (next, damage) {
             (None, Some(error)) if known.time < time => {
                 return Err(Error::Unreachable(format!("{error}; the closest earlier moment is --revision={}", known.revision)));
+            }
+            (Some(next), _) if next.time > time_max => {
+                return Err(Error::Unreachable(format!(
+                    "a wrong clock has dated the changes up to revision {} to {}, so they may be from before or after \
+                     that time; --revision selects the state that you want",
+                    next.revision,
+                    format_time(next.time)
+                )));
             }
             (Some(next), _) if next.is_late => notes.push(format!(
                 "The exact times of the next changes, up to revision {}, are not known. Some may be older than {}; \

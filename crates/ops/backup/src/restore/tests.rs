@@ -276,12 +276,6 @@ impl Run {
             self.folder,
             &header,
             &mut entries,
-            // Mix the formats, as an upgrade or an outage does.
-            if from / 10 % 2 == 1 {
-                Format::V1
-            } else {
-                Format::V2
-            },
             &self.recipients(),
             self.dir.path(),
         );
@@ -849,6 +843,19 @@ fn the_latest_state_is_the_furthest_one_whatever_the_clocks_say() {
             "{backups:?}"
         );
     }
+}
+
+#[test]
+fn a_backup_from_a_clock_that_jumped_ahead_is_no_sign_of_lost_data() {
+    let mut run = Run {
+        step_seconds: 1000,
+        ..Run::new(0)
+    };
+    run.back_up(0, true);
+    run.back_up_skewed(2, crate::now(), true);
+    run.back_up(14, true);
+    let catalog = run.archive.inventory().unwrap().catalog;
+    assert_eq!(catalog.before_resets().count(), 0);
 }
 
 #[test]

@@ -36,7 +36,7 @@ struct Report {
     /// The mean time of a write in each stage.
     stages: Vec<Stage>,
     examined: Option<Examined>,
-    /// The requests per second of the member's clients. Mainstay 1.0.0 doesn't send this.
+    /// The requests per second of the member's clients.
     rates: Option<usage_stats::Counts<f64>>,
 }
 

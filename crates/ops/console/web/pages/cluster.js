@@ -78,7 +78,7 @@ function History({ period, markMs }) {
   const missing = query.data?.members.filter(({ series }) => !series).map(({ name }) => name) ?? [];
   const reason = app.session.has_journal
     ? "The members of a journal show their charts only in their own consoles."
-    : `There is no data from ${missing.join(", ")}. A member sends none if it is down, runs etcd or Mainstay 1.0.0, or has its console turned off.`;
+    : `There is no data from ${missing.join(", ")}. A member sends none if it is down, runs etcd, or has its console turned off.`;
   const foot = `Vertical lines mark events, such as elections. Point at a line to read its event. ${missing.length ? reason : ""}`;
   const charts = (data) =>
     data.at_ms.length < 2

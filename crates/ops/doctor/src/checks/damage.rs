@@ -127,7 +127,7 @@ fn repaired(member: &Member) -> Option<Finding> {
 
 pub(super) const UNPROTECTED: Check = Check {
     name: "unprotected",
-    about: "Reports a note while a data file lacks checksums, as it does after etcd or Mainstay 1.1 has written to it.",
+    about: "Reports a note while a data file lacks checksums, as it does after etcd has written to it.",
     run: |cluster| {
         let shares = cluster
             .members

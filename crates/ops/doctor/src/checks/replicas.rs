@@ -1,4 +1,4 @@
-//! Checks for read replicas, which only work while every member runs a Mainstay that knows them.
+//! Checks for read replicas, which only work while every member runs Mainstay.
 
 use super::Check;
 use crate::facts::{Cluster, Member};
@@ -6,7 +6,7 @@ use crate::finding::{Finding, Severity};
 
 pub(super) const UNSUPPORTED: Check = Check {
     name: "replicas-unsupported",
-    about: "Reports an error if the cluster has read replicas and a member runs etcd or Mainstay 1.0.0. The replicas \
+    about: "Reports an error if the cluster has read replicas and a member runs etcd. The replicas \
             stop serving whenever such a member is the leader.",
     run: |cluster| {
         cluster.measured().next()?;
@@ -16,18 +16,13 @@ pub(super) const UNSUPPORTED: Check = Check {
         };
         let findings = cluster.members.iter().filter(is_old).filter_map(|member| {
             replicas(cluster).next()?;
-            let program = match member.is_mainstay() {
-                Some(true) => "Mainstay 1.0.0",
-                Some(false) => "etcd",
-                None => "etcd or Mainstay 1.0.0",
-            };
             let text = format!(
-                "{} runs {program}, which doesn't know read replicas. The replicas stop serving whenever it is the \
+                "{} runs etcd, which doesn't know read replicas. The replicas stop serving whenever it is the \
                  leader, and it may refuse to restart.",
                 member.label()
             );
             let finding = Finding::new(Severity::Error, &member.name, text)
-                .advise("Run this version of Mainstay on that member, or remove all replicas.");
+                .advise("Run Mainstay on that member, or remove all replicas.");
             Some(with_removals(finding, cluster))
         });
         Some(findings.collect())
@@ -36,12 +31,12 @@ pub(super) const UNSUPPORTED: Check = Check {
 
 pub(super) const PRESENT: Check = Check {
     name: "replicas",
-    about: "Lists the read replicas, because they must be removed before any member goes back to etcd or Mainstay \
-            1.0.0. This is only a note, except in 'migrate check'.",
+    about: "Lists the read replicas, because they must be removed before any member goes back to etcd. \
+            This is only a note, except in 'migrate check'.",
     run: |cluster| {
         let names: Vec<String> = replicas(cluster).map(Member::label).collect();
         let text = format!(
-            "The cluster has read replicas ({}), so no member can go back to etcd or Mainstay 1.0.0.",
+            "The cluster has read replicas ({}), so no member can go back to etcd.",
             names.join(", ")
         );
         let finding = Finding::new(Severity::Note, "", text)

@@ -1,7 +1,7 @@
 //! The checks for a split brain: listed members or endpoints that are separate clusters, and clusters that have been
 //! replaced.
 
-use fence::{Fence, Reason, Rival};
+use fence::{Reason, Rival};
 
 use super::{Check, names, quoted, url_of};
 use crate::facts::{Cluster, Found, Member, RECOVERY_LEAP, Stranger};
@@ -10,7 +10,7 @@ use crate::finding::{Finding, Impact, Severity};
 pub(super) const SPLIT: Check = Check {
     name: "split",
     about: "Reports an error if a member refuses writes because another cluster may have taken the place of its own, or \
-            if a member on the --auto-cluster list belongs to a separate cluster.",
+            if an --auto-cluster list leads to a member of a separate cluster.",
     run: |cluster| {
         cluster.measured().next()?;
         // The members of one cluster all say the same, so one finding of each kind is enough.
@@ -20,12 +20,8 @@ pub(super) const SPLIT: Check = Check {
             names(members.iter().copied()),
             if members.len() == 1 { "refuses" } else { "refuse" }
         );
-        // Only a voter accepts `recover --keep`.
-        let mut hosts = Vec::from_iter(cluster.hosts());
-        hosts.sort_by_key(|(member, _)| member.is_learner);
-        let explained = hosts
-            .into_iter()
-            .find_map(|(member, host)| Some(fenced(member, &host.fence, host.fence_reason.as_ref()?)));
+        let explained = (cluster.hosts())
+            .find_map(|(member, host)| Some(fenced(member, host.rivals(), host.fenced_for?)));
         let fenced = explained.or_else(|| {
             let finding = Finding::new(Severity::Error, &members.first()?.name, &summary);
             Some(finding.advise("Run 'mainstay doctor' as the root user to see the reason and your choices."))
@@ -33,8 +29,8 @@ pub(super) const SPLIT: Check = Check {
         let fenced = fenced.map(|finding| finding.causes(Impact::Reduced, summary));
         let rivals = cluster
             .hosts()
-            .filter(|(_, host)| host.fence_reason.is_none())
-            .find_map(|(member, host)| has_rivals(cluster, member, &host.fence));
+            .filter(|(_, host)| host.fenced_for.is_none())
+            .find_map(|(member, host)| has_rivals(cluster, member, host.rivals()));
         Some(fenced.into_iter().chain(rivals).collect())
     },
 };
@@ -70,7 +66,7 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
             let finding = Finding::new(Severity::Error, name, text)
                 .causes(Impact::Reduced, format!("{name} is not a member."));
             return Some(finding.run(
-                "mainstay recover --rejoin",
+                "mainstay rejoin",
                 "here, to bring it back, unless it is joining right now",
             ));
         }
@@ -131,81 +127,74 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
         false => (name.clone(), member.label(), url_of(member)),
     };
     Some(finding.run(
-        format!("mainstay recover --rejoin {url}"),
+        format!("mainstay rejoin {url}"),
         format!("on the machine of {joiner} once you have stopped it, but only if {keeper} has the data that you want"),
     ))
 }
 
-fn fenced(member: &Member, fence: &Fence, reason: &Reason) -> Finding {
+fn fenced(member: &Member, rivals: &[Rival], reason: Reason) -> Finding {
     let name = member.label();
     let text = format!(
         "{name} refuses writes, because {reason}.{}",
-        positions(member, fence)
+        positions(member, rivals)
     );
     let finding = Finding::new(Severity::Error, &member.name, text);
-    let keep = format!("ETCDCTL_ENDPOINTS={} etcdctl recover --keep", url_of(member));
-    if let Reason::Unconfirmed(_) = reason {
-        return finding
-            .advise("Bring the backup target back, and the cluster will continue by itself.")
-            .run(
-                keep,
-                "only if you are sure that no restore has run while the members were down",
-            );
-    }
-    let serving = fence
-        .rivals
-        .values()
-        .filter(|rival| rival.is_serving)
-        .find_map(|rival| rival.client_url.as_ref());
-    let finding = finding.advise(COMPARE);
-    let finding = match serving {
-        Some(url) => finding.run(
-            format!("mainstay recover --rejoin {}", quoted(url)),
-            format!(
-                "on the machine of {name} after you have stopped it, to set its data aside and join the \
-                 cluster that is serving"
-            ),
-        ),
-        None if matches!(reason, Reason::Replaced(_)) => finding.run(
-            "mainstay recover --rejoin",
-            format!(
-                "on the machine of {name} after you have stopped it, to set its data aside and join the newer cluster. \
-                 If the command doesn't find that cluster, add one of its client URLs"
-            ),
-        ),
-        None => finding,
+    let finding = match (rivals, reason) {
+        ([], Reason::Minority) => {
+            finding.advise("Start the other listed members with empty disks, and they will join it.")
+        }
+        _ => finding.advise(COMPARE),
     };
-    if member.is_learner {
-        return finding;
-    }
-    finding.run(
-        keep,
-        format!(
-            "only if you want to continue with the data of {name}. Stop the other cluster first, because it \
-             only refuses writes once it has learned of this"
+    let mut serving = rivals.iter().filter(|rival| rival.is_serving);
+    let place = format!("on the machine of {name} after you have stopped it, to set its data aside and join");
+    let finding = match (serving.find_map(|rival| rival.client_url.as_ref()), reason) {
+        (Some(url), _) => finding.run(
+            format!("mainstay rejoin {}", quoted(url)),
+            format!("{place} the cluster that is serving"),
         ),
+        (None, Reason::Replaced(_)) => finding.run(
+            "mainstay rejoin",
+            format!("{place} the newer cluster. If the command doesn't find that cluster, add one of its client URLs"),
+        ),
+        (None, Reason::Minority) => finding,
+    };
+    finding.run(
+        format!("ETCDCTL_ENDPOINTS={} etcdctl unfence", url_of(member)),
+        format!("only if you want to continue with the data of {name}. Stop the other cluster first, because this command doesn't"),
     )
 }
 
-fn has_rivals(cluster: &Cluster, member: &Member, fence: &Fence) -> Option<Finding> {
-    fence.rivals.values().next()?;
-    let names = Vec::from_iter(fence.rivals.values().map(|rival| rival.name.as_str())).join(" and ");
-    let text = format!(
-        "The cluster continues without {names}, whose data belongs to a separate cluster.{}",
-        positions(member, fence)
-    );
-    let summary = format!("The data of {names} belongs to a separate cluster.");
-    let finding = Finding::new(Severity::Error, "", text)
-        .causes(Impact::Reduced, summary)
-        .advise(COMPARE);
+fn has_rivals(cluster: &Cluster, member: &Member, rivals: &[Rival]) -> Option<Finding> {
+    rivals.first()?;
+    let names = Vec::from_iter(rivals.iter().map(|rival| rival.name.as_str())).join(" and ");
+    let summary = match rivals.iter().any(|rival| rival.is_serving) {
+        true => format!("A separate cluster accepts writes at {names}."),
+        false => format!("The data of {names} belongs to a separate cluster."),
+    };
+    let finding = Finding::new(
+        Severity::Error,
+        "",
+        format!("{summary}{}", positions(member, rivals)),
+    )
+    .causes(Impact::Reduced, summary);
+    let listed = rivals.iter().filter(|rival| rival.is_listed);
+    let listed = Vec::from_iter(listed.map(|rival| rival.name.as_str())).join(" and ");
+    if listed.is_empty() {
+        return Some(finding.advise(format!(
+            "That cluster has the address of {} in its --auto-cluster list. If the two are unrelated, correct that list. \
+             Otherwise, see docs/runbooks/split.md.",
+            member.label()
+        )));
+    }
+    let finding = finding.advise(format!(
+        "If that cluster is unrelated, correct the list. {COMPARE}"
+    ));
     Some(match cluster.leader() {
         Some(_) => finding.run(
-            format!("mainstay recover --rejoin {}", url_of(member)),
-            format!("on {names}, once stopped, to set that data aside and join this cluster"),
+            format!("mainstay rejoin {}", url_of(member)),
+            format!("on {listed}, once stopped, to set that data aside and join this cluster, but only if this one has the data that you want"),
         ),
-        None => finding.advise(format!(
-            "{names} can only join this cluster once it has a leader again."
-        )),
+        None => finding.advise(format!("{listed} can only join this cluster once it has a leader again.")),
     })
 }
 
@@ -213,12 +202,12 @@ const COMPARE: &str = "Each cluster may have writes that the other lacks, whatev
     see docs/runbooks/split.md.";
 
 /// Says where each side stands, as sentences with a leading space.
-fn positions(member: &Member, fence: &Fence) -> String {
+fn positions(member: &Member, rivals: &[Rival]) -> String {
     let own = member.status.as_ref().and_then(|status| status.header);
     let own = own.map(|header| format!(" {} is at revision {}.", member.label(), header.revision));
     let describe = |rival: &Rival| {
         format!(
-            " {} was last seen in the cluster {:x}{}{}.",
+            " {} is in the cluster {:x}{}{}.",
             rival.name,
             rival.cluster_id,
             rival
@@ -231,7 +220,5 @@ fn positions(member: &Member, fence: &Fence) -> String {
             }
         )
     };
-    own.into_iter()
-        .chain(fence.rivals.values().map(describe))
-        .collect()
+    own.into_iter().chain(rivals.iter().map(describe)).collect()
 }

@@ -193,6 +193,7 @@ fn list(cluster: &mut Cluster, length: usize) {
         ..RosterEntry::default()
     };
     host(cluster).roster = Some(Roster {
+        rivals: Vec::new(),
         listed: (1..=length).map(entry).collect(),
         note: String::new(),
     });
@@ -443,26 +444,22 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         "split",
         Severity::Error,
         "m1 refuses writes, because a recovery",
-        |c| c.members[0].host.as_mut().unwrap().fence_reason = Some(fence::Reason::Replaced(7)),
+        |c| c.members[0].host.as_mut().unwrap().fenced_for = Some(fence::Reason::Replaced(7)),
     ),
     (
         "split",
         Severity::Error,
-        "m3 was last seen in the cluster 7 at revision 9",
+        "m3 is in the cluster 7 at revision 9",
         |c| {
             let rival = fence::Rival {
                 name: "m3".into(),
                 cluster_id: 7,
                 revision: Some(types::Revision(9)),
+                is_listed: true,
                 ..Default::default()
             };
-            c.members[0]
-                .host
-                .as_mut()
-                .unwrap()
-                .fence
-                .rivals
-                .insert(String::new(), rival);
+            let roster = &mut c.members[0].host.as_mut().unwrap().roster;
+            roster.get_or_insert_default().rivals.push(rival);
         },
     ),
     ("journal-halted", Severity::Error, "has lost writes", |c| {
@@ -695,15 +692,10 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         "m1 runs etcd",
         add_replica,
     ),
-    (
-        "replicas-unsupported",
-        Severity::Error,
-        "m2 runs Mainstay 1.0.0",
-        |c| {
-            add_replica(c);
-            c.members[1].metrics = window("mainstay_build_info 1");
-        },
-    ),
+    ("replicas-unsupported", Severity::Error, "m2 runs etcd", |c| {
+        add_replica(c);
+        c.members[1].metrics = window("etcd_server_has_leader 1");
+    }),
     ("learner-ready", Severity::Warning, "m3 has caught up", |c| {
         c.members[2].is_learner = true
     }),

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use types::{LogIndex, MemberId, Revision, Term};
 
@@ -46,19 +46,16 @@ pub struct Situation {
     pub wal_continues_backup: bool,
     /// Whether the operator explicitly selected the restored backup.
     pub backup_is_selected: bool,
-    /// The IDs of the clusters that earlier recoveries have made from the old one.
-    pub successors: Vec<u64>,
+    /// The ID of the cluster whose backup or snapshot is used, if it is known.
+    pub restored_id: Option<u64>,
+    /// The IDs of the clusters with which earlier recoveries have replaced that one.
+    pub replacements: BTreeSet<u64>,
     /// Whether the plan will only be shown. In that case, it is fine if a leaderless minority is still running.
     pub is_preview: bool,
     /// Whether the operator has asked for a copy or for a replacement, if they have said so.
     pub is_copy: Option<bool>,
-    /// Whether there is a backup target that the member on this machine has never used.
-    pub is_new_to_target: bool,
-    /// Whether `cluster_id` comes from the backup target and `members` from a snapshot file, and nothing shows that they
-    /// describe the same cluster.
-    pub is_unconnected: bool,
-    /// The peer URL that each voter has in the target's newest backup, by hexadecimal member ID.
-    pub backed_up_urls: BTreeMap<String, String>,
+    /// Whether the member has a backup target, even if we were told to ignore it.
+    pub has_target: bool,
 }
 
 /// The result of a request to one URL.
@@ -140,14 +137,15 @@ pub enum Source {
 /// A recovery plan that is safe given what we have observed. The operator still has to confirm it with [`Answers`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The ID of the old cluster.
+    /// The ID of the cluster whose data is restored.
     pub cluster_id: u64,
     /// The origin of the data.
     pub source: Source,
     /// The labels of all other members. Learners are included, because they may have been promoted without our
     /// knowledge.
     pub others: BTreeSet<String>,
-    /// The IDs of the clusters from earlier recoveries, in hexadecimal.
+    /// The IDs of that cluster's earlier replacements, in hexadecimal, which this recovery replaces too. The cluster on this
+    /// machine is left out, because `others` stands for it.
     pub successors: BTreeSet<String>,
     /// Whether the new cluster is only a copy, as in a restore drill, so that the old one must not be fenced.
     pub is_copy: bool,
@@ -164,8 +162,7 @@ pub struct Answers {
 }
 
 impl Situation {
-    /// Refuses the recovery if any member may still be running, either in the old cluster or in a cluster that an
-    /// earlier recovery made from it. A copy on a spare machine may be made at any time.
+    /// Refuses the recovery if any member may still be running, at any address that we know of. A copy on a spare machine may be made at any time.
     pub fn check_stopped(&self) -> Result<(), Refusal> {
         if self.wants_copy() && self.is_spare_machine() {
             return Ok(());
@@ -210,6 +207,12 @@ impl Situation {
     /// Whether the operator has explicitly asked for a copy.
     pub fn wants_copy(&self) -> bool {
         self.is_copy == Some(true)
+    }
+
+    /// Whether the operator still has to choose between a copy and a replacement. Without a target, confirming that the other
+    /// members are gone declares a replacement.
+    pub fn lacks_purpose(&self) -> bool {
+        self.has_target && self.is_copy.is_none()
     }
 
     /// Whether this machine has neither data nor the address of an old member.
@@ -331,10 +334,8 @@ impl Situation {
             (_, None) => return Err(Refusal::NoData),
         };
         let voters = self.members.iter().filter(|member| !member.is_learner);
-        let successors = self
-            .successors
-            .iter()
-            .filter(|id| Some(**id) != self.local.cluster_id);
+        let successors = self.replacements.iter();
+        let successors = successors.filter(|id| Some(**id) != self.local.cluster_id && !self.wants_copy());
         let successors: BTreeSet<String> = successors.map(|id| format!("{id:x}")).collect();
         if source == Source::Survivor
             && matches!(self.local.files, Files::Intact(_))
@@ -350,37 +351,17 @@ impl Situation {
         // A snapshot file has no cluster ID, so derive it from the member IDs. That gives the right ID unless the
         // membership has changed since the cluster was founded.
         let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
+        let cluster_id = self.restored_id.or(self.cluster_id);
+        if cluster_id.is_none() && self.is_copy == Some(false) {
+            return Err(Refusal::UnknownCluster);
+        }
         Ok(Plan {
-            is_copy: self.makes_copy(source)?,
-            cluster_id: self.cluster_id.unwrap_or_else(derived),
+            is_copy: self.wants_copy(),
+            cluster_id: cluster_id.unwrap_or_else(derived),
             source,
             others: others.map(label).collect(),
             successors,
         })
-    }
-
-    /// Unless the operator has said otherwise, the new cluster only replaces the old one if it takes over the address of
-    /// one of its members.
-    fn makes_copy(&self, source: Source) -> Result<bool, Refusal> {
-        if let Some(is_copy) = self.is_copy {
-            return Ok(is_copy);
-        }
-        // Every machine has the default URL, so that URL proves nothing unless the data is this member's own.
-        let is_ours = |url: &String| {
-            self.peer_urls.contains(url)
-                && (url != "http://localhost:2380" || source == Source::Survivor || !self.is_new_to_target)
-        };
-        let own = self
-            .members
-            .iter()
-            .find(|member| member.peer_urls.iter().any(is_ours));
-        let Some(own) = own.filter(|_| !self.is_unconnected) else {
-            return Ok(true);
-        };
-        match self.backed_up_urls.get(&format!("{:x}", own.id)) {
-            Some(url) if !self.peer_urls.contains(url) => Err(Refusal::MovedOrCloned(url.clone())),
-            _ => Ok(false),
-        }
     }
 }
 

@@ -157,7 +157,7 @@ impl World {
             };
         }
         if let Some(count) = self.archived {
-            seen.successors.clone_from(&self.recovered);
+            seen.replacements = self.recovered.iter().copied().collect();
             if seen.needs_backup(LogIndex(count as u64)) {
                 seen.members.add_entries(&self.committed[..count], LogIndex::MAX);
                 seen.backup = Some((LogIndex(count as u64), self.committed[count - 1].term));
@@ -490,45 +490,6 @@ fn a_longer_backup_from_before_the_last_request_is_another_history() {
         });
         (seen.backup, seen.backup_time) = (Some((LogIndex(9), Term(2))), BACKUP_SECONDS as i64);
         assert_eq!(seen.plan().map(|plan| plan.source), expected);
-    }
-}
-
-#[test]
-fn only_the_operator_can_tell_a_moved_member_from_a_clone() {
-    // This machine's URL is "here". The first two columns say where the snapshot file and the target have the member.
-    for (stored, backed_up, is_copy, wanted) in [
-        ("here", Some("here"), None, Ok(false)),
-        ("here", None, None, Ok(false)),
-        ("there", Some("there"), None, Ok(true)),
-        (
-            "here",
-            Some("there"),
-            None,
-            Err(Refusal::MovedOrCloned("there".into())),
-        ),
-        ("here", Some("there"), Some(false), Ok(false)),
-        ("here", Some("there"), Some(true), Ok(true)),
-    ] {
-        let mut seen = Situation {
-            peer_urls: vec!["here".into()],
-            backup: Some((LogIndex(5), Term(2))),
-            backed_up_urls: backed_up
-                .map(|url| ("1a".into(), url.into()))
-                .into_iter()
-                .collect(),
-            is_copy,
-            ..Situation::default()
-        };
-        seen.members.add(state_machine::Member {
-            id: MemberId(0x1a),
-            peer_urls: vec![stored.into()],
-            ..Default::default()
-        });
-        assert_eq!(
-            seen.plan().map(|plan| plan.is_copy),
-            wanted,
-            "{stored}, {backed_up:?}"
-        );
     }
 }
 

@@ -25,8 +25,10 @@ use crate::error::Error;
 pub const RESTORE_STAGING: &str = "mainstay-unfinished-restore";
 
 const STAGING: &str = "recovery.tmp";
+const NO_SUCH_FILE: &str = "mainstay-no-such-file";
 
 /// The directories of a member. Only one process at a time may change them.
+#[derive(Clone)]
 pub struct Directories {
     /// The file system.
     pub disk: Arc<dyn Disk>,
@@ -80,6 +82,22 @@ impl Directories {
             self.wal_dir(),
         ];
         all.iter().try_for_each(|dir| self.create(dir))
+    }
+
+    /// A directory of the member that the exchange couldn't move, because it is on another mount than its staging directory.
+    pub(crate) fn immovable(&self) -> Option<PathBuf> {
+        let snap_dir = Some(self.data.join("member/snap")).filter(|dir| !dir.is_symlink());
+        let wal = (self.wal_dir(), disk::parent(&self.wal_staging()).to_owned());
+        let mut pairs = snap_dir
+            .map(|dir| (dir, self.data.clone()))
+            .into_iter()
+            .chain([wal]);
+        // Device numbers don't reveal a bind mount. The kernel compares the mounts before it looks for the file.
+        let crosses_mounts = |(dir, staging): &(PathBuf, PathBuf)| {
+            let tried = std::fs::rename(dir.join(NO_SUCH_FILE), staging.join(NO_SUCH_FILE));
+            tried.is_err_and(|error| error.kind() == std::io::ErrorKind::CrossesDevices)
+        };
+        pairs.find(crosses_mounts).map(|(dir, _)| dir)
     }
 
     /// Stages the files for an empty member, which will refuse to start without `--join`.
@@ -168,9 +186,7 @@ impl Directories {
         // combine that file with the new WAL.
         self.check_unused(&old_member.join("snap/db"))?;
         // A server creates an empty data file while it waits for a restore, which isn't worth the operator's attention.
-        if old.reason == Reason::Restore {
-            old.remove_if_blank(&self.disk).map_err(Error::at(&old.path))?;
-        }
+        old.remove_if_blank(&self.disk).map_err(Error::at(&old.path))?;
         if self.exists(&old.path)? || self.exists(&old.wal)? {
             old.record_member(&self.disk).map_err(Error::at(&old.path))?;
         }

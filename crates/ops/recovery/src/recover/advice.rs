@@ -9,7 +9,7 @@ use types::{MemberId, Revision};
 
 use super::{Goal, Recovery};
 use crate::decision::{Probe, Response};
-use crate::error::{Error, IMPOSSIBLE_REVISION};
+use crate::error::Error;
 use crate::local::{CANNOT_FOLLOW, Files, OTHER_HISTORY};
 use crate::refusal::Refusal;
 
@@ -59,11 +59,7 @@ impl Recovery<'_> {
 
     fn after_refusal(&self, refusal: &Refusal) -> String {
         let stop = self.installation.kind.stop();
-        let join = self.installation.command("recover --rejoin");
-        let id = self.seen.cluster_id.unwrap_or_default();
-        let confirmed_join = self
-            .installation
-            .command(&format!("recover --rejoin --confirm={id:x}"));
+        let join = self.installation.command("rejoin");
         let needs_data =
             matches!(self.seen.local.files, Files::Damaged(_) | Files::Empty) || self.seen.is_removed();
         let keep = self.how_to_keep_data();
@@ -73,7 +69,7 @@ impl Recovery<'_> {
         };
         match refusal {
             Refusal::HasLeader if matches!(self.options.goal, Goal::Rejoin(_)) => format!(
-                "this member's cluster runs, and --rejoin names another one. To repair this member, give the client URLs of its own \
+                "this member's cluster runs, and the URLs lead to another one. To repair this member, give the client URLs of its own \
                  cluster. Only if you have recovered that other cluster from this one: both accept writes, so stop all old members \
                  now (here: {stop}), and run this command on each"
             ),
@@ -89,27 +85,23 @@ impl Recovery<'_> {
             Refusal::HasLeader if !self.seen.unlisting_urls.is_empty() => format!(
                 "the cluster no longer lists this member, so it cannot start with these files. If --force-new-cluster has \
                  removed it, they may have writes that the cluster lacks. Once you have checked that, move them aside and join \
-                 again: {confirmed_join}"
+                 again: {join}"
             ),
             // The cluster remembers entries from this member that its files lack. Usually the files were rolled back, but
             // they may also be the last of a history that the cluster has since lost, and we can't tell which.
             Refusal::HasLeader if self.seen.local.cannot_follow && self.seen.local.files != Files::InUse => format!(
                 "starting this member again won't help. Its files are out of date, as after its volume was rolled back or \
                  restored. Check that the running cluster has your data. If it doesn't, keep these files and see \
-                 docs/runbooks/quorum-loss.md. If it does, move these files aside and join again: {confirmed_join}"
+                 docs/runbooks/quorum-loss.md. If it does, move these files aside and join again: {join}"
             ),
             Refusal::HasLeader => "if a member is stopped, start it. If it has lost its data, or stops again because its files \
-                 are out of date, run 'mainstay recover --rejoin' on its machine"
+                 are out of date, run 'mainstay rejoin' on its machine"
                 .to_owned(),
             Refusal::DataLost { .. } | Refusal::OtherHistory => format!(
                 "do not start or replace this member: it may have the only copy. {}To keep its data, {keep}. Only if the \
                  others have all the data that you need, give up this member's writes with '{}'",
                 self.compare_revisions(self.highest_revision_of(true)),
-                self.installation.command(&format!(
-                    "{} --confirm={id:x} --gone={}",
-                    format!("recover --rejoin {given}").trim_end(),
-                    installation::quote(&self.config().name)
-                ))
+                self.installation.command(&format!("{} --accept-loss", format!("rejoin {given}").trim_end()))
             ),
             Refusal::HasQuorum => {
                 let own = self.config().advertise_client_urls.iter().map(ToString::to_string);
@@ -136,7 +128,7 @@ impl Recovery<'_> {
                  afresh on an empty disk, and has reached revision {} since. Check that the other members have your data. \
                  If so, put the client URL of one of them into '{}'. Otherwise, stop them all, delete the file {}, and start this member",
                 self.local_revision().unwrap_or_default(),
-                self.installation.command(&format!("recover --rejoin URL --confirm={id:x}")),
+                self.installation.command("rejoin URL"),
                 self.dirs.data.join(if self.seen.local.cannot_follow { CANNOT_FOLLOW } else { OTHER_HISTORY }).display()
             ),
             Refusal::OnlyVoter => format!("start it: {}", self.installation.start()),
@@ -149,9 +141,18 @@ impl Recovery<'_> {
                  --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, \
                  --at=latest uses the backup"
                 .to_owned(),
-            Refusal::MovedOrCloned(_) => "add --as=copy if the cluster at that address should stay in charge, or \
-                 --as=replacement to make it refuse writes"
+            Refusal::NoPurpose => "add --as=replacement to make the old cluster refuse writes if it comes back, or --as=copy to \
+                 leave it alone, as in a restore drill"
                 .to_owned(),
+            Refusal::UnknownCluster => "give the ID of the cluster to replace as --cluster-id, which 'mainstay backup list' shows. If \
+                 you can't find it out, use --as=copy, and make sure yourself that the old members stay down"
+                .to_owned(),
+            Refusal::MountPoint(dir) => format!(
+                "if this is the --wal-dir, move its files into a new directory inside it, such as {}, and use that from now on. \
+                 Otherwise, mount the volume at the data directory instead",
+                dir.join("wal").display()
+            ),
+            Refusal::RejoinUnconfirmed => "type the cluster ID as shown above, or give it as --confirm".to_owned(),
             Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
             Refusal::Recovered(id) => {
                 format!(
@@ -204,7 +205,9 @@ impl Recovery<'_> {
             Refusal::DifferentHistories { .. } => {
                 "select the backup by --at=latest or --from, or this member by --no-backup".to_owned()
             }
-            Refusal::ImpossibleRevision(_) => IMPOSSIBLE_REVISION.to_owned(),
+            Refusal::ImpossibleRevision(_) => "search the file names in the target for this number, and move that file \
+                 away; if there is none, move the local data file away"
+                .to_owned(),
             Refusal::DamagedTarget { .. } | Refusal::LossUnconfirmed => String::new(),
             Refusal::DoubtfulReplay(_) => format!(
                 "{}. If this is your only copy, accept the risk with --confirm={:x}",
@@ -212,29 +215,18 @@ impl Recovery<'_> {
                 self.seen.cluster_id.unwrap_or_default()
             ),
             Refusal::NobodyToJoin => format!(
-                "give the client URL of a running member after --rejoin. If this was the only member, run: {}",
+                "give the client URL of a running member. If this was the only member, run: {}",
                 self.installation.command("recover --dry-run")
             ),
             Refusal::SeveralToJoin(one, other) => format!(
-                "choose one of them, and give only its client URLs after --rejoin. To compare them, run: {}",
+                "choose one of them, and give only its client URLs. To compare them, run: {}",
                 self.client_command(vec![one.clone(), other.clone()], "doctor")
             ),
             Refusal::NoLeaderToJoin { .. } | Refusal::NoQuorumToJoin(_) => {
                 "give the client URL of a member that has a leader. If half or more of the members are lost, first run \
-                 'mainstay recover' without --rejoin on an intact one, and start it"
+                 'mainstay recover' on an intact one, and start it"
                     .to_owned()
             }
-            Refusal::LastFiles(id) => {
-                format!("check the URL. If that cluster was recovered from this one, add --confirm={id:x}")
-            }
-            Refusal::Unverified(id) => format!(
-                "if the other members have started on empty disks, this may be the last copy. Check that the running cluster \
-                 has your data, and then add --confirm={id:x}"
-            ),
-            Refusal::LooksIntact(id) => format!(
-                "--rejoin names this member's own cluster, and its files look intact. To replace them nevertheless, add \
-                 --confirm={id:x}. If you have recovered a new cluster, stop all old members now, because both accept writes"
-            ),
         }
     }
 
@@ -260,7 +252,7 @@ impl Recovery<'_> {
                     .map_or(String::new(), |dir| format!(" --wal-dir={}", dir.display()))
             ),
             false if self.is_only_voter() => format!(
-                "stop the other members, and on each of their machines run 'mainstay recover --rejoin {}'",
+                "stop the other members, and on each of their machines run 'mainstay rejoin {}'",
                 self.own_client_url()
             ),
             false => format!(
@@ -275,16 +267,14 @@ impl Recovery<'_> {
         // Name that cluster, because the settings may lead to several.
         let listed = self.listed_urls.get(url).into_iter().flatten();
         let urls = Vec::from_iter(listed.filter(|url| **url != self.own_client_url()).cloned()).join(",");
-        let words = format!("recover --rejoin {urls}").trim_end().to_owned();
-        let id = self.seen.cluster_id.unwrap_or_default();
+        let words = format!("rejoin {urls}").trim_end().to_owned();
         let join = self.installation.command(&words);
-        let confirmed_join = self.installation.command(&format!("{words} --confirm={id:x}"));
         let theirs = self.highest_revision_of(false);
         let has_leader =
             (self.seen.probes.iter()).any(|probe| probe.url == url && probe.response.has_leader());
         let has_data = !matches!(self.seen.local.files, Files::Empty) || self.seen.backup_is_selected;
-        let replaced = self.stored_fence().unwrap_or_default().standing.replaces;
-        let is_replaced = |probe: &Probe| matches!(probe.response, Response::Member { cluster_id: Some(id), .. } if replaced.contains_key(&id));
+        let replaced = self.stored_fence().unwrap_or_default().standing;
+        let is_replaced = |probe: &Probe| matches!(probe.response, Response::Member { cluster_id: Some(id), .. } if replaced.replaces().contains(&id));
         if self
             .seen
             .probes
@@ -293,18 +283,17 @@ impl Recovery<'_> {
         {
             return format!(
                 "This member was recovered from that cluster, which should have stayed down. Stop its members now, and on \
-                 each of their machines, run: mainstay recover --rejoin {}",
+                 each of their machines, run: mainstay rejoin {}",
                 self.own_client_url()
             );
         } else if !has_leader {
             return "It has no leader, so it can't be joined. If it can't get its quorum back, stop all members, including \
                     that one, and run this command on the machine with the best data".to_owned();
-        } else if !has_data || self.may_be_recovered(theirs) {
+        } else if !has_data {
             return format!("A recovery may have been made already. To join it, run: {join}");
         }
-        let joining = format!(
-            "If that cluster has your data, set this member's aside and join it with '{confirmed_join}'"
-        );
+        let joining =
+            format!("If that cluster has your data, set this member's aside and join it with '{join}'");
         let (is_alone, keep) = (self.is_only_voter(), self.how_to_keep_data());
         let keeping =
             format!("If its members have started on empty disks, this may be the last copy, so {keep}");
@@ -403,11 +392,14 @@ impl Recovery<'_> {
         };
         let mut steps = vec![
             format!("The new cluster {cluster_id:x} is ready."),
-            format!(
-                "  1. Start this member with its usual settings:  {}",
-                self.installation.start()
-            ),
-            format!("  2. {machines:43} mainstay recover --rejoin {url}"),
+            match self.has_waiting_server {
+                true => "  1. The member that was waiting here now starts by itself.".to_owned(),
+                false => format!(
+                    "  1. Start this member with its usual settings:  {}",
+                    self.installation.start()
+                ),
+            },
+            format!("  2. {machines:43} mainstay rejoin {url}"),
             "     Then run the commands that it prints, which start that member and make it join.".to_owned(),
         ];
         if self.config().auto_cluster.is_some() {
@@ -505,7 +497,7 @@ impl Recovery<'_> {
                 (_, _, Some(urls)) => self.steps_to_join(&urls),
                 _ => vec![format!(
                     "For the remaining steps, run:  {}",
-                    self.installation.command("recover --rejoin")
+                    self.installation.command("rejoin")
                 )],
             },
         )

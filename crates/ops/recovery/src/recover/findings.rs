@@ -132,16 +132,9 @@ impl Recovery<'_> {
                 },
             );
             self.show("Backup", format!("{} {end}", archive.location.url));
-        }
-        for successor in &sources.successors {
-            let urls = successor.peer_urls.join(",");
-            self.show(
-                "Successor",
-                format!(
-                    "An earlier recovery has made the cluster {:x} at {urls}.",
-                    successor.cluster_id
-                ),
-            );
+        } else if self.options.backup_target.is_none() {
+            let text = "No backup target was examined. If the cluster has one, it may have newer data: give --backup-target.";
+            self.show("Backup", text);
         }
         (self.observer)(Event::Text(""));
     }
@@ -182,7 +175,7 @@ impl Recovery<'_> {
         };
         let heirs = self
             .sources
-            .heirs_data
+            .replacement_ends
             .iter()
             .filter(|(id, _)| Some(*id) != self.seen.local.cluster_id);
         for (id, end) in heirs.filter(|_| !plan.is_copy) {

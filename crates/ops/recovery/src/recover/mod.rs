@@ -22,26 +22,33 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
 
-use backup::{Moment, Successor};
+use backup::Moment;
 use config::Config;
 use fence::{Fence, Standing};
 use installation::Installation;
 use tokio::runtime::Runtime;
-use types::{Lookup, MemberId};
+use types::Lookup;
 
 pub use self::findings::Summary;
 pub use self::rebuild::Rebuild;
+pub use self::rejoin::Rejoin;
 use self::sources::Sources;
 use crate::decision::{Answers, Plan, Situation};
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::local::{CANNOT_FOLLOW, Files, Local, OTHER_HISTORY};
+use crate::new_cluster::NewCluster;
 use crate::refusal::Refusal;
 use crate::restore::Unfinished;
 use crate::state_file;
+
+/// How long a server that is waiting without data may take to make way for us, and how often we look.
+const MAKE_WAY_MAX: Duration = Duration::from_secs(10);
+const LOCK_PAUSE: Duration = Duration::from_millis(100);
 
 /// One run of the command. Call [`Recovery::plan`], show the result to the operator, and pass it to
 /// [`Recovery::carry_out`]. If either fails, [`Recovery::advice`] says what to do.
@@ -54,10 +61,9 @@ pub struct Recovery<'a> {
     dirs: Directories,
     /// The locked data directory, once it exists. The lock keeps out other runs of this command.
     lock: Option<File>,
+    /// Whether a server without data has made way for us. It starts again by itself when we are done.
+    has_waiting_server: bool,
     seen: Situation,
-    /// The member IDs of clusters that have replaced the old cluster. A cluster counts as a replacement if it answers
-    /// at the old cluster's URLs, or if the backup target records that it was recovered from the old cluster.
-    successor_members: Vec<MemberId>,
     /// The client URLs in the member list of each peer that has a leader, by its peer URL.
     listed_urls: BTreeMap<String, Vec<String>>,
     sources: Sources,
@@ -71,9 +77,8 @@ pub struct Options {
     pub is_dry_run: bool,
     /// The ID of the old cluster, with which the operator confirms that intact files or WAL entries are given up.
     pub confirmed_id: Option<u64>,
-    /// The members whose data the operator has given up. If this member is among them, it may rejoin a cluster that
-    /// lacks some of its writes.
-    pub gone: Vec<String>,
+    /// Whether this member may rejoin a cluster that lacks some of its writes.
+    pub accepts_loss: bool,
     /// Whether the new cluster is a copy or a replacement, if the operator has said so.
     pub is_copy: Option<bool>,
     /// URLs of old members where another program answers now.
@@ -135,8 +140,8 @@ pub enum Action {
     Rebuild(Rebuild),
     /// Set these damaged `.snap` files aside. The member stays in its cluster.
     SetAside(Vec<PathBuf>),
-    /// Set the member's files aside, so that it can join the cluster at these comma-separated client URLs.
-    Rejoin(String),
+    /// Set the member's files aside, so that it can join a running cluster.
+    Rejoin(Rejoin),
     /// Finish a swap of files that an interrupted run had already committed.
     Resume,
 }
@@ -149,9 +154,14 @@ pub struct Outcome {
     /// Where the damaged data file is after a rebuild.
     pub damaged_file: Option<PathBuf>,
     /// The new cluster, if this run has made one.
-    pub successor: Option<Successor>,
+    pub new_cluster: Option<NewCluster>,
     /// What the operator should do now, line by line.
     pub next_steps: Vec<String>,
+}
+
+/// Whether a [`Recovery`] is examining or changing this data directory.
+pub fn is_at_work(data_dir: &Path) -> bool {
+    File::open(data_dir).is_ok_and(|dir| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 impl<'a> Recovery<'a> {
@@ -174,6 +184,7 @@ impl<'a> Recovery<'a> {
                 wal: config.wal_dir.clone(),
             },
             lock: None,
+            has_waiting_server: false,
             seen: Situation {
                 peer_urls: config
                     .initial_advertise_peer_urls
@@ -183,10 +194,10 @@ impl<'a> Recovery<'a> {
                 unrelated_urls: options.unrelated_urls.clone(),
                 backup_is_selected: options.goal != Goal::Newest,
                 is_copy: options.is_copy,
+                has_target: options.backup_target.is_some() || config.backup.is_some(),
                 is_preview: options.is_dry_run,
                 ..Situation::default()
             },
-            successor_members: Vec::new(),
             listed_urls: BTreeMap::new(),
             sources: Sources::default(),
         }
@@ -212,6 +223,7 @@ impl<'a> Recovery<'a> {
             };
         }
         self.read_local()?;
+        self.await_waiting_server()?;
         self.show_local();
         self.check_data_dir()?;
         self.check_wal_dir()?;
@@ -219,6 +231,10 @@ impl<'a> Recovery<'a> {
             return Ok(Action::Rejoin(self.plan_rejoin()?));
         }
         if let Some(rebuild) = self.plan_rebuild()? {
+            if self.options.is_dry_run {
+                let scratch = self.scratch_dir()?;
+                self.build_data_file(&rebuild, &scratch.path().join("db"))?;
+            }
             return Ok(Action::Rebuild(rebuild));
         }
         let planned = self.plan_new_cluster();
@@ -232,10 +248,19 @@ impl<'a> Recovery<'a> {
         }
         let plan = planned?;
         self.check_settings()?;
+        if self.options.is_dry_run && self.seen.local.files != Files::InUse {
+            self.rehearse(&plan)?;
+        }
         Ok(Action::Replace(plan))
     }
 
-    /// Does what [`Recovery::plan`] has returned. `answers` only matter for [`Action::Replace`].
+    /// Takes the operator's answer if the situation [lacks a purpose](Situation::lacks_purpose), and returns the new plan.
+    pub fn set_purpose(&mut self, is_copy: bool) -> Result<Action, Error> {
+        self.seen.is_copy = Some(is_copy);
+        Ok(Action::Replace(self.seen.plan()?))
+    }
+
+    /// Does what [`Recovery::plan`] has returned.
     ///
     /// # Panics
     /// In a dry run.
@@ -244,16 +269,19 @@ impl<'a> Recovery<'a> {
         let mut outcome = Outcome::default();
         outcome.next_steps = match action {
             Action::Replace(plan) => {
+                if self.seen.lacks_purpose() {
+                    return Err(Refusal::NoPurpose.into());
+                }
                 plan.accept(answers)?;
-                let (successor, advice) = self.with_staging(|this| {
-                    let (successor, advice) = this.stage(plan)?;
-                    this.commit_as(&successor, plan)?;
-                    Ok((successor, advice))
+                let (cluster, advice) = self.with_staging(|this| {
+                    let staged = this.stage(plan, &this.dirs.clone())?;
+                    this.check_again(plan)?;
+                    this.commit().map(|()| staged)
                 })?;
                 outcome.old_directories = self.finish()?;
-                self.fence_old_clusters(successor.cluster_id, plan);
-                let cluster_id = outcome.successor.insert(successor).cluster_id;
-                self.steps_for_new_cluster(cluster_id, self.seen.wants_copy(), &advice)
+                self.fence_old_clusters(cluster.id, plan);
+                outcome.new_cluster = Some(cluster);
+                self.steps_for_new_cluster(cluster.id, plan.is_copy, &advice)
             }
             Action::Rebuild(plan) => {
                 outcome.damaged_file = self.rebuild(plan)?;
@@ -263,13 +291,14 @@ impl<'a> Recovery<'a> {
                 files.iter().try_for_each(|path| self.dirs.set_aside(path))?;
                 vec![self.start_step()]
             }
-            Action::Rejoin(urls) => {
+            Action::Rejoin(plan) => {
+                plan.accept(answers)?;
                 self.with_staging(|this| {
                     this.dirs.stage_join()?;
                     this.commit()
                 })?;
                 outcome.old_directories = self.finish()?;
-                self.steps_to_join(urls)
+                self.steps_to_join(&plan.urls)
             }
             Action::Resume => {
                 outcome.old_directories = self.finish()?;
@@ -294,62 +323,30 @@ impl<'a> Recovery<'a> {
         Ok(planned?)
     }
 
-    /// Whether the cluster that took the backups stays in charge. Besides a drill, that is the case when one cluster is
-    /// given the data of an unrelated one, as when staging is refreshed from production.
-    fn copies_backups(&self, plan: &Plan) -> bool {
-        let is_foreign = |archive: &backup::Archive| {
-            archive.cluster_id != plan.cluster_id && !self.sources.heirs.contains(&plan.cluster_id)
-        };
-        plan.is_copy || self.sources.archive.as_ref().is_some_and(is_foreign)
-    }
-
-    /// Says which clusters the new one replaces: the old one, its earlier successors, and those that it has replaced.
+    /// Says which clusters the new one replaces: the one whose data it gets, that cluster's earlier replacements, and the one
+    /// on this machine.
     fn standing(&self, plan: &Plan) -> Standing {
-        if plan.is_copy {
-            return Standing {
-                original: self.seen.cluster_id.filter(|_| self.seen.is_copy.is_none()),
-                ..Standing::default()
-            };
-        }
-        let has_own_backups = self
-            .sources
-            .archive
-            .as_ref()
-            .is_some_and(|archive| archive.cluster_id == plan.cluster_id);
-        let heirs = self.sources.heirs.iter().copied().filter(|_| has_own_backups);
-        let old = self.stored_fence().unwrap_or_default().standing;
-        let ancestors = old
-            .replaces
-            .keys()
-            .copied()
-            .filter(|id| old.successors().all(|other| other != *id));
-        let mut standing = Standing::replacing(heirs.chain(ancestors).chain([plan.cluster_id]));
-        // A snapshot file has no cluster ID, so the one in the plan may be a wrong guess.
-        if self.seen.cluster_id.is_none() {
-            standing.predecessors = self.seen.members.iter().map(|member| member.id).collect();
-        }
-        standing
+        let earlier = self.seen.replacements.iter().copied();
+        let all = [plan.cluster_id]
+            .into_iter()
+            .chain(self.seen.local.cluster_id)
+            .chain(earlier);
+        Standing::replacing(all.filter(|_| !plan.is_copy))
     }
 
     /// Tells the old clusters, through the backup target, that they have been replaced.
     fn fence_old_clusters(&self, new_id: u64, plan: &Plan) {
         let Some(old) = &self.sources.archive else { return };
-        if let Err(error) = old
-            .location
-            .archive(new_id)
-            .exchange_decisions(self.standing(plan))
-        {
+        if let Err(error) = old.location.archive(new_id).write_records(&self.standing(plan)) {
             self.warn(format!(
-                "Old members won't learn of this recovery until the new member can write to the target: {error}"
+                "The replacement isn't recorded in the target, and the new member will do that once it can: {error}"
             ));
         }
     }
 
-    /// Whether an earlier run has made a cluster here that is tied to no old one, as `--as=copy` does. We go by the stored
-    /// standing, because this run may have other flags.
+    /// Whether an earlier run has made a copy here. We go by the stored standing, because this run may have other flags.
     fn has_made_copy(&self) -> bool {
-        self.stored_fence()
-            .is_some_and(|fence| fence.standing == Standing::default())
+        (self.stored_fence()).is_some_and(|fence| fence.standing.replaces().is_empty())
     }
 
     /// The old member's fence. If it can't be read, we only lose its permission to skip checks.
@@ -361,28 +358,9 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Records the new cluster in the backup target. Then checks that the plan still
-    /// holds, and commits the switch from the old files to the new files.
-    fn commit_as(&mut self, successor: &Successor, plan: &Plan) -> Result<(), Error> {
-        if let Some(archive) = &self.sources.archive
-            && let Err(error) = archive.add_successor(successor)
-        {
-            self.warn(format!(
-                "A second recovery from this target will not be noticed: {error}"
-            ));
-        }
-        let committed = self
-            .check_again(successor.cluster_id, plan)
-            .and_then(|()| self.commit());
-        if let (Some(archive), Ok(false)) = (&self.sources.archive, self.dirs.is_committed()) {
-            let _ = archive.remove_successor(successor.cluster_id);
-        }
-        committed
-    }
-
     /// Checks that the plan still holds, because members may have come back while we were prompting or copying.
-    fn check_again(&mut self, new_id: u64, plan: &Plan) -> Result<(), Error> {
-        self.check_target_again(new_id, self.seen.wants_copy())?;
+    fn check_again(&mut self, plan: &Plan) -> Result<(), Error> {
+        self.check_target_again()?;
         self.seen.probes.clear();
         self.probe();
         let was_empty = self.seen.local.files == Files::Empty;
@@ -417,10 +395,30 @@ impl<'a> Recovery<'a> {
         };
         // Fail only if another process holds the lock. We ignore other errors, because some network file systems can't
         // lock a directory, and that must not prevent a recovery.
-        if let Err(TryLockError::WouldBlock) = dir.try_lock() {
+        let is_taken = || matches!(dir.try_lock(), Err(TryLockError::WouldBlock));
+        // `is_at_work` holds the lock for a moment.
+        if is_taken() {
+            thread::sleep(LOCK_PAUSE);
+        }
+        if is_taken() {
             return Err(Refusal::OtherRecovery(path.clone()).into());
         }
         self.lock = Some(dir);
+        Ok(())
+    }
+
+    /// Waits until a server without data has noticed our lock, and has let go of its empty data file.
+    fn await_waiting_server(&mut self) -> Result<(), Error> {
+        let is_waiting = |local: &Local| local.files == Files::InUse && local.cluster_id.is_none();
+        let deadline = Instant::now() + MAKE_WAY_MAX;
+        while self.config().auto_cluster.is_some()
+            && is_waiting(&self.seen.local)
+            && Instant::now() < deadline
+        {
+            thread::sleep(LOCK_PAUSE);
+            self.read_local()?;
+            self.has_waiting_server = !is_waiting(&self.seen.local);
+        }
         Ok(())
     }
 
@@ -472,11 +470,14 @@ impl<'a> Recovery<'a> {
     }
 
     /// Fails if the command seems to be running without the member's settings, because it would then use the wrong
-    /// directory or store a wrong peer URL. Also rejects `--force-new-cluster`.
+    /// directory or store a wrong peer URL. Also rejects `--force-new-cluster`, and directories that we can't exchange.
     fn check_settings(&self) -> Result<(), Refusal> {
         let urls = &self.seen.peer_urls;
         if self.config().force_new_cluster {
             return Err(Refusal::ForceNewCluster);
+        }
+        if let Some(dir) = self.dirs.immovable() {
+            return Err(Refusal::MountPoint(dir));
         }
         if urls == &["http://localhost:2380"]
             && !self.seen.members.iter().any(|member| member.peer_urls == *urls)

@@ -69,11 +69,6 @@ impl Recovery<'_> {
                     members
                         .into_iter()
                         .for_each(|member| self.seen.members.add(member));
-                } else if let Response::Member { member_id, .. } = probe.response
-                    && ![JOIN, ENDPOINTS].contains(&probe.member.as_str())
-                {
-                    self.successor_members
-                        .extend(members.iter().map(|member| member.id).chain(member_id));
                 }
                 self.seen.probes.push(probe);
             }
@@ -158,17 +153,7 @@ impl Recovery<'_> {
             .or(responses.filter(is_own).filter_map(Response::revision).max())
     }
 
-    /// Whether a cluster at this revision may have been recovered from ours. Members that start with empty disks also
-    /// form another cluster at the old addresses, but without the leap in the revision that every recovery makes.
-    pub(super) fn may_be_recovered(&self, revision: Option<Revision>) -> bool {
-        let least = self
-            .own_revision()
-            .unwrap_or_default()
-            .saturating_add(doctor::RECOVERY_LEAP);
-        revision.is_some_and(|revision| revision > least)
-    }
-
-    /// All URLs worth probing, from member lists, settings and the backup target, each with a label for its origin.
+    /// All URLs worth probing, from member lists and settings, each with a label for its origin.
     fn urls(&self) -> BTreeMap<String, (String, Port)> {
         let (config, mut all) = (self.config(), BTreeMap::new());
         let mut add = |name: &str, urls: &[String], port| {
@@ -197,9 +182,6 @@ impl Recovery<'_> {
         }
         add(JOIN, &config.join.endpoints, Port::Client);
         add(ENDPOINTS, &self.options.client.endpoints, Port::Client);
-        for successor in &self.sources.successors {
-            add("successor", &successor.peer_urls, Port::Peer);
-        }
         all
     }
 

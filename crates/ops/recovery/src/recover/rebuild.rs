@@ -2,7 +2,7 @@
 //! and stays in its cluster, so `--confirm` is needed only when the repair would lose entries, or can't be verified.
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use types::{LogIndex, Term};
 
@@ -110,7 +110,17 @@ impl Recovery<'_> {
         if plan.lost.is_some() && !self.is_confirmed() {
             return Err(Refusal::LossUnconfirmed.into());
         }
-        self.with_staging(|this| this.install(plan))
+        self.with_staging(|this| {
+            let staged = this.dirs.staged_snap_dir().join("db");
+            this.build_data_file(plan, &staged)?;
+            this.set_owner(&staged)?;
+            std::fs::File::open(&staged)
+                .and_then(|file| file.sync_all())
+                .map_err(Error::at(&staged))?;
+            this.seen.local.db = None;
+            this.dirs
+                .replace_data_file(&staged, aside::Reason::Rebuild, staging::unix_ms())
+        })
     }
 
     /// The damaged `.snap` files, if moving them out of the way is the only repair that the member needs.
@@ -148,42 +158,36 @@ impl Recovery<'_> {
             .backup
             .filter(|_| !self.seen.backup_is_selected && !self.sources.has_other_history);
         Ok(match own_backup {
-            Some(end) if self.seen.successors.is_empty() && self.dirs.wal_continues(end)? => {
+            Some(end) if self.seen.replacements.is_empty() && self.dirs.wal_continues(end)? => {
                 Some(Base::Backup)
             }
             _ => None,
         })
     }
 
-    fn install(&mut self, plan: &Rebuild) -> Result<Option<PathBuf>, Error> {
-        let (base, staged) = (&plan.base, self.dirs.staged_snap_dir().join("db"));
+    /// Writes the rebuilt data file to `staged`, and checks it against what is left of the damaged one.
+    pub(super) fn build_data_file(&mut self, plan: &Rebuild, staged: &Path) -> Result<(), Error> {
+        let base = &plan.base;
         match (base, self.sources.snapshot.take()) {
-            (Base::Received(path), _) => self.copy(path, &staged)?,
+            (Base::Received(path), _) => self.copy(path, staged)?,
             (Base::Backup, Some(snapshot)) => {
                 self.check_room(snapshot.content.bytes)?;
-                snapshot.save_data_file(&staged).map_err(Error::at(&staged))?;
+                snapshot.save_data_file(staged).map_err(Error::at(staged))?;
             }
             _ => {}
         }
         let (end, _) = match base {
             Base::Empty => Default::default(),
-            _ => self.dirs.end_if_intact(&staged).ok_or(Refusal::InvalidCopy)?,
+            _ => self.dirs.end_if_intact(staged).ok_or(Refusal::InvalidCopy)?,
         };
         // A WAL that has lost its end can't lead to the damaged file's revision, and the operator has accepted that.
         let rows = self.seen.local.db.as_ref().filter(|_| plan.lost.is_none());
         let (log, rows) = (Log::read(&self.dirs)?, rows.map(bbolt::Db::snapshot));
         let learners_max = usize::try_from(self.config().max_learners).unwrap_or(0);
-        let doubtful = replay::catch_up(&self.dirs, &log, rows.as_ref(), &staged, end, learners_max)?;
-        drop(rows);
-        if let Some(index) = doubtful.filter(|_| !self.is_confirmed()) {
-            return Err(Refusal::DoubtfulReplay(index).into());
+        let doubtful = replay::catch_up(&self.dirs, &log, rows.as_ref(), staged, end, learners_max)?;
+        match doubtful.filter(|_| !self.is_confirmed()) {
+            Some(index) => Err(Refusal::DoubtfulReplay(index).into()),
+            None => Ok(()),
         }
-        self.set_owner(&staged)?;
-        std::fs::File::open(&staged)
-            .and_then(|file| file.sync_all())
-            .map_err(Error::at(&staged))?;
-        self.seen.local.db = None;
-        self.dirs
-            .replace_data_file(&staged, aside::Reason::Rebuild, staging::unix_ms())
     }
 }

@@ -1,17 +1,37 @@
-//! Moves a member's old files aside, so that it receives the data of a running cluster. The files may be the last copy
-//! of the data, so we first make sure that the cluster is the right one, and that it works without this member.
+//! `mainstay rejoin`, which moves a member's old files aside, so that it receives the data of a running cluster. The files
+//! may be the last copy of the data, so we make sure that the cluster works without this member, and the operator has to
+//! confirm what is given up.
 
-use fence::Reason;
 use futures_util::future::join_all;
+use mvcc::{Store, StoreOptions};
 
 use super::{Goal, Recovery};
-use crate::decision::Response;
+use crate::decision::{Answers, Response};
 use crate::local::Files;
 use crate::refusal::Refusal;
 
+/// A plan to join a running cluster.
+#[derive(Debug)]
+pub struct Rejoin {
+    /// Its client URLs, separated by commas.
+    pub urls: String,
+    /// Describes the data that is set aside, unless there is none.
+    pub given_up: Option<String>,
+    /// The ID of the cluster that this data belongs to, or 0 if it is unknown. The operator confirms the plan with it.
+    pub cluster_id: u64,
+}
+
+impl Rejoin {
+    pub(super) fn accept(&self, answers: &Answers) -> Result<(), Refusal> {
+        match self.given_up.is_none() || answers.cluster_id == Some(self.cluster_id) {
+            true => Ok(()),
+            false => Err(Refusal::RejoinUnconfirmed),
+        }
+    }
+}
+
 impl Recovery<'_> {
-    /// Returns the client URLs of the cluster to join, separated by commas.
-    pub(super) fn plan_rejoin(&mut self) -> Result<String, Refusal> {
+    pub(super) fn plan_rejoin(&mut self) -> Result<Rejoin, Refusal> {
         if self.seen.local.files == Files::InUse {
             return Err(Refusal::InUse);
         }
@@ -34,15 +54,19 @@ impl Recovery<'_> {
         }
         self.probe();
         self.check_one_cluster(url)?;
-        if !self.is_fenced_by(response) {
-            let is_given_up = self.is_confirmed() && self.options.gone.contains(&self.config().name);
-            if let Some(refusal) = self.seen.check_leader().err().filter(|_| !is_given_up) {
-                self.show_observations();
-                return Err(refusal);
+        let joins_another = (url.split(',').zip(&responses))
+            .any(|(url, found)| found.has_leader() && !self.is_in_old_cluster(url, found));
+        let refusal = match self.seen.check_leader() {
+            Err(refusal) if !self.options.accepts_loss => Some(refusal),
+            // The old cluster would lose a vote, unless it has been replaced and serves nobody anyway.
+            _ if joins_another && self.seen.old_cluster_has_leader() && !self.is_replaced() => {
+                Some(Refusal::HasLeader)
             }
-            for joined in responses.iter().filter(|found| found.has_leader()) {
-                self.check_old_cluster(joined)?;
-            }
+            _ => None,
+        };
+        if let Some(refusal) = refusal {
+            self.show_observations();
+            return Err(refusal);
         }
         if !url
             .split(',')
@@ -50,7 +74,31 @@ impl Recovery<'_> {
         {
             return Err(Refusal::NoQuorumToJoin(url.clone()));
         }
-        Ok(url.clone())
+        Ok(Rejoin {
+            urls: url.clone(),
+            given_up: (self.seen.local.files != Files::Empty).then(|| self.describe_data()),
+            cluster_id: self.seen.local.cluster_id.unwrap_or_default(),
+        })
+    }
+
+    fn describe_data(&self) -> String {
+        let local = &self.seen.local;
+        let store = (local.db.clone().filter(|_| !local.has_damaged_data_file))
+            .and_then(|db| Store::open(db, StoreOptions::default()).ok());
+        let Some((store, _)) = store else {
+            return "damaged files, whose keys can't be counted".to_owned();
+        };
+        let keys = store.reader().count(b"\0", b"\0", store.revision());
+        let later = match local.survivor().map_or(0, |survivor| survivor.entries.len()) {
+            0 => String::new(),
+            1 => ", and 1 later log entry".to_owned(),
+            entries => format!(", and {entries} later log entries"),
+        };
+        format!(
+            "{keys} key{} at revision {}{later}",
+            if keys == 1 { "" } else { "s" },
+            store.revision()
+        )
     }
 
     /// Refuses if two of `urls` are listed by clusters that have no member in common. Both could add this member.
@@ -73,21 +121,19 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Whether this member already refuses writes in favour of the cluster that it is about to join. The rightful cluster
-    /// may have lost its disks since, so another one at its address doesn't count.
-    fn is_fenced_by(&self, joined: &Response) -> bool {
-        let leads = |id| {
-            let mut responses = self.seen.probes.iter().map(|probe| &probe.response);
-            responses.any(|found| matches!(found, Response::Member { cluster_id, has_leader: true, .. } if *cluster_id == Some(id)))
-        };
-        match self.stored_fence().and_then(|fence| fence.reason()) {
-            Some(Reason::Replaced(id)) => leads(id) || self.may_be_recovered(joined.revision()),
-            Some(Reason::Split) => true,
-            Some(Reason::Unconfirmed(_)) | None => false,
-        }
+    /// Whether the member at this client URL belongs to the old cluster. Our own files may be too old to list it.
+    fn is_in_old_cluster(&self, url: &str, response: &Response) -> bool {
+        let old = (self.seen.probes.iter()).filter(|probe| self.seen.is_old_member(&probe.response));
+        let mut listed = old.filter_map(|probe| self.listed_urls.get(&probe.url)).flatten();
+        self.seen.is_old_member(response) || listed.any(|listed| listed == url)
     }
 
-    /// The client URLs of the cluster to join. They come from `--rejoin`, or failing that from the member's
+    fn is_replaced(&self) -> bool {
+        self.stored_fence()
+            .is_some_and(|fence| fence.standing.is_replaced())
+    }
+
+    /// The client URLs of the cluster to join. They come from the command line, or failing that from the member's
     /// settings. As a last resort, we use the URLs of the other members that we know of.
     fn urls_to_join(&mut self) -> Result<String, Refusal> {
         if let Some(urls) = self.configured_urls_to_join() {
@@ -131,36 +177,5 @@ impl Recovery<'_> {
         [given, self.config().join.endpoints.join(",")]
             .into_iter()
             .find(|urls| !urls.is_empty())
-    }
-
-    /// Checks that it is safe to discard the local files and join a running cluster. `joined` is that cluster's
-    /// response to our probe. If the member's old cluster is still running, the member may not join any other cluster.
-    fn check_old_cluster(&self, joined: &Response) -> Result<(), Refusal> {
-        let seen = &self.seen;
-        let id = seen.cluster_id.unwrap_or_default();
-        let needs_confirmation = seen.local.survivor().is_some() && !self.is_confirmed();
-        if !seen.is_old_member(joined) {
-            if seen.old_cluster_has_leader() {
-                self.show_observations();
-                return Err(Refusal::HasLeader);
-            }
-            let is_successor = matches!(joined, Response::Member { member_id: Some(id), .. } if self.successor_members.contains(id));
-            if needs_confirmation && !(is_successor && self.may_be_recovered(joined.revision())) {
-                self.show_observations();
-                return Err(Refusal::LastFiles(id));
-            }
-            return Ok(());
-        }
-        // The member is rejoining its own cluster. Files that look intact can still hold wrong data, as after a CORRUPT
-        // alarm, so we allow replacing them if the operator confirms it. A member that was removed from the cluster
-        // needs no confirmation, because its files can never be used again.
-        let refusal = match seen.local.files {
-            _ if !needs_confirmation || seen.is_removed() => return Ok(()),
-            Files::Intact(_) => Refusal::LooksIntact(id),
-            _ if seen.leader_has_write == Some(true) => return Ok(()),
-            _ => Refusal::Unverified(id),
-        };
-        self.show_observations();
-        Err(refusal)
     }
 }

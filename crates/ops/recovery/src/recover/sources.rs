@@ -4,9 +4,7 @@
 use std::path::PathBuf;
 
 use backup::age::Identity;
-use backup::{
-    Archive, Inventory, Location, Moment, Point, Restored, Restorer, Snapshot, Successor, format_time,
-};
+use backup::{Archive, Inventory, Location, Moment, Point, Restored, Restorer, Snapshot, format_time};
 use bbolt::Db;
 use mvcc::schema;
 
@@ -25,13 +23,12 @@ pub(super) struct Sources {
     pub archive: Option<Archive>,
     /// The latest restorable point in the target.
     pub newest: Option<Point>,
-    pub successors: Vec<Successor>,
-    /// The IDs of the successors that aren't copies.
-    pub heirs: Vec<u64>,
-    /// The end of each heir's own backups, by its ID.
-    pub heirs_data: Vec<(u64, Point)>,
-    /// See [`Archive::last_active`].
-    pub last_active: backup::LastActive,
+    /// Whether the operator has accepted that the cluster went on without that point.
+    pub is_newest_given_up: bool,
+    /// Where the backups of each earlier replacement end, by its ID.
+    pub replacement_ends: Vec<(u64, Point)>,
+    /// The old cluster's last heartbeat, which stays the same for as long as that cluster doesn't run.
+    heartbeat: Option<backup::Heartbeat>,
     /// The histories that the target has, but that the cluster went on without.
     pub lost: Vec<super::losses::Lost>,
     /// The restored backup. `None` with `--snapshot`.
@@ -74,6 +71,11 @@ impl Recovery<'_> {
                 ));
             }
             self.sources.file = Some(file);
+            if let Some(text) = &self.options.backup_cluster {
+                let id = u64::from_str_radix(text, 16).map_err(|_| Refusal::UnknownCluster)?;
+                self.seen.restored_id = Some(id);
+                self.seen.cluster_id.get_or_insert(id);
+            }
         }
         if self.seen.backup_is_selected && self.seen.backup.is_none() {
             return Err(Refusal::NoTarget.into());
@@ -93,6 +95,8 @@ impl Recovery<'_> {
         let location = backup::Guard::load(&self.dirs.data, &location).protect(location);
         let cluster_id = match (self.seen.local.cluster_id, self.options.backup_cluster.as_deref()) {
             (Some(own), None) => own,
+            // Nothing connects a snapshot file with any cluster in the target.
+            (None, None) if self.has_snapshot_file() => return Ok(None),
             _ if location.clusters()?.is_empty() => return Err(Refusal::EmptyTarget(location.url).into()),
             (_, wanted) => location.choose_cluster(wanted.unwrap_or_default())?,
         };
@@ -110,19 +114,7 @@ impl Recovery<'_> {
             *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
         let inventory = archive.inventory()?;
         self.sources.newest = inventory.newest();
-        self.seen.is_new_to_target = backup::Guard::load(&self.config().data_dir, &archive.location)
-            .digest_if_used()
-            .is_none();
-        let mut names = inventory
-            .catalog
-            .complete()
-            .flat_map(|(_, manifest)| manifest.comparison.same.iter().chain([&manifest.member]));
-        self.seen.is_unconnected = self.has_snapshot_file()
-            && self.seen.local.cluster_id.is_none()
-            && !names.any(|name| *name == self.config().name);
-        if let Some((_, newest)) = inventory.catalog.complete().next_back() {
-            self.seen.backed_up_urls.clone_from(&newest.peer_urls);
-        }
+        self.sources.is_newest_given_up = inventory.newest().is_some_and(|end| inventory.is_given_up(end));
         self.seen.backup_time = self.sources.newest.map_or(0, |newest| newest.time);
         if let Some(end) = inventory
             .stranded()
@@ -133,22 +125,13 @@ impl Recovery<'_> {
             ));
         }
         self.note_losses(archive.cluster_id, &inventory);
-        self.sources.last_active = archive.last_active()?;
-        self.sources.heirs = archive.heirs()?.iter().map(|heir| heir.cluster_id).collect();
-        for id in &self.sources.heirs {
+        self.sources.heartbeat.clone_from(&inventory.heartbeat);
+        self.seen.restored_id = Some(archive.cluster_id);
+        self.seen.replacements = archive.location.replacements()?.after(archive.cluster_id);
+        for id in &self.seen.replacements {
             let end = archive.location.archive(*id).inventory()?.newest();
-            self.sources.heirs_data.extend(end.map(|end| (*id, end)));
+            self.sources.replacement_ends.extend(end.map(|end| (*id, end)));
         }
-        self.sources.successors = archive.successors()?;
-        self.sources
-            .successors
-            .retain(|found| Some(found.cluster_id) != self.seen.local.abandoned_id);
-        self.seen.successors = self
-            .sources
-            .successors
-            .iter()
-            .map(|found| found.cluster_id)
-            .collect();
         let may_be_ahead = self
             .sources
             .newest
@@ -330,17 +313,15 @@ impl Recovery<'_> {
     /// Reads the backup target again, to see whether another recovery has been recorded or new data has been archived
     /// since we first looked. New data is an error, because it means that the old cluster is still running somewhere
     /// that this machine can't reach. That is fine if the operator has asked for a copy.
-    pub(super) fn check_target_again(&mut self, new_id: u64, is_copy: bool) -> Result<(), Error> {
-        let Some(archive) = &self.sources.archive else {
+    pub(super) fn check_target_again(&mut self) -> Result<(), Error> {
+        let Some(archive) = self.sources.archive.as_ref().filter(|_| !self.seen.wants_copy()) else {
             return Ok(());
         };
-        let successors = archive.successors()?.into_iter().map(|found| found.cluster_id);
-        self.seen.successors = successors
-            .filter(|id| *id != new_id && Some(*id) != self.seen.local.abandoned_id)
-            .collect();
-        if archive.last_active()? != self.sources.last_active && !is_copy {
-            return Err(Refusal::StillWrites.into());
+        self.seen.replacements = archive.location.replacements()?.after(archive.cluster_id);
+        let inventory = archive.inventory()?;
+        match inventory.newest() == self.sources.newest && inventory.heartbeat == self.sources.heartbeat {
+            true => Ok(()),
+            false => Err(Refusal::StillWrites.into()),
         }
-        Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use api::etcdserverpb::AlarmType;
-use backup::{CopyOf, Replayer, Rules, Successor};
+use backup::{Replayer, Rules};
 use bbolt::Db;
 use fence::Fence;
 use types::{MemberId, Revision};
@@ -15,6 +15,8 @@ use types::{MemberId, Revision};
 use super::Recovery;
 use crate::decision::{Plan, Source};
 use crate::error::Error;
+use crate::exchange::Directories;
+use crate::new_cluster::NewCluster;
 use crate::refusal::Refusal;
 use crate::restore::Unfinished;
 use crate::snapshot::{SnapshotFile, copy_verified, has_digest};
@@ -45,9 +47,6 @@ impl Recovery<'_> {
             _ => copy_owner(&parent, data)?,
         }
         self.lock()?;
-        if let (Some(archive), Some(id)) = (&self.sources.archive, self.seen.local.abandoned_id) {
-            let _ = archive.remove_successor(id);
-        }
         if Unfinished::is_in(&self.dirs.data) {
             let keep = self.dirs.unused_folder(aside::Reason::Recovery, unix_ms())?;
             Unfinished::discard(&self.dirs.data, &keep).map_err(Error::at(&self.dirs.data))?;
@@ -60,11 +59,33 @@ impl Recovery<'_> {
         done
     }
 
-    /// Writes the new cluster's files to the staging directories. Returns a record of the new cluster, along with
-    /// advice about any well-known client applications whose keys are in its store.
-    pub(super) fn stage(&mut self, plan: &Plan) -> Result<(Successor, Vec<&'static str>), Error> {
+    /// A temporary directory in which a dry run makes the new files, so that it meets the same obstacles as a real one.
+    pub(super) fn scratch_dir(&self) -> Result<tempfile::TempDir, Error> {
+        let parent = doctor_host::existing_ancestor(&self.dirs.data);
+        tempfile::TempDir::with_prefix_in("dry-run.", &parent).map_err(Error::at(&parent))
+    }
+
+    /// Makes the new cluster's files for a dry run, and discards them.
+    pub(super) fn rehearse(&mut self, plan: &Plan) -> Result<(), Error> {
+        let scratch = self.scratch_dir()?;
+        let dirs = Directories {
+            disk: self.dirs.disk.clone(),
+            data: scratch.path().join("data"),
+            wal: None,
+        };
+        dirs.prepare()?;
+        self.stage(plan, &dirs).map(drop)
+    }
+
+    /// Writes the new cluster's files to the staging directories of `dirs`. Also returns advice about any well-known client
+    /// applications whose keys are in its store.
+    pub(super) fn stage(
+        &mut self,
+        plan: &Plan,
+        dirs: &Directories,
+    ) -> Result<(NewCluster, Vec<&'static str>), Error> {
         let source = plan.source;
-        let path = self.dirs.staged_snap_dir().join("db");
+        let path = dirs.staged_snap_dir().join("db");
         let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
         match (self.seen.local.survivor(), source, snapshot) {
             (Some(survivor), Source::Survivor, _) => {
@@ -111,30 +132,19 @@ impl Recovery<'_> {
             ..state_machine::Member::default()
         };
         let highest = self.highest_revision(&db)?;
-        let mut successor =
-            new_cluster::stage_successor(&self.dirs, &db, &member, highest, &self.sources.successors)?;
+        let cluster =
+            new_cluster::stage_new_cluster(dirs, &db, &member, highest, self.seen.replacements.len())?;
         let fence = Fence {
             standing: self.standing(plan),
+            has_served: true,
             ..Fence::default()
         };
-        let fence_file = state_file::of_fence(&self.dirs.data, member.id);
-        state_file::write(&*self.dirs.disk, &fence_file, &fence)?;
-        self.set_owner(&fence_file)?;
-        let listed = self
-            .config()
-            .auto_cluster
-            .iter()
-            .flat_map(|settings| settings.list.values());
-        successor.copy = self.copies_backups(plan).then(|| CopyOf {
-            listed_urls: listed
-                .chain(&member.peer_urls)
-                .filter(|_| !self.seen.wants_copy())
-                .cloned()
-                .collect(),
-            original_urls: self.seen.members.peer_urls(),
-            last_active: self.sources.last_active,
-        });
-        Ok((successor, super::advice::for_clients(&db)?))
+        let fence_file = state_file::of_fence(&dirs.data, member.id);
+        state_file::write(&*dirs.disk, &fence_file, &fence)?;
+        if !self.options.is_dry_run {
+            self.set_owner(&fence_file)?;
+        }
+        Ok((cluster, super::advice::for_clients(&db)?))
     }
 
     fn replay(&self, entries: &[wal::Entry], path: &Path) -> Result<(), Error> {
@@ -194,13 +204,17 @@ impl Recovery<'_> {
         //
         // This check isn't needed if the local WAL continues the backup. Both then have the same history, and the plan
         // has already told the operator which entries are lost.
-        // Nor is it needed if we know that the higher revision belongs to members that went on without our data.
-        let is_explained =
-            self.seen.backup_is_selected || self.seen.wal_continues_backup || self.has_lost_history();
+        // Nor is it needed if we know that the higher revision belongs to members that went on without our data, or to a
+        // history whose loss has been accepted.
+        let is_explained = self.seen.backup_is_selected
+            || self.seen.wal_continues_backup
+            || self.has_lost_history()
+            || self.sources.is_newest_given_up;
         if staged < highest && !is_explained {
             return Err(Refusal::DifferentHistories { staged, highest }.into());
         }
-        Ok(highest)
+        let replacements = self.sources.replacement_ends.iter().map(|(_, end)| end.revision);
+        Ok(replacements.fold(highest, Revision::max))
     }
 
     /// Gives the staged files the same owner as the old files, and commits the swap.
@@ -212,8 +226,7 @@ impl Recovery<'_> {
             }
             self.set_owner(&dir)?;
         }
-        dirs.commit(aside::Reason::Recovery, unix_ms())
-            .map_err(|error| Error::Commit(Box::new(error)))?;
+        dirs.commit(aside::Reason::Recovery, unix_ms())?;
         self.seen.local.db = None;
         thread::sleep(LOCK_PAUSE);
         Ok(())

@@ -13,7 +13,7 @@ use installation::Search;
 use mvcc::schema;
 use prost::Message;
 use state_machine::{Member, Membership};
-use types::{LogIndex, Revision, Term};
+use types::{LogIndex, MemberId, Revision, Term};
 
 use super::rebuild::Base;
 use super::*;
@@ -35,8 +35,6 @@ enum Peer {
     Leads(u64),
     /// It leads another cluster, which has started empty.
     Foreign,
-    /// It leads a cluster that was recovered from ours.
-    Recovered,
     /// It has kept the cluster ID, but lists only itself.
     Forced,
 }
@@ -47,14 +45,14 @@ impl Peer {
         if self == Peer::Stopped {
             return format!("http://127.0.0.1:{id}");
         }
-        let (cluster_id, id) = if matches!(self, Peer::Foreign | Peer::Recovered) {
+        let (cluster_id, id) = if self == Peer::Foreign {
             (0xf0, 0xf1)
         } else {
             (cluster_id, id)
         };
         let leads = u8::from(self != Peer::Leaderless);
         let commit = if let Peer::Leads(commit) = self { commit } else { 0 };
-        let revision = if self == Peer::Recovered { 1_000_000_010 } else { 1 };
+        let revision = 1;
         let metrics = format!(
             "etcd_debugging_mvcc_current_revision {revision}\netcd_server_id{{server_id=\"{id:x}\"}} 1\netcd_server_version{{server_version=\"3.7.0\"}} 1\n\
              etcd_server_has_leader {leads}\netcd_server_is_leader {leads}\netcd_server_proposals_committed_total {commit}\n"
@@ -171,8 +169,8 @@ impl Rig {
                 goal: Goal::Newest,
                 is_dry_run: false,
                 confirmed_id: None,
-                gone: Vec::new(),
-                is_copy: None,
+                accepts_loss: false,
+                is_copy: Some(false),
                 unrelated_urls: Vec::new(),
                 backup_target: None,
                 backup_cluster: None,
@@ -331,14 +329,17 @@ impl Rig {
         self
     }
 
-    fn successor(self, revision: Revision) -> Rig {
-        let successor = Successor {
-            cluster_id: 0xab,
-            revision,
-            ..Successor::default()
-        };
-        self.archive().add_successor(&successor).unwrap();
+    /// Records that the cluster `ab` has replaced ours.
+    fn replaced(self) -> Rig {
+        let old = self.archive();
+        let standing = Standing::replacing([old.cluster_id]);
+        old.location.archive(0xab).write_records(&standing).unwrap();
         self
+    }
+
+    fn confirmed(self) -> Rig {
+        let cluster_id = state_machine::cluster_id(self.membership.members.keys().copied());
+        self.with(|rig| rig.options.confirmed_id = Some(cluster_id))
     }
 
     /// Runs `work`, and checks that it has left the member's data file alone if it fails.
@@ -380,6 +381,9 @@ impl Rig {
             let (action, mut answers) = (recovery.plan()?, Answers::default());
             if let Action::Replace(plan) = &action {
                 (answers.gone, answers.cluster_id) = (&plan.others | &plan.successors, Some(plan.cluster_id));
+            }
+            if let Action::Rejoin(_) = action {
+                answers.cluster_id = self.options.confirmed_id;
             }
             meanwhile(self, &mut answers);
             recovery.carry_out(&action, &answers).map(drop)
@@ -453,7 +457,7 @@ macro_rules! check_all {
 #[test]
 fn every_refusal_has_its_cause_and_its_advice() {
     use Peer::*;
-    use Refusal::{Recovered, *};
+    use Refusal::*;
     let latest = || Goal::Moment(Moment::Latest);
     check_all! {
         HasLeader, "if a member is stopped" => Rig::member(&[Leads(3), Stopped]).run();
@@ -480,14 +484,13 @@ fn every_refusal_has_its_cause_and_its_advice() {
             rig.store(db);
         }).run();
         NoData, "--snapshot" => Rig::empty(&[]).run();
-        MovedOrCloned(_), "--as=copy" => Rig::survivor().snapshot().with(|rig| {
-            let own = rig.membership.members.get_mut(&MemberId(1)).unwrap();
-            own.peer_urls = vec!["http://127.0.0.1:9".to_owned()];
-        }).backup(3, 10).run();
-        Recovered(_), "add ab" => Rig::survivor().backup(3, 10).successor(Revision(50))
+        NoPurpose, "--as=copy" => Rig::survivor().backup(3, 10).with(|rig| rig.options.is_copy = None).run();
+        UnknownCluster, "--cluster-id" => Rig::empty(&[Stopped; 2]).snapshot().backup(3, 10).run();
+        Recovered(_), "add ab" => Rig::survivor().backup(3, 10).replaced()
             .run_with(|_, answers| assert!(answers.gone.remove("ab")));
         Unconfirmed, "--gone" => Rig::survivor().run_with(|_, answers| assert!(answers.gone.remove("m2")));
-        Changed, "one machine" => Rig::empty(&[Stopped; 2]).snapshot().run_with(|rig, _| rig.write_member());
+        Changed, "one machine" => Rig::empty(&[Stopped; 2]).snapshot().with(|rig| rig.options.is_copy = None)
+            .run_with(|rig, _| rig.write_member());
         StillWrites, "network" => Rig::survivor().backup(3, 10).run_with(|rig, _| drop(rig.back_up(9, 20)));
 
         Journal, "journal.md" => Rig::survivor().touch("member/journal").run();
@@ -504,6 +507,9 @@ fn every_refusal_has_its_cause_and_its_advice() {
         AboveDataDir(_), "data/inner" => Rig::empty(&[]).touch("inner/member/snap/db").run();
         ForceNewCluster, "remove it" => Rig::survivor().with(|rig| rig.flags.push("--force-new-cluster".to_owned())).run();
         NoPeerUrl, "ETCD_ variables" => Rig::survivor().with(|rig| rig.flags.truncate(1)).run();
+        // Every Linux machine has another mount there.
+        MountPoint(_), "/proc/wal" => Rig::empty(&[]).with(|rig| rig.flags.push("--wal-dir=/proc".to_owned()))
+            .call(|recovery| Ok(recovery.check_settings()?));
         NoRoom { .. }, "make room" => Rig::survivor().call(|recovery| recovery.check_room(1 << 60));
 
         NoTarget, "--backup-target" => Rig::survivor().goal(latest()).run();
@@ -531,7 +537,7 @@ fn every_refusal_has_its_cause_and_its_advice() {
             std::fs::write(rig.data_file().with_file_name("../outvoted-1"), "").unwrap();
         }).run();
         DifferentHistories { .. }, "--at=latest" => Rig::survivor().backup(3, 20).run();
-        ImpossibleRevision(_), "'successors'" => Rig::survivor().backup(3, 10).successor(mvcc::REVISION_MAX).run();
+        ImpossibleRevision(_), "this number" => Rig::survivor().backup(3, mvcc::REVISION_MAX.0).snapshot().run();
         LossUnconfirmed, "" => Rig::member(&[]).rebuild(Base::Empty, Some(LogIndex(4)..=LogIndex(5)));
         DoubtfulReplay(_), "--confirm=" => {
             let rig = Rig::member(&[]).with(|rig| rig.append_failing_transaction());
@@ -543,29 +549,17 @@ fn every_refusal_has_its_cause_and_its_advice() {
         SeveralToJoin(..), " doctor" => Rig::member(&[Forced; 2]).rejoin().run();
         NoLeaderToJoin { .. }, "has a leader" => Rig::member(&[Leaderless; 2]).rejoin().run();
         NoQuorumToJoin(_), "half or more" => Rig::empty(&[]).goal(Goal::Rejoin(vec![Deposed.serve(1, 2)])).run();
-        LastFiles(_), "--confirm=" => Rig::survivor().goal(Goal::Rejoin(vec![Foreign.serve(0, 0)])).run();
-        Unverified(_), "--confirm=" => Rig::member(&[Leads(3), Stopped]).with(|rig| {
-            let write = api::mvccpb::KeyValue { key: "k".into(), version: 1, mod_revision: 10, create_revision: 10, ..Default::default() };
-            put(&open(&rig.data_file()), schema::KEY, *b"\0\0\0\0\0\0\0\x0a_\0\0\0\0\0\0\0\0", write.encode_to_vec());
-            let segment = fs::read_dir(rig.path("data/member/wal")).unwrap().flatten().map(|file| file.path()).min().unwrap();
-            File::options().write(true).open(segment).unwrap().set_len(100).unwrap();
-            rig.options.timeout = Duration::from_secs(3);
-        }).rejoin().run();
-        LooksIntact(_), "--confirm=" => Rig::member(&[Leads(3), Stopped]).rejoin().run();
+        RejoinUnconfirmed, "--confirm" => Rig::member(&[Leads(3), Stopped]).rejoin().run();
     }
 }
 
 #[test]
 fn the_advice_for_a_member_that_cannot_follow_its_cluster_works() {
-    let mut rig = Rig::member(&[Peer::Leads(9), Peer::Stopped]).touch(CANNOT_FOLLOW);
+    let rig = Rig::member(&[Peer::Leads(9), Peer::Stopped]).touch(CANNOT_FOLLOW);
     let told = rig.run();
     assert!(!told.findings.contains("intact"), "{told:?}");
-    let (_, rest) = told
-        .advice
-        .split_once("mainstay recover --rejoin --confirm=")
-        .unwrap();
-    rig.options.confirmed_id = u64::from_str_radix(rest.split(' ').next().unwrap(), 16).ok();
-    let rig = rig.rejoin();
+    assert!(told.advice.contains("mainstay rejoin"), "{told:?}");
+    let rig = rig.rejoin().confirmed();
     rig.run().result.unwrap();
     assert!(!rig.data_file().exists() && !rig.path("data").join(CANNOT_FOLLOW).exists());
 
@@ -580,13 +574,13 @@ fn the_advice_for_a_member_that_cannot_follow_its_cluster_works() {
 }
 
 #[test]
-fn a_loss_is_named_and_holds_up_only_a_member_that_started_empty() {
+fn a_loss_is_named_and_the_operator_decides_whether_it_is_accepted() {
     // The member is at revision 10, and the lost history ends at the given one.
-    for (revision, was_emptied, is_accepted, is_named, is_refused) in [
-        (20, true, false, true, true),
-        (20, true, true, false, false),
-        (20, false, false, true, false),
-        (8, true, false, true, false),
+    for (revision, was_emptied, is_accepted, is_named, advice) in [
+        (20, true, false, true, Some("accept-loss")),
+        (20, true, true, false, None),
+        (20, false, false, true, Some("--no-backup")),
+        (8, true, false, true, None),
     ] {
         let mut rig = Rig::survivor().backup(2, revision).loss(was_emptied, is_accepted);
         rig.options.is_dry_run = true;
@@ -596,8 +590,8 @@ fn a_loss_is_named_and_holds_up_only_a_member_that_started_empty() {
             is_named,
             "{told:?}"
         );
-        assert_eq!(told.result.is_err(), is_refused, "{told:?}");
-        assert_eq!(told.advice.contains("accept-loss"), is_refused, "{told:?}");
+        assert_eq!(told.result.is_err(), advice.is_some(), "{told:?}");
+        assert!(told.advice.contains(advice.unwrap_or_default()), "{told:?}");
     }
     let mut rig = Rig::member(&[Peer::Leads(9), Peer::Stopped])
         .backup(2, 20)
@@ -608,22 +602,55 @@ fn a_loss_is_named_and_holds_up_only_a_member_that_started_empty() {
 }
 
 #[test]
-fn another_cluster_at_the_old_addresses_is_only_trusted_if_it_looks_recovered() {
-    for (peer, is_trusted) in [(Peer::Recovered, true), (Peer::Foreign, false)] {
-        let rig = Rig::member(&[peer, Peer::Stopped]);
-        let told = rig.run();
-        assert_eq!(
-            told.advice.contains("may be the last copy"),
-            !is_trusted,
-            "{told:?}"
-        );
-        let told = rig.rejoin().run();
-        assert_eq!(told.result.is_ok(), is_trusted, "{told:?}");
-        assert!(
-            is_trusted || matches!(told.refusal(), Some(Refusal::LastFiles(_))),
-            "{told:?}"
-        );
+fn no_data_is_given_up_for_another_cluster_without_a_confirmation() {
+    let rig = Rig::member(&[Peer::Foreign, Peer::Stopped]);
+    let told = rig.run();
+    assert!(
+        told.advice.contains("may be the last copy") && !told.advice.contains("--confirm"),
+        "{told:?}"
+    );
+    let rig = rig.rejoin();
+    let told = rig.call(|recovery| {
+        let Action::Rejoin(plan) = recovery.plan()? else {
+            unreachable!()
+        };
+        assert_eq!(plan.given_up.unwrap(), "0 keys at revision 10");
+        Ok(())
+    });
+    assert!(told.result.is_ok(), "{told:?}");
+    assert_eq!(rig.run().refusal(), Some(&Refusal::RejoinUnconfirmed));
+    rig.confirmed().run().result.unwrap();
+}
+
+#[test]
+fn a_replacement_names_the_earlier_ones_and_a_copy_leaves_no_trace() {
+    for is_copy in [true, false] {
+        let mut rig = Rig::survivor().backup(3, 10).replaced();
+        rig.options.is_copy = Some(is_copy);
+        let old = rig.archive();
+        rig.run().result.unwrap();
+        let records = old.location.replacements().unwrap();
+        let counts = [old.cluster_id, 0xab].map(|id| records.after(id).len());
+        assert_eq!(counts, if is_copy { [1, 0] } else { [2, 1] });
     }
+}
+
+#[test]
+fn a_dry_run_meets_the_obstacles_of_a_real_one_and_says_what_it_has_not_seen() {
+    let dry = |rig: Rig| {
+        rig.with(|rig| rig.options.is_dry_run = true)
+            .call(|recovery| recovery.plan().map(drop))
+    };
+    let told = dry(Rig::survivor().backup(3, 20));
+    assert!(
+        matches!(told.refusal(), Some(Refusal::DifferentHistories { .. })),
+        "{told:?}"
+    );
+    let told = dry(Rig::survivor());
+    assert!(
+        told.result.is_ok() && told.findings.contains("No backup target was examined"),
+        "{told:?}"
+    );
 }
 
 #[test]
@@ -637,19 +664,19 @@ fn a_snapshot_that_is_replaced_at_the_prompt_is_not_restored() {
 
 #[test]
 fn a_directory_with_an_interrupted_restore_counts_as_empty() {
-    let rig = Rig::empty(&[Peer::Stopped; 2]).snapshot().touch("member");
+    let rig = Rig::empty(&[Peer::Stopped; 2])
+        .snapshot()
+        .touch("member")
+        .with(|rig| rig.options.is_copy = None);
     rig.run().result.unwrap();
     assert!(rig.data_file().exists());
 }
 
 #[test]
-fn writes_that_the_cluster_lacks_are_only_given_up_by_name() {
-    let mut rig = Rig::member(&[Peer::Leads(2), Peer::Stopped]).rejoin();
-    let advice = rig.run().advice;
-    let (_, rest) = advice.split_once("--rejoin --confirm=").unwrap();
-    let (id, name) = rest.split_once(" --gone=").unwrap();
-    rig.options.confirmed_id = u64::from_str_radix(id, 16).ok();
-    assert!(matches!(rig.run().refusal(), Some(Refusal::DataLost { .. })));
-    rig.options.gone = vec![name.split(' ').next().unwrap().to_owned()];
+fn writes_that_the_cluster_lacks_are_only_given_up_on_request() {
+    let mut rig = Rig::member(&[Peer::Leads(2), Peer::Stopped]).rejoin().confirmed();
+    let told = rig.run();
+    assert!(told.advice.contains("mainstay rejoin --accept-loss"), "{told:?}");
+    rig.options.accepts_loss = true;
     rig.run().result.unwrap();
 }

@@ -290,10 +290,14 @@ fn ask(context: &Context, runtime: &Runtime, endpoint: &str, query: &Query) -> R
     let encoded = BASE64.encode(query.encode_to_vec());
     let response = runtime.block_on(context.call_extension(endpoint, METHOD, &[("query", &encoded)]));
     match response.and_then(|page| serde_json::from_value(page).ok()) {
-        Some(Page { error: Some(text), .. }) => Err(Failure::new(EXIT_ERROR, text)),
+        Some(Page {
+            error: Some(text), ..
+        }) => Err(Failure::new(EXIT_ERROR, text)),
         Some(page) => Ok(page),
-        None => Err(Failure::new(EXIT_ERROR, format!("{endpoint} doesn't tell its history"))
-            .with_tip("it may run etcd, a proxy, or Mainstay 1.1 or earlier. Choose another member with --endpoints")),
+        None => Err(
+            Failure::new(EXIT_ERROR, format!("{endpoint} doesn't tell its history"))
+                .with_tip("it may run etcd or a proxy. Choose another member with --endpoints"),
+        ),
     }
 }
 
@@ -335,7 +339,7 @@ fn from_backups(
     let mut last = VecDeque::new();
     let mut notes = backups.with_restorer(|restorer| {
         restorer.find_with_values((&query.key, &query.range_end), since, &mut |time, mut change| {
-            if change.origin.unix_ms.is_none() {
+            if change.origin.unix_ms.is_none() && !change.is_inferred {
                 (change.origin.unix_ms, change.origin.is_approximate) = (Some(time as u64 * 1000), true);
             }
             let second = change.origin.unix_ms.map_or(time, |ms| (ms / 1000) as i64);

@@ -16,3 +16,4 @@ pub(crate) mod replace;
 pub(crate) mod top;
 pub(crate) mod transfer;
 pub(crate) mod undo;
+pub(crate) mod unfence;

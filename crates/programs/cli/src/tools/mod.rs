@@ -109,6 +109,8 @@ pub(crate) static ETCDCTL: Tool = Tool {
         doctor::migrate::CHECK,
         top::TOP,
         recover::RECOVER,
+        recover::REJOIN,
+        crate::ops::unfence::UNFENCE,
         COMPLETION,
         OPTIONS,
         VERSION,
@@ -174,7 +176,7 @@ fn all_flags() -> impl Iterator<Item = &'static Flag> {
 }
 
 fn parse(tool: &Tool, program: &str, args: &[String]) -> Result<Parsed, Failure> {
-    let mut parsed = tool.parse(program, args)?;
+    let mut parsed = (tool.parse(program, args)).map_err(|error| own::explain_former(error, args))?;
     parsed.is_declared = |name| all_flags().any(|flag| flag.name == name);
     Ok(parsed)
 }
@@ -246,7 +248,8 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
         ["undo"] => undo::run(&context, &runtime),
         ["export"] => transfer::export(&context, &runtime),
         ["import"] => transfer::import(&context, &runtime),
-        ["recover"] => recover::run(&context, &runtime),
+        ["recover" | "rejoin"] => recover::run(&context, &runtime),
+        ["unfence"] => runtime.block_on(crate::ops::unfence::run(&context)),
         _ => runtime.block_on(dispatch(&context)),
     };
     done.map_err(|failure| {

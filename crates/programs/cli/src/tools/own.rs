@@ -147,6 +147,30 @@ const SELECTORS: &[&str] = &[
     "before-change", "from", "snapshot", "journal", "journal-schema",
 ];
 
+/// The words that no longer exist: a word of the command, the old flag or subcommand, and what to use instead.
+const FORMER: &[(&str, &str, &str)] = &[
+    ("recover", "--rejoin", "'mainstay rejoin'"),
+    ("recover", "--join", "'mainstay rejoin'"),
+    ("recover", "--keep", "'mainstay unfence'"),
+    ("recover", "--plan", "--dry-run"),
+    ("delete", "--yes", "--force"),
+    ("backup", "export", "'backup snapshot'"),
+    ("journal", "export", "'journal snapshot'"),
+    ("", "--identity", "--backup-key-file"),
+];
+
+/// Converts an error in a command line, with better advice if an earlier release would have understood that line.
+pub(super) fn explain_former(error: clap::Error, args: &[String]) -> Failure {
+    let own = args.iter().take_while(|arg| *arg != "--");
+    let has = |word: &str| word.is_empty() || own.clone().any(|arg| arg.split('=').next() == Some(word));
+    match FORMER.iter().find(|(command, old, _)| has(command) && has(old)) {
+        Some((_, old, new)) if error.use_stderr() => {
+            Failure::bad_args(format!("{old} no longer exists; use {new} instead"))
+        }
+        _ => error.into(),
+    }
+}
+
 /// Refuses an empty value, which is most likely an unset shell variable, for our own commands that change or delete data.
 pub(super) fn check_empty_values(parsed: &Parsed) -> Result<(), Failure> {
     let takes_name = match parsed.command.path {
@@ -183,56 +207,20 @@ mod tests {
     }
 
     #[test]
-    fn the_spellings_of_earlier_releases_still_work_but_are_not_shown() {
-        let parse =
-            |line: &str| MAINSTAY.parse("mainstay", &Vec::from_iter(line.split(' ').map(String::from)));
-        let meaning = |line| {
-            let parsed = parse(line).unwrap();
-            let given = parsed.command.flags.iter().filter(|flag| parsed.given(flag.name));
-            let value = |flag: &crate::flags::Flag| match flag.kind {
-                crate::flags::Kind::Bool => parsed.is(flag.name).to_string(),
-                _ => parsed.text(flag.name).to_owned(),
-            };
-            let flags = Vec::from_iter(given.map(|flag| (flag.name, value(flag))));
-            (parsed.command.path, flags, parsed.args)
-        };
-        for (old, new, help, hidden) in [
-            ("--plan recover", "recover --dry-run", "recover", "--plan"),
-            ("recover --join", "recover --rejoin", "recover", "--join"),
-            (
-                "--join a recover -- --join=b",
-                "recover --rejoin=a -- --join=b",
-                "recover",
-                "--join",
-            ),
-            (
-                "backup delete a --yes",
-                "backup delete a --force",
-                "backup delete",
-                "--yes",
-            ),
-            (
-                "undo a --identity k",
-                "undo a --backup-key-file k",
-                "undo",
-                "--identity",
-            ),
-            (
-                "backup export a --at=latest",
-                "backup snapshot a --at=latest",
-                "backup",
-                "export",
-            ),
-            (
-                "journal --seal export a",
-                "journal snapshot a --seal",
-                "journal",
-                "export",
-            ),
+    fn a_spelling_of_an_earlier_release_is_answered_with_the_new_one() {
+        for (line, wanted) in [
+            ("recover --rejoin=a --dry-run", Some("'mainstay rejoin'")),
+            ("--endpoints a recover --keep", Some("'mainstay unfence'")),
+            ("backup export a", Some("'backup snapshot'")),
+            ("undo a --identity k", Some("--backup-key-file")),
+            ("recover --typo -- --join=a", None),
+            ("get --keep", None),
         ] {
-            assert_eq!(meaning(old), meaning(new), "{old}");
-            let page = parse(&format!("{help} --help")).unwrap_err().to_string();
-            assert!(!page.contains(hidden), "{page}");
+            let args = Vec::from_iter(line.split(' ').map(String::from));
+            let failure = explain_former(MAINSTAY.parse("mainstay", &args).map(drop).unwrap_err(), &args);
+            let text = failure.to_string();
+            assert_eq!(text.contains("no longer exists"), wanted.is_some(), "{text}");
+            assert!(text.contains(wanted.unwrap_or("")), "{text}");
         }
     }
 }

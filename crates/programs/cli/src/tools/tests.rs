@@ -58,7 +58,7 @@ fn lookups_name_flags_of_the_right_kind() {
     check(
         &code,
         &[".text(", ":text(", "setting(context,"],
-        &of(&[Kind::Text, Kind::OptionalText]),
+        &of(&[Kind::Text]),
         50,
     );
     check(&code, &[".list("], &of(&[Kind::List]), 4);

@@ -1,16 +1,15 @@
 //! Where a server without data waits until its [`Newcomer`] lets it start.
 //!
-//! No member exists yet, so a [`StandIn`] replies to the other members' questions.
+//! No member exists yet, so a [`StandIn`] replies to the other members' questions. The server makes way for
+//! `mainstay recover`, because in a container, stopping it would also end the place in which to run that command.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
-use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use auto_cluster::{Action, Empty, Newcomer, Start, Target};
+use auto_cluster::{Action, Backups, Empty, Newcomer, Start, Target};
 use client::page::WAITING;
 use config::AutoCluster;
 use disk::{Disk, Lock, Open};
@@ -20,20 +19,20 @@ use member::Join;
 use mutex::lock;
 use rafthttp::{Dialer, HttpResponse};
 use recovery::state_file;
-use types::{Lookup, MemberId};
+use types::MemberId;
 
 use super::record::Record;
-use super::{ListWatcher, Reasons, directories, restore, wire};
+use super::{ListWatcher, Reasons, directories, wire};
 use crate::bootstrap::{self, StandIn, StartError, Waiter};
 
 /// The pause between two rounds of questions.
 const PAUSE: Duration = Duration::from_millis(250);
 /// The additional pause after a look at the backup target, which may be charged by the request.
 const TARGET_PAUSE: Duration = Duration::from_secs(1);
-/// The additional pause after a restore has failed.
-const RESTORE_PAUSE: Duration = Duration::from_secs(15);
 /// How far systemd's start timeout is extended after each round.
 const START_EXTENSION: Duration = Duration::from_secs(120);
+
+const MAKING_WAY: &str = "'mainstay recover' is working on its data directory";
 
 /// The parts of a starting server that the wait needs.
 pub struct Lobby<'a> {
@@ -50,12 +49,15 @@ pub struct Lobby<'a> {
 /// The state that the stand-in server shares with the waiting thread.
 struct Waiting {
     newcomer: Mutex<Newcomer>,
+    /// Whether `mainstay recover` is working on the data directory, so that we can no longer claim to have no data.
+    has_made_way: AtomicBool,
     since: Instant,
 }
 
 impl Waiter for Waiting {
     fn reason(&self) -> String {
         match lock(&self.newcomer).note() {
+            _ if self.has_made_way.load(Ordering::SeqCst) => MAKING_WAY.to_owned(),
             "" => "it has only just started".to_owned(),
             note => note.to_owned(),
         }
@@ -63,7 +65,8 @@ impl Waiter for Waiting {
 
     fn reply(&self, question: &[u8]) -> Option<HttpResponse> {
         Some(wire::respond(question, |asker| {
-            lock(&self.newcomer).reply(asker, self.since.elapsed())
+            let reply = lock(&self.newcomer).reply(asker, self.since.elapsed());
+            reply.filter(|_| !self.has_made_way.load(Ordering::SeqCst))
         }))
     }
 
@@ -80,14 +83,8 @@ impl Lobby<'_> {
     /// # Errors
     /// If the data directory is unusable, or a fixed list doesn't have this member.
     pub fn before_opening(&self, config: &mut member::Config) -> Result<(), StartError> {
-        if let Some(backups) = self.backups.filter(|_| self.settings.restore) {
-            restore::identities(backups, self.settings).map_err(StartError::Settings)?;
-        }
         config.new_cluster = false;
         let must_join = wal::awaits_join(&**self.disk, &config.wal_dir());
-        if config.force_new_cluster {
-            return Ok(());
-        }
         // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
         if !must_join && wal::exists(&**self.disk, &config.wal_dir()).unwrap_or(true) {
             return Ok(());
@@ -120,7 +117,8 @@ impl Lobby<'_> {
         };
         let (name, url) = (config.name.clone(), self.settings.url.clone());
         let waiting = Arc::new(Waiting {
-            newcomer: Mutex::new(Newcomer::new(name, url, own, self.settings.restore)),
+            newcomer: Mutex::new(Newcomer::new(name, url, own)),
+            has_made_way: AtomicBool::new(false),
             since: Instant::now(),
         });
         self.log
@@ -131,26 +129,19 @@ impl Lobby<'_> {
         drop(stand_in);
         let id = lock(&waiting.newcomer).ticket();
         config.assigned_id = Some(id);
-        match start? {
-            Some(start) => {
-                let path = state_file::of_fence(&config.data_dir, id);
-                state_file::write(&**self.disk, &path, &start.fence())
-                    .map_err(|error| StartError::Settings(error.to_string()))?;
-                self.configure(start, config);
-            }
-            None if self.given.emulated_is_given => {}
-            None => config.line = member::release_line(self.disk, &config.data_dir)?.unwrap_or(config.line),
-        }
+        let start = start?;
+        let path = state_file::of_fence(&config.data_dir, id);
+        state_file::write(&**self.disk, &path, &start.fence())
+            .map_err(|error| StartError::Settings(error.to_string()))?;
+        self.configure(start, config);
         Ok(())
     }
 
-    /// Runs rounds until the member may start. Returns `None` if it has restored its files from a backup.
-    fn wait(&self, waiting: &Waiting, config: &member::Config) -> Result<Option<Start>, StartError> {
+    /// Runs rounds until the member may start.
+    fn wait(&self, waiting: &Waiting, config: &member::Config) -> Result<Start, StartError> {
         let (mut list, mut reasons) = (ListWatcher::new(self.settings), Reasons::new());
         let newcomer = || lock(&waiting.newcomer);
         let data_file = self.lock_data_file(config)?;
-        let dirs = directories(self.given, self.disk);
-        let mut staged: Option<restore::Staged> = None;
         loop {
             let list = list.poll(self.log);
             if list
@@ -163,57 +154,38 @@ impl Lobby<'_> {
             if !data_file.is_at(&config.db_path()).unwrap_or(false) {
                 return Err(StartError::Changed("the data directory has been replaced"));
             }
+            if recovery::is_at_work(&config.data_dir) {
+                waiting.has_made_way.store(true, Ordering::SeqCst);
+                drop(data_file);
+                while recovery::is_at_work(&config.data_dir) {
+                    logging::notify_systemd_status(MAKING_WAY, Some(START_EXTENSION));
+                    thread::sleep(PAUSE);
+                }
+                return Err(StartError::Changed(
+                    "'mainstay recover' has run on the data directory",
+                ));
+            }
             let round = newcomer().begin_round(list);
             wire::ask_all(self.dialer, &round.peers, &round.report, &|name, answer| {
                 newcomer().handle_answer(round.number, name, answer)
             });
-            let here = round.report.list.values().cloned().collect();
             let (mut action, mut pause) = (newcomer().end_round(waiting.since.elapsed()), PAUSE);
             if let (Action::CheckBackups, Some(backups)) = (&action, self.backups) {
-                let would_restore = self.settings.restore && newcomer().is_founder();
-                let found = restore::look(backups, would_restore.then_some(&here));
-                pause += match &found {
-                    Lookup::Found(activity) => (activity.interval / 10).clamp(TARGET_PAUSE, RESTORE_PAUSE),
-                    Lookup::Absent | Lookup::Unknown(_) => TARGET_PAUSE,
+                let found = match backups.location.clusters() {
+                    Ok(clusters) if clusters.is_empty() => Backups::Absent,
+                    Ok(_) => Backups::Present,
+                    Err(error) => Backups::Unknown(error.to_string()),
                 };
-                action = newcomer().handle_backups(found, waiting.since.elapsed());
+                action = newcomer().handle_backups(found);
+                pause += TARGET_PAUSE;
             }
-            // A disk or the old cluster may have come back while we were downloading.
-            if action != Action::Restore && staged.take().is_some() {
-                let _ = dirs.discard();
-            }
-            match (action, self.backups) {
-                (Action::Start(start), _) => return Ok(Some(start)),
-                (Action::DrawTicket, _) => {
+            match action {
+                Action::Start(start) => return Ok(start),
+                Action::DrawTicket => {
                     let ticket = self.draw_ticket()?;
                     newcomer().set_ticket(ticket);
                 }
-                (Action::Restore, Some(backups)) => {
-                    let error = match staged.take().map(|ready| (ready.announce(), ready)) {
-                        Some((Ok(()), ready)) => {
-                            drop(data_file);
-                            return ready.install(&dirs, self.log).map(|()| None);
-                        }
-                        Some((Err(error), _)) => error.into(),
-                        None => match self.stage(waiting, backups, &here) {
-                            Ok(ready) => {
-                                staged = Some(ready);
-                                continue;
-                            }
-                            Err(error) => error,
-                        },
-                    };
-                    let _ = dirs.discard();
-                    self.log
-                        .error("cannot restore the cluster from its backups")
-                        .error(&error)
-                        .emit();
-                    newcomer().set_note(format!(
-                        "the restore has failed, and will be tried again: {error}"
-                    ));
-                    pause += RESTORE_PAUSE;
-                }
-                _ => {}
+                Action::Wait | Action::CheckBackups => {}
             }
             let reason = newcomer().note().to_owned();
             logging::notify_systemd_status(&format!("waiting: {reason}"), Some(START_EXTENSION));
@@ -222,7 +194,7 @@ impl Lobby<'_> {
         }
     }
 
-    /// Locks the empty data file, which tells `mainstay recover` and other servers that the directory is in use.
+    /// Locks the empty data file, which tells other servers that the directory is in use.
     fn lock_data_file(&self, config: &member::Config) -> Result<Arc<dyn disk::File>, StartError> {
         let path = config.db_path();
         let file = self.disk.open(&path, Open::Write);
@@ -234,39 +206,6 @@ impl Lobby<'_> {
                 path.display()
             ))),
         }
-    }
-
-    /// Restores the cluster to the staging directories.
-    fn stage(
-        &self,
-        waiting: &Waiting,
-        backups: &backup::Settings,
-        here: &BTreeSet<String>,
-    ) -> Result<restore::Staged, Box<dyn Error>> {
-        let newcomer = || lock(&waiting.newcomer);
-        let (reasons, step) = (RefCell::new(Reasons::new()), Cell::new(("", 0)));
-        let progress = |what: &'static str, bytes: u64, total: u64| {
-            let before = Some(step.get())
-                .filter(|(last, _)| *last == what)
-                .map(|(_, done)| done);
-            let done = before.unwrap_or(0) + bytes;
-            step.set((what, done));
-            let percent = |bytes: u64| (bytes * 100 / total.max(1)).min(100);
-            if before.map(percent) != Some(percent(done)) {
-                let note = format!("restoring the backups: {what}, {} %", percent(done));
-                logging::notify_systemd_status(&note, Some(START_EXTENSION));
-                reasons.borrow_mut().report(WAITING, &note, self.log);
-                newcomer().set_note(note);
-            }
-        };
-        let member = state_machine::Member {
-            id: newcomer().ticket(),
-            name: self.given.name.clone(),
-            peer_urls: vec![self.settings.url.clone()],
-            ..state_machine::Member::default()
-        };
-        let dirs = directories(self.given, self.disk);
-        restore::stage(backups, self.settings, &dirs, &member, here, &progress)
     }
 
     /// Draws a ticket and stores it. If it weren't stored, members that all restarted right after the founder had

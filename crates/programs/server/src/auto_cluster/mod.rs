@@ -1,6 +1,6 @@
 //! Runs `--auto-cluster`: the sockets, files and threads around the state machines of the `auto-cluster` crate.
 //!
-//! A server without a WAL waits in the `lobby` until it may start, which can involve a `restore` from the backups. Once
+//! A server without a WAL waits in the `lobby` until it may start, or until `mainstay recover` gives it data. Once
 //! the member runs, `running` keeps the membership in line with the list. `record` is the little that has to survive a
 //! restart, and `wire` carries the questions.
 //!
@@ -10,7 +10,6 @@
 mod helm_hook;
 mod lobby;
 mod record;
-mod restore;
 mod running;
 mod start_checks;
 mod wire;
@@ -29,9 +28,7 @@ use recovery::Directories;
 use crate::bootstrap::StartError;
 pub use helm_hook::HelmHook;
 pub use lobby::Lobby;
-pub use restore::{identities, warn_of_other_clusters};
 pub use running::{Parts, Running};
-pub use start_checks::may_force;
 
 /// Tells the process after [`restart`] that its member was removed. The value is the process ID, which `exec` keeps.
 const REMOVED_VARIABLE: &str = "MAINSTAY_MEMBER_WAS_REMOVED";
@@ -51,7 +48,7 @@ const REPEAT_PAUSE: Duration = Duration::from_secs(60);
 pub fn prepare(config: &Config, disk: &Arc<dyn Disk>, log: &Log) -> Result<(), StartError> {
     let dirs = directories(config, disk);
     let run = || {
-        if !dirs.is_committed_as(aside::Reason::Removed)? && !dirs.is_committed_as(aside::Reason::Restore)? {
+        if !dirs.is_committed_as(aside::Reason::Removed)? {
             if std::env::var(REMOVED_VARIABLE) != Ok(std::process::id().to_string()) {
                 return Ok(());
             }
@@ -59,17 +56,14 @@ pub fn prepare(config: &Config, disk: &Arc<dyn Disk>, log: &Log) -> Result<(), S
             dirs.stage_join()?;
             dirs.commit(aside::Reason::Removed, crate::clock::unix_ms())?;
         }
-        let was_removed = dirs.is_committed_as(aside::Reason::Removed)?;
         let old: Vec<_> = dirs
             .finish()?
             .iter()
             .map(|dir| dir.display().to_string())
             .collect();
-        if was_removed {
-            log.warn("this member was removed from the cluster, so it has set its data aside to join again")
-                .list("old-data", old)
-                .emit();
-        }
+        log.warn("this member was removed from the cluster, so it has set its data aside to join again")
+            .list("old-data", old)
+            .emit();
         Ok(())
     };
     let mut reasons = Reasons::new();

@@ -18,10 +18,6 @@ pub struct Record {
     /// The ticket of a disk without data, and the member name for which it was drawn. The name keeps machines that were
     /// cloned from one image from sharing a ticket.
     pub ticket: Option<(String, MemberId)>,
-    /// Whether the member has restored the cluster, and no second voter has a copy of the data yet.
-    pub is_only_copy: bool,
-    /// The last list.
-    pub list: List,
     /// Every name that has been in the list, the most recent first.
     names: Vec<String>,
 }
@@ -43,7 +39,6 @@ impl Record {
 
     /// Remembers the names in `list`, and returns the remembered names that it lacks.
     pub fn note_list(&mut self, list: &List) -> BTreeSet<String> {
-        self.list.clone_from(list);
         self.names.retain(|name| !list.contains_key(name));
         self.names.truncate(NAMES_MAX);
         let dropped = self.names.iter().cloned().collect();

@@ -12,6 +12,7 @@ use api::error::{self, Status};
 use auto_cluster::{Answer, Change, List, Reconciler, Reply, Report, State, Step, Survey};
 use config::{AutoCluster, Config};
 use disk::Disk;
+use fence::Rival;
 use logging::Log;
 use member::frontend::{PeerRequest, Reconfiguration};
 use member::{Fatal, Shared};
@@ -21,7 +22,7 @@ use rafthttp::{Dialer, HttpResponse};
 use super::record::Record;
 use super::{ListWatcher, Reasons, start_checks, wire};
 use crate::bootstrap::StartError;
-use crate::driver::{Driver, Event};
+use crate::driver::Driver;
 use crate::fencing::Fencing;
 use crate::metrics::Metrics;
 
@@ -39,7 +40,6 @@ pub struct Parts {
     pub driver: Arc<Driver>,
     /// Passes a request to a front thread, which sends back the result.
     pub submit: Box<dyn Fn(PeerRequest, ResultSender) + Send>,
-    pub events: Sender<Event>,
     pub dialer: Dialer,
     /// Where the results of each round are published for `doctor`.
     pub metrics: Arc<Metrics>,
@@ -59,7 +59,6 @@ pub struct Running {
     /// See [`Survey::is_refused`].
     is_refused: AtomicBool,
     since: Instant,
-    holds_clients: AtomicBool,
     latest: Mutex<Latest>,
 }
 
@@ -105,7 +104,6 @@ impl Running {
             client_url: config.advertise_client_urls.first().map(ToString::to_string),
             is_refused: AtomicBool::new(false),
             since: Instant::now(),
-            holds_clients: AtomicBool::new(record.is_only_copy),
             latest: Mutex::new(Latest {
                 list: settings.list.clone(),
                 dropped: record.note_list(&settings.list),
@@ -113,12 +111,6 @@ impl Running {
                 reconciler: Reconciler::default(),
             }),
         }))
-    }
-
-    /// Whether clients have to wait although the member is ready. A restored cluster begins with one member, and it
-    /// shouldn't acknowledge writes that the loss of a single disk would undo.
-    pub fn holds_clients(&self) -> bool {
-        self.holds_clients.load(Ordering::SeqCst)
     }
 
     /// Takes note that a peer has refused a raft connection, saying that this member was removed. One peer's word isn't
@@ -160,7 +152,7 @@ impl Running {
         let mut stored = Record::read(&*self.disk, &self.data_dir);
         let mut record = stored.clone();
         while !self.shared.raft_status.is_stopped() {
-            self.take_list(watcher.poll(log), &mut record, parts);
+            self.take_list(watcher.poll(log), &mut record);
             // If the disk is full, the member carries on with the record in memory, and tries again in the next round.
             if record != stored && record.write(&*self.disk, &self.data_dir).is_ok() {
                 stored = record.clone();
@@ -177,6 +169,7 @@ impl Running {
                 drop(first_look.take());
             }
             parts.driver.set_moved_members(moved);
+            let rivals = lock(&self.latest).reconciler.rivals().to_vec();
             let pause = if step == Step::Idle {
                 IDLE_PAUSE
             } else {
@@ -206,21 +199,13 @@ impl Running {
                 "" => reasons.clear(),
                 note => reasons.report("--auto-cluster is waiting", note, log),
             }
-            *lock(&parts.metrics.findings.roster) = Some(roster(&survey, &note));
+            *lock(&parts.metrics.findings.roster) = Some(roster(&survey, &note, &rivals));
             lock(&self.latest).note = note;
             thread::sleep(pause);
         }
     }
 
-    /// Adopts the current list, and lets clients in once the data has a second copy or isn't meant to have one.
-    fn take_list(&self, list: List, record: &mut Record, parts: &Parts) {
-        let info = self.shared.cluster_info();
-        let voters = info.members.iter().filter(|member| !member.is_learner).count();
-        if record.is_only_copy && self.shared.is_ready() && (voters > 1 || list.len() == 1) {
-            record.is_only_copy = false;
-            self.holds_clients.store(false, Ordering::SeqCst);
-            let _ = parts.events.send(Event::Ready);
-        }
+    fn take_list(&self, list: List, record: &mut Record) {
         let mut latest = lock(&self.latest);
         latest.dropped = record.note_list(&list);
         latest.list = list;
@@ -293,7 +278,7 @@ impl Running {
                 has_only_founders: state_machine::cluster_id(info.members.iter().map(|member| member.id))
                     == shared.cluster_id,
                 dropped: latest.dropped.clone(),
-                process: Some(self.fencing.process),
+                process: self.fencing.process,
                 store: Some((view.applied_index, view.applied_term, view.revision)),
                 client_url: self.client_url.clone(),
                 has_quorum,
@@ -304,7 +289,7 @@ impl Running {
     }
 }
 
-fn roster(survey: &Survey, note: &str) -> doctor::Roster {
+fn roster(survey: &Survey, note: &str, rivals: &[Rival]) -> doctor::Roster {
     let listed = survey.own.list.iter().map(|(name, url)| {
         let answer = survey.answers.get(url);
         doctor::RosterEntry {
@@ -320,6 +305,7 @@ fn roster(survey: &Survey, note: &str) -> doctor::Roster {
     doctor::Roster {
         listed: listed.collect(),
         note: note.to_owned(),
+        rivals: rivals.to_vec(),
     }
 }
 

@@ -1,42 +1,12 @@
 //! Refuses to start a member that would harm its peers as soon as it ran.
 
 use auto_cluster::Report;
-use config::{AutoCluster, Config};
-use disk::Disk;
+use config::AutoCluster;
 use member::Shared;
 use rafthttp::Dialer;
 
-use super::record::Record;
 use super::wire;
 use crate::bootstrap::StartError;
-
-/// Refuses `--force-new-cluster` while another listed member runs with data. Call this before the member is opened,
-/// because the flag changes its log for good.
-pub fn may_force(config: &Config, disk: &dyn Disk, dialer: &Dialer) -> Result<(), StartError> {
-    // Somebody who follows etcd's instructions may leave out --auto-cluster. At another address, it is only a copy.
-    let mut remembered = Record::read(disk, &config.data_dir).list;
-    let is_ours = |listed: &String| {
-        config
-            .initial_advertise_peer_urls
-            .iter()
-            .any(|url| url.to_string() == *listed)
-    };
-    if !remembered.values().any(is_ours) {
-        remembered.clear();
-    }
-    let list = config
-        .auto_cluster
-        .as_ref()
-        .map_or(&remembered, |settings| &settings.list);
-    let mut others = list.iter().filter(|(other, _)| **other != config.name);
-    match others.find(|(_, url)| wire::ask(dialer, url, &Report::of_onlooker(url)).has_data()) {
-        None => Ok(()),
-        Some((other, _)) => Err(StartError::Settings(format!(
-            "--force-new-cluster would split the cluster, because {other} is running with its data; nothing was changed. \
-             Remove the flag. If the cluster has lost its quorum for good, stop all members and run 'mainstay recover'"
-        ))),
-    }
-}
 
 /// Refuses a data directory that belongs to another listed member, since two processes would then share one vote.
 pub(super) fn has_own_data(name: &str, settings: &AutoCluster, shared: &Shared) -> Result<(), StartError> {

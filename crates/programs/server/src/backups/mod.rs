@@ -4,15 +4,15 @@
 //! and the member's state (`source`), and passes the resulting actions to three worker threads (`workers`). Each worker
 //! serves one *lane*: backups, log files or heartbeats, so a long backup delays neither of the others. A fourth worker
 //! lists the target while somebody has the console's Backups page open (`listing`), and a fifth looks for a cluster that
-//! has replaced ours (`succession`).
+//! has replaced ours (`records`).
 //!
 //! The rest of the server never waits for these threads, except for the final upload at shutdown. A slow or unreachable
 //! backup target therefore doesn't block clients.
 
 mod listing;
 mod other_clusters;
+mod records;
 mod source;
-mod succession;
 mod workers;
 
 use std::sync::atomic::Ordering;
@@ -22,8 +22,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use backup::{
-    Action, Archiver, ArchiverOptions, Format, Gap, Input, Inventory, Lane, Observation, Outcome, Output,
-    Settings, State, Time,
+    Archiver, ArchiverOptions, Gap, Input, Inventory, Lane, Outcome, Output, Settings, State, Time,
 };
 use logging::Log;
 use mutex::lock;
@@ -32,8 +31,8 @@ use types::LogIndex;
 use crate::fencing::Fencing;
 use crate::metrics::backups::{LogStatus, Status};
 use listing::Lister;
+use records::Records;
 pub use source::Source;
-use succession::Succession;
 use workers::{Common, Message, Supervisor};
 
 /// How often we sample the applied index to timestamp writes. Because of this delay, a write in the last 100 ms of a
@@ -117,7 +116,7 @@ pub fn start(
     let driver = Driver {
         supervisors: [Lane::Log, Lane::Backup, Lane::Heartbeat]
             .map(|lane| Supervisor::new(lane, common.clone())),
-        succession: Succession::start(&common, first_look, log),
+        records: Records::start(&common, first_look, log),
         lister: Lister::new(common.clone(), status.clone()),
         common,
         log: log.clone(),
@@ -158,7 +157,7 @@ struct Driver {
     /// Indexed by [`Lane`].
     supervisors: [Supervisor; 3],
     lister: Lister,
-    succession: Succession,
+    records: Records,
     log: Log,
     status: Arc<Mutex<Status>>,
     started_at: Instant,
@@ -179,7 +178,7 @@ impl Driver {
                 Ok(Message::Report(received)) => report = Some(received),
                 Err(_) => {}
             }
-            self.succession.tick(&mut report, Instant::now());
+            self.records.tick(&mut report, Instant::now());
             self.lister.tick(&mut report, Instant::now());
             if let Some(report) = report {
                 if let Some(bytes) = report.held_bytes {
@@ -192,11 +191,8 @@ impl Driver {
             if let Some(Input::Done(lane, Ok(outcome))) = &input {
                 self.report(outcome, self.supervisors[*lane as usize].elapsed());
             }
-            let seen = self.common.source.observe(self.common.settings.options.format);
+            let seen = self.common.source.observe();
             for output in archiver.handle(input.unwrap_or(Input::Tick), &seen, self.now()) {
-                if matches!(output, Output::Run(_, Action::BackUp(Format::V1))) {
-                    self.report_uncompressed(&seen);
-                }
                 self.carry_out(output);
             }
             self.common
@@ -294,31 +290,12 @@ impl Driver {
                 .emit(),
             Outcome::LastHeartbeat(_)
             | Outcome::HeartbeatStored(_)
-            | Outcome::Decisions { .. }
+            | Outcome::Standing(_)
             | Outcome::End(_)
             | Outcome::Entry(_)
             | Outcome::Catalog(_)
             | Outcome::EntriesMissing => {}
         }
-    }
-
-    /// Says which members keep the next backup from being compressed.
-    fn report_uncompressed(&self, seen: &Observation) {
-        let info = self.common.source.shared.cluster_info();
-        let names = |format: Option<Format>| -> Vec<String> {
-            let members = info
-                .members
-                .iter()
-                .filter(|member| seen.formats.get(&member.id) == Some(&format));
-            members
-                .map(|member| backup::Voter::new(member.id, &member.name, &[]).name)
-                .collect()
-        };
-        self.log
-            .info("taking a backup without compression, because not every member is known to accept it")
-            .list("older-or-opted-out", names(Some(Format::V1)))
-            .list("unreachable", names(None))
-            .emit();
     }
 
     fn report_listing(&self, inventory: &Inventory) {

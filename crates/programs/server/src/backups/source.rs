@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backup::{Cluster, Format, MemberHash, Observation, Point, Rules, Voter};
+use backup::{Cluster, MemberHash, Observation, Point, Rules, Voter};
 use disk::Disk;
 use journal_protocol::{CompactionHash, MemberRow};
 use member::Shared;
 use rafthttp::{Call, Dialer};
 use types::{LogIndex, Lookup, MemberId, Revision, Term};
 
-use crate::peer_kinds::{BACKUP_TARGET_HEADER, PeerKinds};
+use crate::peer_kinds::BACKUP_TARGET_HEADER;
 use crate::{bootstrap, peer_codec};
 
 /// The timeout for a peer's hash. It is generous because the peer has to read all its revisions.
@@ -22,7 +22,6 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a backup waits for the data file to catch up with the committed entries.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
-const ADDRESS_WAIT_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
 pub struct Source {
@@ -30,7 +29,6 @@ pub struct Source {
     pub views: mvcc::ViewSource,
     pub rules: Rules,
     dialer: Dialer,
-    peer_kinds: PeerKinds,
     journal: Option<config::Journal>,
     disk: Arc<dyn Disk>,
     wal_dir: PathBuf,
@@ -44,7 +42,6 @@ impl Source {
         dialer: &Dialer,
         disk: &Arc<dyn Disk>,
         config: &member::Config,
-        peer_kinds: &PeerKinds,
         journal: Option<config::Journal>,
     ) -> Source {
         Source {
@@ -56,7 +53,6 @@ impl Source {
                 learners_max: config.learners_max,
             },
             dialer: dialer.clone(),
-            peer_kinds: peer_kinds.clone(),
             journal,
             disk: disk.clone(),
             wal_dir: config.wal_dir(),
@@ -75,7 +71,7 @@ impl Source {
         held.saturating_sub(1) as u64 * wal::SEGMENT_BYTES
     }
 
-    pub(super) fn observe(&self, own_format: Format) -> Observation {
+    pub(super) fn observe(&self) -> Observation {
         let (shared, view, info) = (&self.shared, self.views.load(), self.shared.cluster_info());
         let others = info
             .members
@@ -101,12 +97,8 @@ impl Source {
                 shared.raft_status.leader()
             },
             running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
-            peer_urls: (info.members.iter().filter(|member| !member.is_learner))
-                .flat_map(|member| member.peer_urls.clone())
-                .collect(),
             has_peers: info.members.len() > 1,
             election_timeout: self.election_timeout,
-            formats: self.peer_kinds.backup_formats(shared, own_format),
         }
     }
 
@@ -201,18 +193,6 @@ impl Cluster for Source {
             let has_index =
                 mvcc::schema::consistent_index(&view.db).is_ok_and(|(index, _)| index > LogIndex::ZERO);
             has_index && view.hash().revision() >= revision
-        })?;
-        // A restore recognizes the cluster by the addresses in its backups, and changing those creates no revision. This
-        // wait is short, because a data file from etcd 3.5 may never have the right ones.
-        let began = Instant::now();
-        wait_until(|| {
-            let rows = mvcc::schema::members(&self.views.load().db).unwrap_or_default();
-            let stored = Vec::from_iter(rows.into_iter().map(state_machine::Member::from_row));
-            let is_stored =
-                |member: &state_machine::Member| stored.iter().any(|row| row.peer_urls == member.peer_urls);
-            self.shared.cluster_info().members.iter().all(is_stored)
-                || self.shared.journal.is_some()
-                || began.elapsed() > ADDRESS_WAIT_MAX
         })?;
         let stream = self.views.load().db.stream();
         backup::write_snapshot(stream, to)

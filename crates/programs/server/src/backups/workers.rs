@@ -188,7 +188,7 @@ impl Supervisor {
         self.hung.retain(|vitals| vitals.strong_count() > 0);
         let attempt = self.hung.len() as u32 + 1;
         self.stall_max = STALL_MAX.min(match action {
-            Action::ExchangeDecisions { .. } => URGENT_STALL * attempt.pow(2),
+            Action::ExchangeRecords(_) => URGENT_STALL * attempt.pow(2),
             Action::FindHeartbeat | Action::Beat(_) => HEARTBEAT_STALL * attempt,
             _ => STALL_MAX,
         });
@@ -353,8 +353,8 @@ impl Task {
                 // Backups must go on while the database is away, so we just try again before the next action.
                 must_record_target = source.record_target(&digest).is_err();
             }
-            // Clients may be waiting for the decisions, which we can read even if the target has no room for a mark.
-            if !matches!(action, Action::ExchangeDecisions { .. }) {
+            // Clients may be waiting for the records, which we can read even if the target has no room for a mark.
+            if !matches!(action, Action::ExchangeRecords(_)) {
                 adopted?;
             }
             let mut worker = Worker {
@@ -374,8 +374,11 @@ impl Task {
                     (source.shared.wal_is_suspect).store(true, std::sync::atomic::Ordering::SeqCst);
                 }
             })?;
-            if let Outcome::Decisions { standing, .. } = &outcome {
-                common.fencing.note_target(standing);
+            match &outcome {
+                Outcome::Standing(found) => common.fencing.update(|fence| fence.standing.merge(found)),
+                // This may fail if the target forbids overwriting. We then write the records again once they have expired.
+                Outcome::BackedUp { .. } => drop(archive.write_records(&common.fencing.current().standing)),
+                _ => {}
             }
             // Keeping `doctor` informed must not fail a backup, so we ignore errors and try again next time.
             let has_open_loss = lock(&common.status).losses.iter().any(|loss| !loss.is_accepted);
@@ -561,8 +564,7 @@ mod tests {
         let mut supervisor = Supervisor::with_work(Lane::Heartbeat, String::new(), mpsc::channel().0, work);
         let now = Instant::now();
         for seconds in [5u32, 20, 45] {
-            let (known, examined) = Default::default();
-            supervisor.run(Action::ExchangeDecisions { known, examined }, now);
+            supervisor.run(Action::ExchangeRecords(Default::default()), now);
             assert!(supervisor.time_out(now + seconds * SECOND).is_none());
             assert!(supervisor.time_out(now + (seconds + 1) * SECOND).is_some());
         }

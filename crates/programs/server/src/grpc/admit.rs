@@ -41,7 +41,7 @@ impl ConnectionPolicy {
             && [
                 doctor::EXAMINE_METHOD,
                 doctor::TIMES_METHOD,
-                doctor::KEEP_METHOD,
+                doctor::UNFENCE_METHOD,
                 audit::history::METHOD,
             ]
             .contains(&target)

@@ -98,13 +98,6 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
     page["member_id"] = json!(common.shared.member_id);
     page["process"] = json!(common.fencing.process);
     page["cluster_id"] = json!(common.shared.cluster_id);
-    // `backup now` can't reach the peer ports, so it asks here which format all members can read.
-    let own_format = backup::Settings::format(&common.config);
-    let formats = common
-        .driver
-        .peer_kinds
-        .backup_formats(&common.shared, own_format);
-    page["backup_format"] = json!(backup::Format::agreed(formats.into_values()) as u64);
     let backups = common.backups.as_ref();
     if let Some(status) =
         backups.filter(|_| access > Access::Anonymous && headers.contains_key(doctor::NEW_BACKUP))
@@ -177,12 +170,16 @@ fn reader_authorization(headers: &HeaderMap) -> (String, console::Lane) {
     }
 }
 
-/// Responds to [`doctor::KEEP_METHOD`].
-pub async fn keep(front: &Rc<Front>, headers: &HeaderMap, connection: console::Connection) -> Response<Body> {
+/// Responds to [`doctor::UNFENCE_METHOD`].
+pub async fn unfence(
+    front: &Rc<Front>,
+    headers: &HeaderMap,
+    connection: console::Connection,
+) -> Response<Body> {
     let (authorization, lane) = authorization(headers);
     let kept = crate::console::run(front, lane, None, move |local| {
         match local.common.console.access(local, &connection, &authorization) {
-            Ok(Access::Root) => local.common.fencing.keep(),
+            Ok(Access::Root) => Ok(local.common.fencing.lift()),
             _ => Err("this needs the root role; give --user=root and its password"),
         }
     });
@@ -337,8 +334,8 @@ fn host(common: &Common) -> doctor::Host {
         .insert("limits-file".to_owned(), common.shared.limits.rules().summary());
     doctor::Host {
         limits_problem: common.shared.limits_report().problem.clone(),
-        fence_reason: fence.reason(),
-        fence,
+        fenced_for: fence.reason(),
+        evicted: fence.standing.evicted,
         roster,
         earlier_data: backups
             .into_iter()

@@ -202,7 +202,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
             match request.uri().path() {
                 doctor::TIMES_METHOD => doctor_page::times(&front, request.headers(), connection).await,
                 audit::history::METHOD => doctor_page::history(&front, request.headers(), connection).await,
-                doctor::KEEP_METHOD => doctor_page::keep(&front, request.headers(), connection).await,
+                doctor::UNFENCE_METHOD => doctor_page::unfence(&front, request.headers(), connection).await,
                 _ => doctor_page::call(&front, request.headers(), connection).await,
             }
         }

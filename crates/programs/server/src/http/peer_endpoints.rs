@@ -42,7 +42,6 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
             if let Some(standing) = request.header(crate::fencing::STANDING_HEADER) {
                 front.common.fencing.hear(standing);
             }
-            let backup_format = backup::Settings::format(&front.common.config) as u64;
             let target = front
                 .common
                 .backups
@@ -55,10 +54,6 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
                 .with(
                     crate::peer_kinds::BACKUP_TARGET_HEADER,
                     target.as_deref().unwrap_or("none"),
-                )
-                .with(
-                    crate::peer_kinds::BACKUP_FORMAT_HEADER,
-                    &backup_format.to_string(),
                 )
         }),
         "/members" => only("GET", &request, || {

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use api::url::Url;
 use api::version::Version;
-use fence::Reason;
 use gocompat::quote;
 use logging::Log;
 use member::{RaftRequest, Router, ToApply, ToRaft};
@@ -81,7 +80,7 @@ fn version_call(fencing: &Fencing) -> Call {
 
 /// Tells the leader what a fenced follower knows. The leader's own polls miss a follower whose name now leads elsewhere.
 ///
-/// etcd and Mainstay 1.1.0 know no fences, and would go on serving their clients. We take the leadership from them.
+/// etcd knows no fences, and would go on serving its clients, so we take the leadership from it.
 fn warn_leader(driver: &Arc<Driver>, peers: &Peers, leader: MemberId) {
     let Some(transport) = driver.transport() else {
         return;
@@ -92,12 +91,8 @@ fn warn_leader(driver: &Arc<Driver>, peers: &Peers, leader: MemberId) {
         transport.call(url, version_call(&fencing), move |response| {
             let is_unaware =
                 response.is_ok_and(|it| version_of(&it).is_some() && it.header(STANDING_HEADER).is_none());
-            // A member that merely can't read its backup target knows nothing against the cluster.
-            let is_certain = matches!(
-                fencing.current().reason(),
-                Some(Reason::Replaced(_) | Reason::Split)
-            );
-            if let Some(driver) = driver.upgrade().filter(|_| is_unaware && is_certain) {
+            let is_replaced = fencing.current().standing.is_replaced();
+            if let Some(driver) = driver.upgrade().filter(|_| is_unaware && is_replaced) {
                 driver.to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
                 driver.run_stages();
             }

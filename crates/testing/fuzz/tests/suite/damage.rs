@@ -181,7 +181,7 @@ impl Directory {
         };
         let seen = match observe(&files, &self.config, &self.snapshot_record) {
             Ok(seen) if seen == self.intact => return Ok(Outcome::RightData),
-            Err(text) if text.contains(name.to_str().unwrap()) && text.contains("--rejoin") => {
+            Err(text) if text.contains(name.to_str().unwrap()) && text.contains("mainstay rejoin") => {
                 return Ok(Outcome::Refused);
             }
             Err(text) if text.contains(name.to_str().unwrap()) && text.contains("downgrade the") => {

@@ -1,8 +1,9 @@
-//! The operator who splits a cluster by forcing, restoring and copying members, and who sorts it out in the end.
+//! The operator who splits a cluster by forcing, restoring, recovering and copying members, and who sorts it out in the end.
 
 use std::collections::BTreeSet;
 
 use auto_cluster::Member;
+use fence::{Fence, Standing};
 use types::MemberId;
 
 use super::{Cluster, Disk, Log, MACHINES, Process, World};
@@ -18,7 +19,7 @@ impl World {
                 .clone()
                 .filter(|(id, log)| log.index > 0 && log.has_voter(*id))
         };
-        match (self.rng.u8(..4), data_of(at), data_of(other)) {
+        match (self.rng.u8(..5), data_of(at), data_of(other)) {
             (0, Some((id, mut log)), _) => {
                 let evicted = Vec::from_iter(
                     log.members
@@ -27,7 +28,7 @@ impl World {
                 );
                 log.removed.extend(&evicted);
                 log.index += evicted.len() as u64;
-                self.machines[at].disk.fence.standing.note_evicted(&evicted);
+                self.machines[at].disk.fence.note_forced(&evicted);
                 self.fork(at, id, log, "is started with --force-new-cluster");
             }
             (1, _, Some((id, log))) if other != at => {
@@ -36,6 +37,17 @@ impl World {
             }
             (2, Some(_), _) => self.restore(at),
             (3, Some(_), _) if self.rng.bool() => (0..self.list.len()).for_each(|at| self.restore(at)),
+            (4, Some((_, log)), _) => {
+                let id = MemberId(self.number());
+                self.machines[at].disk.fence = Fence {
+                    standing: Standing::replacing([cluster_id(&log)]),
+                    has_served: true,
+                    ..Fence::default()
+                };
+                self.replaced.insert(cluster_id(&log));
+                let own = alone(at, id, &self.machines[at].url);
+                self.fork(at, id, own, "is recovered as a replacement");
+            }
             _ => {}
         }
     }
@@ -43,14 +55,8 @@ impl World {
     /// Restores a snapshot with the default settings, which give the same IDs everywhere.
     fn restore(&mut self, at: usize) {
         let id = MemberId(1 << 40);
-        let member = Member {
-            id,
-            name: super::name_of(at),
-            peer_urls: vec!["default".to_owned()],
-            ..Member::default()
-        };
         self.machines[at].disk = Disk::default();
-        self.fork(at, id, Log::of_founders(vec![member]), "gets a restored snapshot");
+        self.fork(at, id, alone(at, id, "default"), "gets a restored snapshot");
     }
 
     fn fork(&mut self, at: usize, id: MemberId, mut log: Log, what: &str) {
@@ -65,9 +71,11 @@ impl World {
             log: log.clone(),
             leader: None,
             copy_of,
+            is_minority: !self.machines[at].disk.fence.has_served
+                && 2 * log.voters().count() <= self.list.len(),
         });
         let disk = &mut self.machines[at].disk;
-        (disk.data, disk.ticket) = (Some((id, log)), None);
+        (disk.data, disk.ticket, disk.must_join) = (Some((id, log)), None, false);
     }
 
     /// Whether a machine has a leader, and whether it is fenced.
@@ -79,37 +87,76 @@ impl World {
         )
     }
 
-    /// Returns the history that accepts writes, and fails if there are several.
-    fn serving(&self) -> Result<Option<usize>, String> {
-        let serving = Vec::from_iter((0..MACHINES).filter(|at| self.state_of(*at) == (true, false)));
-        let histories = BTreeSet::from_iter(serving.iter().filter_map(|at| self.history_of(*at)));
-        match histories.len() {
-            0 | 1 => Ok(histories.first().copied()),
-            _ => Err(format!(
-                "the machines {serving:?} accept writes as separate clusters"
+    /// The machines that have a leader, and that are fenced or not.
+    fn with_leader(&self, is_fenced: bool) -> Vec<usize> {
+        Vec::from_iter((0..MACHINES).filter(|at| self.state_of(*at) == (true, is_fenced)))
+    }
+
+    /// Checks that the right clusters accept writes, and that each of them reports the others.
+    fn check_sides(&self) -> Result<(), String> {
+        let log_of = |at: usize| &self.clusters[self.history_of(at).unwrap_or_default()].log;
+        let serving = self.with_leader(false);
+        for at in &serving {
+            let replaces = |other: &usize| {
+                let standing = &self.machines[*other].disk.fence.standing;
+                standing.replaces().contains(&cluster_id(log_of(*at)))
+            };
+            if self.kept != self.history_of(*at) {
+                if self.clusters[log_of(*at).history].is_minority {
+                    return Err(format!("m{at} accepts writes for a minority of the list"));
+                } else if serving.iter().any(replaces) {
+                    return Err(format!("m{at} accepts writes beside its replacement"));
+                }
+            }
+            let is_split = serving
+                .iter()
+                .any(|other| self.history_of(*other) != self.history_of(*at));
+            if let Process::Running(server) = &self.machines[*at].process
+                && is_split != server.reconciler.rivals().iter().any(|rival| rival.is_serving)
+            {
+                return Err(format!(
+                    "m{at} misjudges whether {serving:?} are separate clusters"
+                ));
+            }
+        }
+        let is_needless = |at: &usize| {
+            !self.clusters[log_of(*at).history].is_minority
+                && !self.replaced.contains(&cluster_id(log_of(*at)))
+        };
+        match self.with_leader(true).into_iter().find(is_needless) {
+            Some(at) => Err(format!(
+                "m{at} refuses writes, although nobody has replaced its cluster"
             )),
+            None => Ok(()),
         }
     }
 
-    /// Runs `recover --keep` on one of the fenced members, even if another cluster is serving.
+    /// Runs `unfence` on one of the fenced members, even if another cluster is serving.
     pub(super) fn choose_side(&mut self) -> Result<(), String> {
-        self.serving()?;
-        let fenced = Vec::from_iter((0..MACHINES).filter(|at| self.state_of(*at) == (true, true)));
-        if let Some(at) = self.rng.choice(fenced) {
-            self.note(None, format!("the operator keeps the cluster of m{at}"));
-            self.machines[at].disk.fence.keep(None, 0);
+        self.check_sides()?;
+        if let Some(at) = self.rng.choice(self.with_leader(true)) {
+            self.note(None, format!("the operator lifts the fence of m{at}"));
+            self.machines[at].disk.fence.lift();
             self.kept = self.history_of(at);
         }
         Ok(())
     }
 
-    /// Runs `recover --rejoin` on all members outside the serving cluster.
+    /// Runs `rejoin` on all members outside the cluster that the operator has chosen, or else outside one that serves.
     pub(super) fn reunite(&mut self) -> Result<(), String> {
-        let serving = self.serving()?;
-        if self.kept.is_some() && serving != self.kept {
+        self.check_sides()?;
+        let serving = BTreeSet::from_iter(
+            self.with_leader(false)
+                .iter()
+                .filter_map(|at| self.history_of(*at)),
+        );
+        let is_kept = |at: &usize| self.history_of(*at) == self.kept;
+        if self.kept.is_some_and(|kept| !serving.contains(&kept))
+            || self.with_leader(true).iter().any(is_kept)
+        {
             return Err("the cluster that the operator has kept doesn't accept writes".to_owned());
         }
-        let Some(history) = serving else {
+        let Some(history) = self.kept.or(serving.first().copied()) else {
             // No cluster has a quorum, which is a case for `recover`.
             self.events.clear();
             return Ok(());
@@ -126,4 +173,18 @@ impl World {
         }
         Ok(())
     }
+}
+
+fn cluster_id(log: &Log) -> u64 {
+    state_machine::cluster_id(log.founders.iter().copied())
+}
+
+/// The log of a new cluster whose only member is on the machine `at`.
+fn alone(at: usize, id: MemberId, url: &str) -> Log {
+    Log::of_founders(vec![Member {
+        id,
+        name: super::name_of(at),
+        peer_urls: vec![url.to_owned()],
+        ..Member::default()
+    }])
 }

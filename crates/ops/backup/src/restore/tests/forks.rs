@@ -163,12 +163,7 @@ impl World {
             Action::ReadEntry(index, _) => Outcome::Entry(Some(run.entries[index.0 as usize - 1].clone())),
             Action::ListBackups => Outcome::Catalog(archive.catalog()?),
             Action::ListAll => Outcome::Inventory(archive.inventory()?),
-            Action::Upload {
-                folder,
-                from,
-                marks,
-                format,
-            } => {
+            Action::Upload { folder, from, marks } => {
                 let last = marks.last().map_or(from.index, |mark| mark.index);
                 let mut entries = run.entries[from.index.0 as usize..last.0 as usize]
                     .iter()
@@ -179,18 +174,17 @@ impl World {
                     marks,
                     rules: RULES,
                 };
-                let file = archive.store_log(folder, &header, &mut entries, format, &[], dir)?;
+                let file = archive.store_log(folder, &header, &mut entries, &[], dir)?;
                 archive.delete_receipts_before(&file)?;
                 Outcome::Uploaded(file)
             }
-            Action::BackUp(format) => {
+            Action::BackUp => {
                 run.member.borrow_mut().apply(&run.entries)?;
                 let mut draft = Draft::take(run, dir, &|_, _, _| {})?;
                 (draft.time, draft.point, draft.comparison.verified) =
                     (self.second, Some(self.position()), true);
                 let options = StoreOptions {
                     policy: Some(policy),
-                    format,
                     ..Default::default()
                 };
                 Outcome::BackedUp {
@@ -205,7 +199,7 @@ impl World {
             Action::Beat(beat) => archive
                 .store_heartbeat(beat, true)
                 .map(Outcome::HeartbeatStored)?,
-            Action::ExchangeDecisions { .. } => unreachable!("the archiver leaves this to the server"),
+            Action::ExchangeRecords(_) => unreachable!("the archiver leaves this to the server"),
             Action::Prune(now) => {
                 let inventory = archive.inventory()?;
                 for (entry, _) in inventory

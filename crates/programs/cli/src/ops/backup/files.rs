@@ -73,14 +73,13 @@ pub(crate) const DELETE: Command = command(
     switch(
         "force",
         "Delete the backup even if no other verified backup exists, or if the log archive or an earlier history depends on it",
-    ).formerly("yes"),
+    ),
 ]);
 pub(crate) const SNAPSHOT: Command = command(
     &["backup", "snapshot"],
     "[options] <filename>",
     "Writes a backup or a past state to a verified, decrypted file for 'snapshot restore'",
 )
-.formerly("export")
 .flags(&[
     TARGET,
     CLUSTER_ID,
@@ -287,7 +286,6 @@ pub(super) fn prune(backups: &Backups<'_>) -> Result<(), Failure> {
             backups.archive.delete(entry)?;
         }
         backups.archive.delete_log(&backups.inventory, &files)?;
-        backups.archive.delete_spent_notices(&backups.inventory.catalog)?;
         if let Some(last) = &backups.inventory.heartbeat {
             // A locked bucket refuses to delete recent heartbeats, which is no reason to fail.
             if let Err(error) = backups.archive.prune_heartbeats(last, usize::MAX) {

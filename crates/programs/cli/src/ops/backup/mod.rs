@@ -46,8 +46,7 @@ pub(crate) const CLUSTER_ID: Flag = text_flag(
 pub(crate) const KEY_FILE: Flag = text_flag(
     "backup-key-file",
     "File with the private key that decrypts the backups",
-)
-.formerly("identity");
+);
 pub(crate) const WORK_DIR: Flag = text_flag(
     "backup-work-dir",
     "Directory for a temporary copy of the data (default: ETCD_BACKUP_WORK_DIR, or else TMPDIR)",
@@ -119,8 +118,8 @@ impl Backups<'_> {
 
     /// Sentences about the periods since a time whose changes the target may lack, up to the revision `compacted`.
     pub(crate) fn gaps_since(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
-        let is_needed = |point: &backup::Point| compacted.is_none_or(|revision| point.revision.0 < revision);
-        let only_full = "Full backups only have the changes that weren't compacted yet, and no authors.";
+        let only_full =
+            "Full backups only have the changes that weren't compacted yet, without times or authors.";
         let start = match self.inventory.spans().first() {
             None => Some(format!(
                 "There is no log archive, so changes may be missing. {only_full}"
@@ -131,12 +130,43 @@ impl Backups<'_> {
             )),
             Some(_) => None,
         };
+        start
+            .into_iter()
+            .chain(self.blind_spots(since, compacted))
+            .collect()
+    }
+
+    /// Like [`Backups::gaps_since`], but without the time before the oldest log file.
+    fn blind_spots(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
+        let is_needed = |point: &backup::Point| compacted.is_none_or(|revision| point.revision.0 < revision);
         let gaps =
             (self.inventory.gaps().into_iter()).filter(|gap| gap.to.time >= since && is_needed(&gap.from));
         let gaps = gaps.map(|gap| format!("Changes may be missing {gap}."));
         let end = self.inventory.newest().filter(is_needed);
         let end = end.map(|end| format!("The backups end at {end}, so later changes may be missing."));
-        start.into_iter().chain(gaps).chain(end).collect()
+        self.before_recovery(since)
+            .into_iter()
+            .chain(gaps)
+            .chain(end)
+            .collect()
+    }
+
+    /// If this cluster has replaced another one since a time, says how to search the backups of that one.
+    fn before_recovery(&self, since: i64) -> Option<String> {
+        let location = &self.archive.location;
+        let first = self.inventory.catalog.entries.first();
+        if first.is_some_and(|first| first.id.time < since) {
+            return None;
+        }
+        let (mut older, stored) = (
+            location.replacements().ok()?.before(self.archive.cluster_id),
+            location.clusters().ok()?,
+        );
+        older.retain(|id| stored.contains(id));
+        let flags = Vec::from_iter(older.iter().map(|id| format!("--cluster-id={id:016x}"))).join(" or ");
+        (!older.is_empty()).then(|| {
+            format!("This cluster comes from a recovery. For the changes before it, run this command with {flags}.")
+        })
     }
 
     pub(crate) fn open(context: &Context) -> Result<Backups<'_>, Failure> {
@@ -145,11 +175,11 @@ impl Backups<'_> {
             return Backups::at(context, location, id);
         }
         let is_ambiguous = context.parsed.text(CLUSTER_ID.name).is_empty() && location.clusters()?.len() > 1;
-        let latest = is_ambiguous.then(|| location.latest_clusters(None)).transpose()?;
+        let latest = is_ambiguous.then(|| location.current_clusters()).transpose()?;
         let cluster_id = match latest.as_deref() {
             Some(&[id]) => {
                 note!(
-                    "This is the latest cluster in the target, {id:016x}. --cluster-id selects another one."
+                    "This is the cluster {id:016x}, since the others in the target were replaced. --cluster-id selects another one."
                 );
                 id
             }
@@ -222,7 +252,20 @@ impl undo::Backups for Backups<'_> {
     }
 
     fn state_at(&self, moment: &Moment) -> Result<backup::Restored, HostError> {
-        Ok(self.restore(moment)?)
+        let since = if let Moment::Time(time) = moment {
+            *time
+        } else {
+            i64::MIN
+        };
+        let restored = self.restore(moment);
+        if let Some(text) = restored.as_ref().err().and_then(|_| self.before_recovery(since)) {
+            note!("{text}");
+        }
+        Ok(restored?)
+    }
+
+    fn blind_spots(&self, compacted: Revision) -> Vec<String> {
+        self.blind_spots(i64::MIN, Some(compacted.0))
     }
 
     fn state_with(&self, revision: Revision) -> Result<Snapshot, HostError> {

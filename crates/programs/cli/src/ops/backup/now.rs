@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use backup::age::Recipient;
-use backup::{Archive, Cluster, Draft, Format, MemberHash, RateLimit, StoreOptions, Voter};
+use backup::{Archive, Cluster, Draft, MemberHash, RateLimit, StoreOptions, Voter};
 use client::Client;
 use tokio::runtime::Runtime;
 use types::{MemberId, Revision};
@@ -84,7 +84,6 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         name: name.map(str::to_owned),
         recipients,
         policy: None,
-        format: page["backup_format"].as_u64().map_or(Format::V1, Format::up_to),
     };
     let draft = Draft::take(&remote, &work_dir(context), &progress())?;
     let entry = archive.store(&draft, &options, &progress())?;
@@ -96,7 +95,7 @@ pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     remote.page(&[(doctor::NEW_BACKUP, "true"), ("authorization", &authorization)]);
     let comparison = &draft.comparison;
     let mut size = bytes(draft.snapshot.content.bytes);
-    if let Some(manifest) = entry.manifest().filter(|_| options.format == Format::V2) {
+    if let Some(manifest) = entry.manifest() {
         size += &format!(" (compressed to {})", bytes(manifest.stored_bytes));
     }
     let mut text = format!(
@@ -220,8 +219,7 @@ impl<'a> Remote<'a> {
         Err(first_failure.unwrap_or_else(|| failed("it has no URL")))
     }
 
-    /// Asks the source member which backup target it has used, and which format all members can read. etcd and Mainstay
-    /// 1.0.0 don't know this call.
+    /// Asks the source member which backup target it has used. etcd doesn't know this call.
     fn page(&self, metadata: &[(&str, &str)]) -> Option<serde_json::Value> {
         let ask = async {
             let client = self.connect(&self.source).await?;

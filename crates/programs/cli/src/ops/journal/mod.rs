@@ -91,7 +91,7 @@ pub(crate) const EXPORT: Command = command(
     &["journal", "snapshot"],
     "<filename>",
     "Saves a journal's data as a snapshot that etcd and Mainstay can restore",
-).formerly("export")
+)
 .flags(&[
     URL,
     SCHEMA,

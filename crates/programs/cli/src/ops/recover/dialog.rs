@@ -2,10 +2,10 @@
 //! error, so that standard output carries only the JSON result.
 
 use std::fmt::Display;
-use std::io::stdin;
+use std::io::{IsTerminal, stdin};
 
 use installation::Installation;
-use recovery::{Action, Answers, Files, Options, Outcome, Plan, Recovery, Source};
+use recovery::{Action, Answers, Files, Outcome, Plan, Recovery, Rejoin, Source};
 use serde_json::json;
 
 use crate::Failure;
@@ -15,7 +15,6 @@ use crate::context::print::Format;
 pub(super) struct Dialog<'a> {
     pub(super) context: &'a Context,
     pub(super) installation: &'a Installation,
-    pub(super) options: &'a Options,
 }
 
 impl Dialog<'_> {
@@ -44,9 +43,7 @@ impl Dialog<'_> {
                         "That loses no write, but it is only the first step. The other members have another history, so this \
                          one may have the only copy of your data. Afterwards, stop all members and run this command again.",
                     ),
-                    None => self.show(
-                        "No write is lost, and the member stays in its cluster. The command stops if the result is in doubt.",
-                    ),
+                    None => self.show("No write is lost, and the member stays in its cluster."),
                     Some(lost) => self.show(format!(
                         "The writes in the entries {} to {}, and any after them, would be lost. To accept that, add --confirm={:x}",
                         lost.start(),
@@ -58,11 +55,13 @@ impl Dialog<'_> {
             Action::SetAside(_) => self.show(
                 "The plan is to set the damaged snapshot files aside. No write is lost, and the member stays in its cluster.",
             ),
-            Action::Rejoin(_) if self.options.is_dry_run => {
-                let dir = self.installation.config.data_dir.display();
-                self.show(format!("The files in {dir} would be moved aside."));
+            Action::Rejoin(Rejoin { given_up: None, .. }) => {}
+            Action::Rejoin(Rejoin { urls, given_up: Some(data), cluster_id }) => {
+                self.show(format!("\nThe plan is to join the cluster at {urls}, and to set this member's own data aside."));
+                self.show_row("  Given up", format!("{data}, from the cluster {cluster_id:x}"));
+                self.show("Unless that cluster has the same data, this may be the last copy.");
+                self.show(format!("A script confirms this by --confirm={cluster_id:x}\n"));
             }
-            Action::Rejoin(_) => {}
             Action::Resume => self.show("Finishing an interrupted recovery, with the options that it had."),
         }
     }
@@ -89,12 +88,20 @@ impl Dialog<'_> {
         );
         self.show_row("  Data", summary.data);
         self.show_row("  Lost", summary.lost);
-        if plan.is_copy && !wants_copy {
+        if let Some(local) = seen
+            .local
+            .cluster_id
+            .filter(|id| *id != plan.cluster_id && !wants_copy)
+        {
             self.show_row(
-                "  Copy",
-                "The new cluster counts as a copy, so old members won't refuse writes if they return. \
-                 If this isn't a drill, add --as=replacement.",
+                "  Replaced",
+                format!("also the cluster {local:x}, to which this member belongs"),
             );
+        }
+        if seen.cluster_id.is_none() && !wants_copy {
+            let text = "The ID above is derived from the file's members. If they have ever changed, give the real one as \
+                        --cluster-id, or old members won't learn that they are replaced.";
+            self.show_row("  Warning", text);
         }
         if let Some(command) = summary.enable_authentication {
             self.show_row(
@@ -110,9 +117,16 @@ impl Dialog<'_> {
             ),
             false => self.show_conditions(plan, &others),
         }
+        let mut purpose = "";
+        if seen.lacks_purpose() {
+            purpose = "--as=replacement ";
+            self.show(
+                "That is the plan for --as=replacement. With --as=copy, the old cluster is left alone.",
+            );
+        }
         let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
         self.show(format!(
-            "A script confirms this by --gone={gone} --confirm={old}\n"
+            "A script confirms this by {purpose}--gone={gone} --confirm={old}\n"
         ));
     }
 
@@ -126,34 +140,53 @@ impl Dialog<'_> {
             self.show(format!(
                 "  - The old cluster has no further members besides {others}."
             ));
-            self.show("  - Each of them is destroyed, or stays stopped until 'recover --rejoin' has run on its machine.");
+            self.show(
+                "  - Each of them is destroyed, or stays stopped until 'rejoin' has run on its machine.",
+            );
         }
         for successor in &plan.successors {
             self.show(format!(
-                "  - The same holds for all members of the cluster {successor}."
+                "  - The same holds for all members of the cluster {successor}, an earlier replacement, which is replaced too."
             ));
         }
     }
 
-    /// Gets the operator's confirmation of a new cluster, from `--gone` and `--confirm`. If neither flag is given, reads
+    /// Asks whether the new cluster is a copy. Only a person is asked, because a script's input is meant for the next question.
+    pub(super) fn ask_purpose(&self) -> Result<Option<bool>, Failure> {
+        let mut answer = String::new();
+        if stdin().is_terminal() {
+            self.show("A replacement makes the old cluster refuse writes if it comes back. A copy leaves it alone, as in a drill.");
+            self.show("Type 'replacement' or 'copy':");
+            stdin().read_line(&mut answer)?;
+        }
+        Ok(super::is_copy(answer.trim()))
+    }
+
+    /// Gets the operator's confirmation, from `--gone` and `--confirm`. If neither flag is given, reads
     /// the answers from one line of standard input.
-    pub(super) fn ask(&self, action: &Action) -> Result<Answers, Failure> {
-        let Action::Replace(plan) = action else {
-            return Ok(Answers::default());
-        };
+    pub(super) fn ask(&self, recovery: &Recovery<'_>, action: &Action) -> Result<Answers, Failure> {
         let parsed = &self.context.parsed;
-        let (mut gone, mut cluster_id) = (parsed.list("gone").join(","), parsed.text("confirm").to_owned());
-        if !parsed.given("confirm") && !parsed.given("gone") {
-            if plan.others.is_empty() && plan.successors.is_empty() {
-                self.show("To confirm, type the ID of the old cluster:");
-                stdin().read_line(&mut cluster_id)?;
-            } else {
+        let plan = match action {
+            Action::Replace(plan) if !recovery.situation().lacks_purpose() => Some(plan),
+            Action::Rejoin(Rejoin {
+                given_up: Some(_), ..
+            }) => None,
+            _ => return Ok(Answers::default()),
+        };
+        let mut gone = plan.map_or(String::new(), |_| parsed.list("gone").join(","));
+        let mut cluster_id = parsed.text("confirm").to_owned();
+        let is_scripted = parsed.given("confirm") || plan.is_some() && parsed.given("gone");
+        if !is_scripted {
+            if let Some(plan) = plan.filter(|plan| !plan.others.is_empty() || !plan.successors.is_empty()) {
                 self.show(match plan.successors.is_empty() {
                     true => "To confirm, type the names of the other members:",
                     false => "To confirm, type the names of the other members and the IDs of those clusters:",
                 });
                 stdin().read_line(&mut gone)?;
                 cluster_id = format!("{:x}", plan.cluster_id);
+            } else {
+                self.show("To confirm, type the ID of the old cluster:");
+                stdin().read_line(&mut cluster_id)?;
             }
         }
         Ok(Answers {
@@ -213,16 +246,17 @@ impl Dialog<'_> {
             }),
             Action::Rebuild(_) => json!({"source": "rebuild"}),
             Action::SetAside(files) => json!({"source": "rebuild", "damaged_snapshot_files": files}),
-            Action::Rejoin(_) | Action::Resume => json!({}),
+            Action::Rejoin(plan) => json!({"cluster_id": format!("{:x}", plan.cluster_id)}),
+            Action::Resume => json!({}),
         };
         match (action, outcome) {
             (Action::SetAside(_), _) | (_, None) => {}
             (Action::Rebuild(_), Some(outcome)) => report["damaged_file"] = json!(outcome.damaged_file),
             (_, Some(outcome)) => report["old_directories"] = json!(outcome.old_directories),
         }
-        if let Some(successor) = outcome.and_then(|outcome| outcome.successor.as_ref()) {
-            report["new_cluster_id"] = json!(format!("{:x}", successor.cluster_id));
-            report["revision"] = json!(successor.revision);
+        if let Some(cluster) = outcome.and_then(|outcome| outcome.new_cluster) {
+            report["new_cluster_id"] = json!(format!("{:x}", cluster.id));
+            report["revision"] = json!(cluster.revision);
         }
         if self.context.printer.format == Format::Json {
             say!("{}", crate::json::line(&report));

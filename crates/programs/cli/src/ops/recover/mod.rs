@@ -1,19 +1,41 @@
-//! The `recover` command, which turns its flags into [`Options`], shows the plan, and asks the operator to confirm it.
+//! The commands `recover` and `rejoin`, which turn their flags into [`Options`], show the plan, and ask the operator to confirm it.
 //! The `recovery` crate decides what is safe, and does the work.
 
 mod dialog;
-mod keep;
 
 use installation::{Installation, Search};
-use recovery::{Event, Goal, Options, Recovery};
+use recovery::{Action, Event, Goal, Options, Recovery};
 use tokio::runtime::Runtime;
 
 use super::backup::{CLUSTER_ID, KEY_FILE, TARGET, failed, progress, setting};
 use crate::context::Context;
 use crate::context::print::Format;
-use crate::flags::{Command, Kind, Parsed, command, flag, switch, text_flag};
+use crate::flags::{Command, Flag, Kind, Parsed, command, flag, switch, text_flag};
 use crate::{Failure, moment};
 use dialog::Dialog;
+
+const DRY_RUN: Flag = switch("dry-run", "Show the plan without changing anything");
+const UNRELATED: Flag = flag(
+    "unrelated",
+    Kind::List,
+    "",
+    "URLs of old members where another program, such as a load balancer, now answers",
+);
+
+pub(crate) const REJOIN: Command = command(
+    &["rejoin"],
+    "[client URLs] [options] [-- server flags]",
+    "Sets the data of this machine's member aside, so that it can join a running cluster",
+)
+.flags(&[
+    DRY_RUN,
+    text_flag(
+        "confirm",
+        "For scripts: the ID of the cluster whose data is set aside, which confirms the plan without a prompt",
+    ),
+    switch("accept-loss", "Join even though the running cluster lacks some of this member's writes"),
+    UNRELATED,
+]);
 
 pub(crate) const RECOVER: Command = command(
     &["recover"],
@@ -21,7 +43,7 @@ pub(crate) const RECOVER: Command = command(
     "Recovers from quorum loss, restores a backup, or repairs this machine's member",
 )
 .flags(&[
-    switch("dry-run", "Show the plan without changing anything").formerly("plan"),
+    DRY_RUN,
     flag(
         "gone",
         Kind::List,
@@ -33,22 +55,10 @@ pub(crate) const RECOVER: Command = command(
         "confirm",
         "For scripts: the ID of the old cluster, which confirms the plan without a prompt",
     ),
-    flag(
-        "rejoin",
-        Kind::OptionalText,
-        "",
-        "Move this member's damaged or old files aside, so that it can join the running cluster at these \
-         client URLs (default: the other members' URLs)",
-    )
-    .formerly("join"),
-    switch(
-        "keep",
-        "After a split, choose the cluster at the endpoint as the one that accepts writes",
-    ),
     text_flag(
         "as",
-        "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone (default: \
-         a replacement only at the peer URL of an old member)",
+        "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone. Without this flag, \
+         you are asked if there is a backup target",
     ),
     moment::AT,
     moment::REVISION,
@@ -66,12 +76,7 @@ pub(crate) const RECOVER: Command = command(
         "no-backup",
         "Ignore the backup target, even though it may have newer data",
     ),
-    flag(
-        "unrelated",
-        Kind::List,
-        "",
-        "URLs of old members where another program, such as a load balancer, now answers",
-    ),
+    UNRELATED,
     TARGET,
     CLUSTER_ID,
     KEY_FILE,
@@ -81,12 +86,28 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     if ![Format::Simple, Format::Json].contains(&context.printer.format) {
         return Err(context.printer.unsupported());
     }
-    if context.parsed.is("keep") {
-        return runtime.block_on(keep::run(context));
+    // Only `rejoin` has an argument of its own, before the server's flags.
+    let is_rejoin = context.parsed.command.path == REJOIN.path;
+    let (urls, settings): (Vec<String>, _) = match context.args() {
+        [urls, rest @ ..] if is_rejoin && !urls.starts_with('-') => {
+            (urls.split(',').map(str::to_owned).collect(), rest)
+        }
+        all => (Vec::new(), all),
+    };
+    // The URLs become the member's `--join`, which needs a scheme.
+    if let Some(url) = urls.iter().find(|url| !url.contains("://")) {
+        return Err(Failure::bad_args(format!("{url:?} isn't a URL"))
+            .with_tip(format!("write http://{url} or https://{url}")));
     }
-    let installation = installation::find(&Search::new(context.args(), doctor_host::default_host))
+    let installation = installation::find(&Search::new(settings, doctor_host::default_host))
         .map_err(|error| failed(&error).with_tip(error.advice()))?;
-    let mut options = options(context, &installation)?;
+    let mut options = match is_rejoin {
+        true => Options {
+            accepts_loss: context.parsed.is("accept-loss"),
+            ..common_options(context, Goal::Rejoin(urls))
+        },
+        false => recover_options(context, &installation)?,
+    };
     let _copy = match &mut options.goal {
         Goal::Snapshot(path) if path.as_os_str() == "-" => {
             let mut copy = tempfile::NamedTempFile::new()?;
@@ -99,7 +120,6 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let dialog = Dialog {
         context,
         installation: &installation,
-        options: &options,
     };
     let progress = progress();
     let observer = |event: Event<'_>| match event {
@@ -109,65 +129,87 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         Event::Progress { step, bytes, total } => progress(step, bytes, total),
     };
     let mut recovery = Recovery::new(&installation, &options, runtime, &observer);
-    let action = recovery
+    let mut action = recovery
         .plan()
         .map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
+    if matches!(action, Action::Replace(_))
+        && recovery.situation().lacks_purpose()
+        && !options.is_dry_run
+        && let Some(is_copy) = dialog.ask_purpose()?
+    {
+        action = (recovery.set_purpose(is_copy))
+            .map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
+    }
     dialog.show_plan(&recovery, &action);
     if options.is_dry_run {
         dialog.show_how_to_proceed(&recovery, &action);
         dialog.report(&action, None);
         return Ok(());
     }
-    let outcome = recovery.carry_out(&action, &dialog.ask(&action)?);
+    let outcome = recovery.carry_out(&action, &dialog.ask(&recovery, &action)?);
     let outcome = outcome.map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
     dialog.show_outcome(&outcome);
     dialog.report(&action, Some(&outcome));
     Ok(())
 }
 
-fn options(context: &Context, installation: &Installation) -> Result<Options, Failure> {
+/// The options that both commands have.
+fn common_options(context: &Context, goal: Goal) -> Options {
     let parsed = &context.parsed;
-    let target = match &installation.config.backup {
+    let endpoints = parsed.given("endpoints").then(|| context.endpoints.clone());
+    Options {
+        goal,
+        is_dry_run: parsed.is("dry-run"),
+        confirmed_id: u64::from_str_radix(parsed.text("confirm").trim(), 16).ok(),
+        unrelated_urls: parsed.list("unrelated"),
+        client: context.config(endpoints.unwrap_or_default()),
+        has_client_tls: super::doctor::installed::has_tls_flags(context),
+        timeout: context.timeout(),
+        accepts_loss: false,
+        is_copy: None,
+        backup_target: None,
+        backup_cluster: None,
+        key_file: None,
+    }
+}
+
+fn recover_options(context: &Context, installation: &Installation) -> Result<Options, Failure> {
+    let (parsed, backup) = (&context.parsed, installation.config.backup.as_ref());
+    let target = match backup {
         Some(backup) if !parsed.given(TARGET.name) => backup.target.clone(),
         _ => setting(context, TARGET.name),
     };
-    let endpoints = parsed.given("endpoints").then(|| context.endpoints.clone());
-    let auto_cluster = installation.config.auto_cluster.as_ref();
     Ok(Options {
-        goal: goal(parsed)?,
-        is_dry_run: parsed.is("dry-run"),
-        confirmed_id: u64::from_str_radix(parsed.text("confirm").trim(), 16).ok(),
-        gone: parsed.list("gone"),
         is_copy: match parsed.text("as") {
             _ if !parsed.given("as") => None,
-            "copy" => Some(true),
-            "replacement" => Some(false),
-            _ => return Err(Failure::bad_args("--as must be 'copy' or 'replacement'")),
+            word => {
+                Some(is_copy(word).ok_or_else(|| Failure::bad_args("--as must be 'copy' or 'replacement'"))?)
+            }
         },
-        unrelated_urls: parsed.list("unrelated"),
         backup_target: Some(target).filter(|url| !url.is_empty() && !parsed.is("no-backup")),
         backup_cluster: parsed
             .given(CLUSTER_ID.name)
             .then(|| parsed.text(CLUSTER_ID.name).to_owned()),
         key_file: [setting(context, KEY_FILE.name)]
             .into_iter()
-            .chain(auto_cluster.map(|settings| settings.restore_key_file.clone()))
+            .chain(backup.map(|backup| backup.key_file.clone()))
             .find(|path| !path.is_empty()),
-        client: context.config(endpoints.unwrap_or_default()),
-        has_client_tls: super::doctor::installed::has_tls_flags(context),
-        timeout: context.timeout(),
+        ..common_options(context, goal(parsed)?)
     })
+}
+
+/// Parses the purpose of a recovery.
+fn is_copy(word: &str) -> Option<bool> {
+    ["copy", "replacement"].contains(&word).then_some(word == "copy")
 }
 
 /// Where the flags say that the data should come from. Fails if they contradict each other.
 fn goal(parsed: &Parsed) -> Result<Goal, Failure> {
     let given = |name| parsed.given(name).then(|| parsed.text(name));
-    let urls = |text: &str| text.split(',').map(str::to_owned).collect();
     let goals = [
         moment::parse(parsed)?.map(Goal::Moment),
         given("from").map(|name| Goal::Backup(name.to_owned())),
         given("snapshot").map(|path| Goal::Snapshot(path.into())),
-        given("rejoin").map(|text| Goal::Rejoin(if text.is_empty() { Vec::new() } else { urls(text) })),
     ];
     let mut goals = goals.into_iter().flatten();
     match (goals.next(), goals.next()) {
@@ -176,7 +218,7 @@ fn goal(parsed: &Parsed) -> Result<Goal, Failure> {
         )),
         (goal, None) => Ok(goal.unwrap_or(Goal::Newest)),
         _ => Err(Failure::bad_args(
-            "give only one of a moment, --from, --snapshot and --rejoin",
+            "give only one of a moment, --from and --snapshot",
         )),
     }
 }

@@ -1,0 +1,68 @@
+//! Keeps asking the backup target whether another cluster has replaced ours, and leaves our own records there.
+
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
+
+use backup::{Action, Input, Lane};
+use logging::Log;
+
+use super::workers::{Common, Report, Supervisor};
+
+/// We look once per log interval, but at least this often.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
+
+pub(super) struct Records {
+    supervisor: Supervisor,
+    common: Arc<Common>,
+    log: Log,
+    /// False while a look is running, or if there is nothing to look for.
+    is_idle: bool,
+    /// Dropped after the first look.
+    first_look: Option<Sender<()>>,
+    /// Whether the last look has failed.
+    is_blind: bool,
+}
+
+impl Records {
+    pub(super) fn start(common: &Arc<Common>, first_look: Sender<()>, log: &Log) -> Records {
+        let mut this = Records {
+            supervisor: Supervisor::new(Lane::Heartbeat, common.clone()),
+            common: common.clone(),
+            log: log.clone(),
+            is_idle: false,
+            first_look: None,
+            is_blind: false,
+        };
+        // A journal's database decides which cluster is the current one.
+        if common.source.shared.journal.is_none() {
+            this.first_look = Some(first_look);
+            this.look(Instant::now());
+        }
+        this
+    }
+
+    /// The worker passes what it has found to the fence by itself, because that may have to wait for the disk. An abandoned
+    /// worker does so too, so giving up on a look that is merely slow loses nothing.
+    pub(super) fn tick(&mut self, report: &mut Option<Report>, now: Instant) {
+        if let Some(Input::Done(_, result)) = self.supervisor.poll(report, now) {
+            if let (Err(error), false) = (&result, self.is_blind) {
+                let text = "cannot read from the backup target whether another cluster has replaced this one";
+                self.log.warn(text).error(error).emit();
+            }
+            (self.is_blind, self.is_idle, self.first_look) = (result.is_err(), true, None);
+        }
+        let schedule = self.common.settings.log_schedule;
+        let pause = schedule.map_or(PAUSE_MAX, |schedule| schedule.interval().min(PAUSE_MAX));
+        // The pause counts from the start of the last look, so the time for which it hung isn't added on top.
+        if self.is_idle && self.supervisor.elapsed() >= pause {
+            self.look(now);
+        }
+    }
+
+    fn look(&mut self, now: Instant) {
+        self.is_idle = false;
+        let known = self.common.fencing.current().standing;
+        self.supervisor.run(Action::ExchangeRecords(known), now);
+    }
+}

@@ -12,10 +12,9 @@ x-member: &member
   command: [mainstay, server]
   environment:
     ETCD_AUTO_CLUSTER: m1=http://m1:2380,m2=http://m2:2380,m3=http://m3:2380
-    ETCD_AUTO_RESTORE: "true"
     ETCD_DATA_DIR: /var/lib/etcd/data
     ETCD_BACKUP_TARGET: file:///var/backups/etcd
-    ETCD_BACKUP_LOG_INTERVAL: 10s # A restore first waits for three silent intervals.
+    ETCD_BACKUP_LOG_INTERVAL: 10s
     ETCD_AUTO_COMPACTION_RETENTION: 1h
     ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
     ETCD_LISTEN_METRICS_URLS: http://0.0.0.0:2381

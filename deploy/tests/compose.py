@@ -49,8 +49,8 @@ def step(text):
     print(f"{text} ({time.time() - STARTED:.0f} s)", flush=True)
 
 
-def run(*command, **options):
-    done = subprocess.run(command, input="", text=True, capture_output=True, timeout=PATIENCE, **options)
+def run(*command, typed="", **options):
+    done = subprocess.run(command, input=typed, text=True, capture_output=True, timeout=PATIENCE, **options)
     assert done.returncode == 0, f"{command} has failed:\n{done.stdout}{done.stderr}"
     return done.stdout
 
@@ -336,10 +336,15 @@ def check_cluster():
         mainstay("m1", "put", key, "value")
         traffic.written.add(key)
         mainstay("m1", "backup", "now")
+        cluster_id = json.loads(mainstay("m1", "get", key, "-w", "json"))["header"]["cluster_id"]
         compose("rm", "--stop", "--force", *MEMBERS)
         run("podman", "volume", "rm", *[f"mainstay_{name}" for name in MEMBERS])
-        compose("up", "--detach", "--wait", *MEMBERS)
-        check_keys()
+        compose("up", "--detach", *MEMBERS)
+        eventually(lambda: equal("mainstay recover" in compose("logs", "m1"), True))
+        choice = [f"--cluster-id={cluster_id}"] if key == "/app/second" else []
+        recover = ["mainstay", "recover", "--as=replacement", *choice]
+        run("docker-compose", "exec", "-T", "m1", *recover, typed="m2 m3\n")
+        eventually(check_keys)
     monitoring.expect("Complete", "Current", roles, no_alerts=resolved)
 
 

@@ -98,9 +98,7 @@ backup:
   retention: 7d
   # Encrypt backups for this public key (age1...), which "mainstay backup keygen" prints.
   encryptTo: ""
-  # Restore the newest backup when all volumes are empty. Otherwise, the members wait for you to decide.
-  autoRestore: false
-  # A Secret with the private key in backup.key. autoRestore needs it to read encrypted backups.
+  # A Secret with the private key in backup.key, which "mainstay recover" needs to restore encrypted backups.
   restoreKeySecret: ""
 
 monitoring:

@@ -317,11 +317,8 @@ resources:
 {{- end }}
 - {name: ETCD_BACKUP_RETENTION, value: {{ $backup.retention | quote }}}
 {{- end }}
-{{- if $backup.autoRestore }}
-- {name: ETCD_AUTO_RESTORE, value: "true"}
 {{- if $backup.restoreKeySecret }}
 - {name: ETCD_BACKUP_KEY_FILE, value: /etc/mainstay/restore/backup.key}
-{{- end }}
 {{- end }}
 {{- with $backup.encryptTo }}
 - {name: ETCD_BACKUP_ENCRYPT_TO, value: {{ . | quote }}}

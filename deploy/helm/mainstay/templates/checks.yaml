@@ -37,8 +37,8 @@
   {{- if .Values.readReplicas.count }}
     {{- fail "A journal's members don't vote, so raise replicas instead of readReplicas.count." }}
   {{- end }}
-  {{- if or .Values.maintenance $backup.autoRestore $backup.restoreKeySecret }}
-    {{- fail "maintenance, backup.autoRestore and backup.restoreKeySecret recover volumes, and a journal's members have none. To restore a journal, use 'mainstay journal import', as docs/runbooks/journal.md describes." }}
+  {{- if or .Values.maintenance $backup.restoreKeySecret }}
+    {{- fail "maintenance and backup.restoreKeySecret recover volumes, and a journal's members have none. To restore a journal, use 'mainstay journal import', as docs/runbooks/journal.md describes." }}
   {{- end }}
 {{- else }}
   {{- range $key := list "schema" "existingSecret" "tlsSecret" "create" }}
@@ -53,13 +53,13 @@
 {{- if and $backup.target $backup.existingClaim }}
   {{- fail "Set either backup.target or backup.existingClaim, not both." }}
 {{- end }}
-{{- range $key := list "credentialsSecret" "encryptTo" "autoRestore" "restoreKeySecret" }}
+{{- range $key := list "credentialsSecret" "encryptTo" "restoreKeySecret" }}
   {{- if and (get $backup $key) (not (include "mainstay.backupTarget" $)) }}
     {{- fail (printf "backup.%s is set, but backups are off. Set backup.target or backup.existingClaim." $key) }}
   {{- end }}
 {{- end }}
-{{- if and $backup.autoRestore (hasPrefix "age1" $backup.encryptTo) (not $backup.restoreKeySecret) }}
-  {{- fail "backup.autoRestore can't read encrypted backups without the private key. Set backup.restoreKeySecret." }}
+{{- if $backup.autoRestore }}
+  {{- fail "backup.autoRestore was removed in Mainstay 2.0, so take it out of your values, or set it to false. Members that have lost all their volumes now wait until you run 'kubectl exec -it POD -- mainstay recover'." }}
 {{- end }}
 {{- if and (not $tls.client.enabled) (or $tls.client.requireCertificates $tls.client.existingSecret) }}
   {{- fail "tls.client.requireCertificates and tls.client.existingSecret need tls.client.enabled." }}

@@ -11,8 +11,7 @@
 //! 3. [`new_cluster`] gives a copy of that data a new cluster identity.
 //! 4. [`Directories`] swaps the old files for the new ones, in a way that survives a crash at any point.
 //!
-//! The module `rebuild` handles the simpler case of a damaged data file with an intact WAL, and [`repair`] lets a
-//! member do that by itself.
+//! [`repair`] handles the simpler case of a damaged data file with an intact WAL.
 //!
 //! [`check`] looks for damage in a stopped member's files, [`inspect`] reads a copy that was set aside, [`restore`] is
 //! `snapshot restore`, and [`snapshot`] reads snapshot files.
@@ -45,6 +44,6 @@ pub use error::{Error, NOT_A_SNAPSHOT};
 pub use exchange::{Directories, RESTORE_STAGING};
 pub use local::{Files, Local, Survivor};
 pub use members::{Members, label};
-pub use recover::{Action, Event, Goal, Options, Outcome, Rebuild, Recovery, Rejoin, Summary, is_at_work};
+pub use recover::{Action, Event, Goal, Options, Outcome, Recovery, Rejoin, Summary, is_at_work};
 pub use refusal::Refusal;
 pub use remains::Remains;

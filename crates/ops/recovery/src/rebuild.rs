@@ -150,7 +150,7 @@ impl Directories {
 
     /// Sets the data file aside, with this reason and time. The file `base` then
     /// becomes the data file. Returns the new path of the old file, or `None` if there was none. If this is
-    /// interrupted, the data file is simply missing, and the rebuild can be repeated.
+    /// interrupted, the data file is simply missing, and the repair can be repeated.
     pub fn replace_data_file(
         &self,
         base: &Path,

@@ -7,6 +7,8 @@ use backup::Point;
 use gocompat::human_bytes;
 use types::{LogIndex, Revision};
 
+use crate::repair::Obstacle;
+
 /// Why the recovery is refused. The member's files are unchanged.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // The error messages document the variants.
@@ -100,8 +102,6 @@ pub enum Refusal {
     // The data of the new member.
     #[error("the data is invalid at {0}")]
     InvalidData(String),
-    #[error("the copy of the data is invalid")]
-    InvalidCopy,
     #[error("this member has the alarm CORRUPT")]
     Corrupt,
     #[error("this member was outvoted, because most voters had other keys")]
@@ -110,12 +110,14 @@ pub enum Refusal {
     DifferentHistories { staged: Revision, highest: Revision },
     #[error("a file claims the revision {0}, which no cluster can reach")]
     ImpossibleRevision(Revision),
-    #[error("the loss is not confirmed")]
-    LossUnconfirmed,
-    #[error(
-        "nothing shows whether entry {0} was refused, so the rebuilt data may differ from what clients have seen"
-    )]
-    DoubtfulReplay(LogIndex),
+
+    // The repair of one member.
+    #[error("this member can be repaired without losing a write, so it needs no recovery")]
+    Repairable,
+    #[error("the data file can't be repaired: {0}")]
+    NoRepair(Obstacle),
+    #[error("there is no damaged data file or snapshot file to repair")]
+    NothingToRepair,
 
     // The cluster to rejoin.
     #[error("no other member is known")]

@@ -1,4 +1,4 @@
-//! How a member replaces its own damaged data file, without an operator.
+//! How a damaged data file is replaced, either by the member itself or by `mainstay repair`.
 //!
 //! The member keeps its WAL, and with it its ID, its vote and every entry that it has acknowledged. All it needs is a
 //! good copy of any state that this WAL continues, or else of a later state, which it treats like a snapshot from the
@@ -14,6 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use backup::age::Identity;
+use backup::{Archive, Inventory, Moment, OnProgress, Restorer};
 use bbolt::Db;
 use disk::Disk;
 use mvcc::schema;
@@ -49,6 +51,15 @@ impl From<Error> for Obstacle {
             Error::Wal(wal) if wal.is_damage() => Obstacle::Lasting(format!("the WAL is damaged too: {wal}")),
             Error::Replay(backup::Error::Replay(_)) => Obstacle::Lasting(error.to_string()),
             _ => Obstacle::Passing(error.to_string()),
+        }
+    }
+}
+
+impl From<backup::Error> for Obstacle {
+    fn from(error: backup::Error) -> Obstacle {
+        match error.is_damage() {
+            true => Obstacle::Lasting(error.to_string()),
+            false => Obstacle::Passing(error.to_string()),
         }
     }
 }
@@ -96,6 +107,15 @@ pub struct Repaired {
     pub kept: Option<PathBuf>,
 }
 
+/// What a person who runs the repair knows or allows.
+#[derive(Clone, Copy)]
+pub(crate) struct Operator {
+    /// Whether a cluster's only member may give up the end of a damaged WAL, and whether a doubtful replay is good enough.
+    pub accepts_loss: bool,
+    /// The member's `--max-learners`.
+    pub learners_max: usize,
+}
+
 /// What a member with a damaged data file still knows.
 pub struct Repair<'a> {
     dirs: &'a Directories,
@@ -105,6 +125,8 @@ pub struct Repair<'a> {
     pub cluster_id: u64,
     /// The other members, voters first.
     others: Vec<Member>,
+    /// Whether there are none, not even with an unknown address.
+    is_alone: bool,
     /// The last entry that the WAL knows to be committed.
     committed: (LogIndex, Term),
     /// The last entry in the WAL. An entry may have been committed, and even archived, before the WAL records that.
@@ -114,6 +136,9 @@ pub struct Repair<'a> {
     /// That file, if the running member has it locked.
     live: Option<bbolt::Snapshot>,
     log: Log,
+    operator: Option<Operator>,
+    /// Whether the operator has given up the end of the WAL, which then can't lead to what the damaged file has.
+    has_given_up_entries: bool,
 }
 
 /// Reads the whole data file of a stopped member, and describes its damage. A missing file only counts if a repair has
@@ -214,26 +239,101 @@ fn witness(
     Ok(None)
 }
 
+/// The backups that record their last entry. One that a client has taken doesn't, so nothing proves its history.
+fn inventory(archive: &Archive) -> Result<Inventory, backup::Error> {
+    let mut inventory = archive.inventory()?;
+    let has_witness = |entry: &backup::Entry| entry.manifest().is_some_and(|it| it.point.is_some());
+    inventory.catalog.entries.retain(has_witness);
+    Ok(inventory)
+}
+
+/// Implements [`Sources::newest_backup`] for a real target.
+pub fn newest_backup(archive: &Archive) -> Result<Option<Witness>, Obstacle> {
+    Ok(inventory(archive)?.newest().map(|end| Witness {
+        index: end.index,
+        fingerprint: end.fingerprint,
+        term: None,
+    }))
+}
+
+/// Implements [`Sources::restore`] for a real target, by writing the data file to `path`. See [`Restorer`] for the other
+/// arguments.
+pub fn restore_backup(
+    archive: &Archive,
+    identities: &[Identity],
+    work_dir: &Path,
+    progress: OnProgress<'_>,
+    path: &Path,
+) -> Result<Witness, Obstacle> {
+    let restorer = Restorer {
+        archive,
+        inventory: &inventory(archive)?,
+        identities,
+        work_dir,
+        progress,
+    };
+    let restored = restorer.restore(&Moment::Latest)?;
+    let saved = (restored.snapshot.save_data_file(path)).and_then(|()| std::fs::File::open(path)?.sync_all());
+    if let Err(error) = saved {
+        drop(std::fs::remove_file(path));
+        return Err(Error::Io(path.to_owned(), error).into());
+    }
+    Ok(Witness {
+        index: restored.point().index,
+        fingerprint: restored.fingerprint,
+        term: None,
+    })
+}
+
+/// Makes a good copy the data file, and returns where the damaged one is now.
+pub(crate) fn install(
+    dirs: &Directories,
+    copy: &Path,
+    reason: aside::Reason,
+    unix_ms: u64,
+) -> Result<Option<PathBuf>, Error> {
+    // Under this name, a start after a crash finds the copy, and knows that the data file is missing on purpose.
+    let base = snapfile::db_path(&disk::parent(copy), end_of(dirs, copy)?.0);
+    if base != copy {
+        dirs.rename(copy, &base)?;
+    }
+    dirs.replace_data_file(&base, reason, unix_ms)
+}
+
+/// Removes a copy after a trial, unless it was there before.
+pub(crate) fn discard(dirs: &Directories, copy: &Path) {
+    if !copy.to_string_lossy().ends_with(".snap.db") {
+        drop(dirs.disk.remove_file(copy));
+    }
+}
+
+fn end_of(dirs: &Directories, copy: &Path) -> Result<(LogIndex, Term), Error> {
+    let end = local::open(dirs, copy)?.map(|db| schema::consistent_index(&db.snapshot()));
+    Ok(end.transpose()?.unwrap_or_default())
+}
+
 impl<'a> Repair<'a> {
     /// Reads the WAL, and what is left of the data file. The member may still be running. It is refused
     /// unless it passes [`check_limit`].
     pub fn new(dirs: &'a Directories, repairs_max: usize, unix_ms: u64) -> Result<Repair<'a>, Obstacle> {
-        let lasting = |text: &str| Err(Obstacle::Lasting(text.to_owned()));
         check_limit(dirs, repairs_max, unix_ms)?;
         if dirs.exists(&dirs.data.join(OTHER_HISTORY))? {
-            return lasting("its history differs from that of the running cluster");
+            let text = "its history differs from that of the running cluster";
+            return Err(Obstacle::Lasting(text.to_owned()));
         }
-        let Some(identity) = local::identity(dirs, &dirs.wal_dir()) else {
-            return lasting("its WAL can't be read");
-        };
-        Ok(Repair::read(
-            dirs,
-            MemberId(identity.node_id()),
-            identity.cluster_id(),
-        )?)
+        Repair::read(dirs, None)
     }
 
-    fn read(dirs: &'a Directories, member_id: MemberId, cluster_id: u64) -> Result<Repair<'a>, Error> {
+    /// Like [`Repair::new`], but without its limits.
+    pub(crate) fn by_hand(dirs: &'a Directories, operator: Operator) -> Result<Repair<'a>, Obstacle> {
+        Repair::read(dirs, Some(operator))
+    }
+
+    fn read(dirs: &'a Directories, operator: Option<Operator>) -> Result<Repair<'a>, Obstacle> {
+        let Some(identity) = local::identity(dirs, &dirs.wal_dir()) else {
+            return Err(Obstacle::Lasting("its WAL can't be read".to_owned()));
+        };
+        let (member_id, cluster_id) = (MemberId(identity.node_id()), identity.cluster_id());
         let log = Log::read(dirs)?;
         let (mut members, mut applied) = (Members::default(), None);
         if let Ok(Some(db)) = local::open(dirs, &dirs.data_file()) {
@@ -243,6 +343,7 @@ impl<'a> Repair<'a> {
         dirs.add_members_in_snapshot_file(&mut members)?;
         dirs.add_members_in_wal(&mut members)?;
         let mut others = Vec::from_iter(members.iter().filter(|member| member.id != member_id).cloned());
+        let is_alone = others.is_empty();
         others.retain(|member| !member.peer_urls.is_empty());
         others.sort_by_key(|member| member.is_learner);
         Ok(Repair {
@@ -250,11 +351,14 @@ impl<'a> Repair<'a> {
             member_id,
             cluster_id,
             others,
+            is_alone,
             committed: log.last_up_to(log.commit),
             last: log.last_up_to(LogIndex(u64::MAX)),
             applied,
             live: None,
             log,
+            operator,
+            has_given_up_entries: false,
         })
     }
 
@@ -278,40 +382,57 @@ impl<'a> Repair<'a> {
 
     /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
     /// received earlier, another member, or the backups. It is safe to crash at any point, and to try again.
-    pub fn run(&self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
-        // The backups of a larger cluster may well be ahead of this member.
-        let is_only_voter = self.others.iter().all(|member| member.is_learner);
-        let archived = || {
-            let newest = is_only_voter.then(|| sources.newest_backup()).transpose();
-            let newest = newest.map_err(|obstacle| obstacle.of("backups"))?.flatten();
-            Ok::<_, Obstacle>(newest.map_or(LogIndex::ZERO, |end| end.index))
-        };
-        if let Some(lost) = self.dirs.lost_entries(self.applied, archived)? {
-            return Err(Obstacle::Lasting(format!(
-                "the WAL breaks off too, before entry {}, and may have lost writes",
-                lost.start()
-            )));
-        }
-        let (source, copy) = self.find_base(sources)?;
-        // Under this name, a start after a crash finds the copy, and knows that the data file is missing on purpose.
-        let base = snapfile::db_path(&disk::parent(&copy), self.end_of(&copy)?.0);
-        if base != copy {
-            self.dirs.rename(&copy, &base)?;
-        }
-        let kept = self
-            .dirs
-            .replace_data_file(&base, aside::Reason::Repair, unix_ms)?;
+    pub fn run(self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
+        let dirs = self.dirs;
+        let (source, copy) = self.find_copy(sources)?;
+        let kept = install(dirs, &copy, aside::Reason::Repair, unix_ms)?;
         Ok(Repaired { source, kept })
     }
 
-    fn find_base(&self, sources: &mut dyn Sources) -> Result<(String, PathBuf), Obstacle> {
+    /// Fails if replacing the damaged file would give up entries that the WAL has lost, unless the operator accepts that.
+    fn check_wal_end(&mut self, sources: &mut dyn Sources) -> Result<(), Obstacle> {
+        let mut newest_backup = || sources.newest_backup().map_err(|obstacle| obstacle.of("backups"));
+        // The backups of a larger cluster may well be ahead of this member.
+        let is_only_voter = self.others.iter().all(|member| member.is_learner);
+        let archived = || {
+            let newest = is_only_voter.then(&mut newest_backup).transpose()?.flatten();
+            Ok::<_, Obstacle>(newest.map_or(LogIndex::ZERO, |end| end.index))
+        };
+        let Some(lost) = self.dirs.lost_entries(self.applied, archived)? else {
+            return Ok(());
+        };
+        let (first, last) = lost.into_inner();
+        let text =
+            format!("the WAL breaks off too, and may have lost the writes in the entries {first} to {last}");
+        // In a larger cluster, the member could vote for a leader that lacks those entries. And backups may still have them.
+        if self.operator.is_none() || !self.is_alone || newest_backup()?.is_some() {
+            return Err(Obstacle::Lasting(text));
+        }
+        self.unless_accepted(text)?;
+        self.has_given_up_entries = true;
+        Ok(())
+    }
+
+    fn unless_accepted(&self, risk: String) -> Result<(), Obstacle> {
+        match self.operator {
+            Some(operator) if operator.accepts_loss => Ok(()),
+            Some(_) => Err(Obstacle::Lasting(format!(
+                "{risk} ('mainstay repair --accept-loss' accepts that)"
+            ))),
+            None => Err(Obstacle::Lasting(risk)),
+        }
+    }
+
+    /// Gets a good copy for [`install`], and returns the name of its source with its path.
+    pub(crate) fn find_copy(mut self, sources: &mut dyn Sources) -> Result<(String, PathBuf), Obstacle> {
+        self.check_wal_end(sources)?;
         let mut obstacles = match self.replay_everything() {
             Ok(path) => return Ok(("its own WAL".to_owned(), path)),
             Err(obstacle) => vec![obstacle],
         };
-        // A replay changes the file, so we leave an older one to `recover`.
+        // An older one would need a replay, which would change it.
         if let Some(path) = self.dirs.received_base()?
-            && Some(self.end_of(&path)?.0) >= self.applied
+            && Some(end_of(self.dirs, &path)?.0) >= self.applied
         {
             return Ok((path.display().to_string(), path));
         }
@@ -344,14 +465,11 @@ impl<'a> Repair<'a> {
 
     /// The path for a file that we build. A start removes it, should we crash.
     fn scratch(&self) -> PathBuf {
-        let path = self.dirs.data_file().with_extension("tmp.replay");
+        // A member that is waiting for a good copy may be building one too.
+        let extension = self.operator.map_or("tmp.replay", |_| "tmp.replayed");
+        let path = self.dirs.data_file().with_extension(extension);
         drop(self.dirs.disk.remove_file(&path));
         path
-    }
-
-    fn end_of(&self, copy: &Path) -> Result<(LogIndex, Term), Error> {
-        let end = local::open(self.dirs, copy)?.map(|db| schema::consistent_index(&db.snapshot()));
-        Ok(end.transpose()?.unwrap_or_default())
     }
 
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
@@ -420,21 +538,23 @@ impl<'a> Repair<'a> {
 
     fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
         let opened = || Some(local::open(self.dirs, &self.dirs.data_file()).ok()??.snapshot());
-        let damaged = self.live.clone().or_else(opened);
-        let obstacle = match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, 1) {
-            Ok(None) => return Ok(()),
-            Ok(Some(index)) => Obstacle::Lasting(format!("nothing shows whether entry {index} was refused")),
-            Err(error) => error.into(),
+        let damaged = (self.live.clone().or_else(opened)).filter(|_| !self.has_given_up_entries);
+        let learners_max = self.operator.map_or(1, |operator| operator.learners_max);
+        let result = match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, learners_max) {
+            Ok(None) => Ok(()),
+            Ok(Some(index)) => self.unless_accepted(format!(
+                "nothing shows whether entry {index} was refused, so the result may differ from what clients have seen"
+            )),
+            Err(error) => Err(error.into()),
         };
-        drop(self.dirs.disk.remove_file(copy));
-        Err(obstacle)
+        result.inspect_err(|_| drop(self.dirs.disk.remove_file(copy)))
     }
 
     /// Makes a member's copy one that the WAL continues, and returns its new path.
     fn adopt(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
         let adopt = || {
             let copy = self.prepare(copy, true)?;
-            let end = self.end_of(&copy)?;
+            let end = end_of(self.dirs, &copy)?;
             if self.dirs.wal_continues(end)? {
                 return Ok(copy);
             } else if end.0 <= self.committed.0 {

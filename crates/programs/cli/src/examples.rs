@@ -211,6 +211,11 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
   etcdctl rejoin https://10.0.0.1:2379 --confirm=4f1c2a9be07d3311",
     ),
     (
+        "repair",
+        "  etcdctl repair
+  etcdctl repair --backup-key-file=backup.key -- --config-file=/etc/etcd/etcd.yaml",
+    ),
+    (
         "backup now",
         "  etcdctl backup now --backup-target=file:///var/backups/etcd
   etcdctl backup now --backup-target=s3://bucket/prod --name=before-upgrade",

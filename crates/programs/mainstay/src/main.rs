@@ -82,11 +82,9 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         "Back up and recover",
         &[
             ("backup", "Create, verify and read backups"),
-            (
-                "recover",
-                "Recover from quorum loss, restore a backup, or repair a member",
-            ),
+            ("recover", "Recover from quorum loss, or restore a backup"),
             ("rejoin", "Set a member's data aside, so that it can join anew"),
+            ("repair", "Repair a member's damaged data file"),
             ("unfence", "Let a fenced cluster accept writes again"),
             ("snapshot", "Save, inspect and restore snapshots"),
             ("make-mirror", "Copy keys to another cluster continuously"),

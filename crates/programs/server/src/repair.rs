@@ -10,7 +10,6 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use backup::{Archive, Inventory, Moment, Restorer};
 use client::page::REPAIRING;
 use disk::{Lock, Open};
 use gocompat::log::LogLine;
@@ -21,7 +20,9 @@ use mutex::lock;
 use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
-use recovery::repair::{Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit};
+use recovery::repair::{
+    Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit, newest_backup, restore_backup,
+};
 use state_machine::Member;
 use types::{LogIndex, MemberId};
 
@@ -73,7 +74,7 @@ impl Stopped<'_> {
         others.inbox = Some((&receiver, arrivals));
         let (damaged, mut transport) = (self.dirs.disk.open(&path, Open::Read).ok(), None);
         let mut reasons = auto_cluster::Reasons::new();
-        // Other processes may use the files between our attempts, and `recover` may well be one of them.
+        // Other processes may use the files between our attempts, and `mainstay repair` may well be one of them.
         while damaged
             .as_ref()
             .is_none_or(|file| file.is_at(&path).unwrap_or(true))
@@ -269,15 +270,6 @@ impl<'a> Others<'a> {
         }
     }
 
-    fn inventory(&self, backups: &backup::Settings) -> Result<(Archive, Inventory), Obstacle> {
-        let archive = backups.location.archive(self.ids.0);
-        let mut inventory = archive.inventory().map_err(failed)?;
-        // A backup that a client has taken doesn't record its last entry, so nothing proves that it has our history.
-        let has_witness = |entry: &backup::Entry| entry.manifest().is_some_and(|it| it.point.is_some());
-        inventory.catalog.entries.retain(has_witness);
-        Ok((archive, inventory))
-    }
-
     fn call(&mut self, member: &Member, index: Option<LogIndex>) -> Result<Witness, Obstacle> {
         let (cluster_id, member_id) = self.ids;
         let body = serde_json::json!(Request {
@@ -342,9 +334,8 @@ impl Sources for Others<'_> {
     }
 
     fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
-        let inventory = self.backups.map(|backups| self.inventory(backups)).transpose()?;
-        let end = inventory.and_then(|(_, inventory)| inventory.newest());
-        Ok(end.map(|end| witness(end.index, end.fingerprint)))
+        let archive = self.backups.map(|backups| backups.location.archive(self.ids.0));
+        archive.as_ref().map_or(Ok(None), newest_backup)
     }
 
     fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
@@ -354,51 +345,23 @@ impl Sources for Others<'_> {
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
         let backups = self.backups.ok_or_else(|| lasting("there are none"))?;
         let identities = (backups.identities()).map_err(|_| lasting("this member can't decrypt them"))?;
-        let (archive, inventory) = self.inventory(backups)?;
         if let Some((inbox, _)) = &self.inbox {
             *lock(&inbox.reason) = "it is restoring a backup".to_owned();
         }
-        let restorer = Restorer {
-            archive: &archive,
-            inventory: &inventory,
-            identities: &identities,
-            work_dir: &backups.work_dir,
-            progress: &|_, _, _| {
-                if self.inbox.is_some() {
-                    logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
-                }
-            },
+        let is_stopped = self.inbox.is_some();
+        let progress = |_, _, _| {
+            if is_stopped {
+                logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
+            }
         };
         let path = self.dirs.data_file().with_extension("tmp.repair");
-        let saved = (restorer.restore(&Moment::Latest).map_err(failed)).and_then(|restored| {
-            let saved = restored.snapshot.save_data_file(&path);
-            let synced = saved.and_then(|()| std::fs::File::open(&path)?.sync_all());
-            synced.map_err(|error| Obstacle::Passing(error.to_string()))?;
-            Ok(witness(restored.point().index, restored.fingerprint))
-        });
+        let archive = backups.location.archive(self.ids.0);
+        let saved = restore_backup(&archive, &identities, &backups.work_dir, &progress, &path);
         if self.inbox.is_none() {
             let again = Obstacle::Passing("they have been tried within the last hour".to_owned());
             self.trial = Some((Instant::now(), saved.clone().err().unwrap_or(again)));
         }
-        if saved.is_err() {
-            drop(self.dirs.disk.remove_file(&path));
-        }
         saved.map(|end| (path, end))
-    }
-}
-
-fn witness(index: LogIndex, fingerprint: u64) -> Witness {
-    Witness {
-        index,
-        fingerprint,
-        term: None,
-    }
-}
-
-fn failed(error: backup::Error) -> Obstacle {
-    match error.is_damage() {
-        true => Obstacle::Lasting(error.to_string()),
-        false => Obstacle::Passing(error.to_string()),
     }
 }
 

@@ -5,7 +5,7 @@
 pub enum Reason {
     /// `recover` or `rejoin` has replaced the member's files.
     Recovery,
-    /// `recover` has rebuilt a damaged data file.
+    /// `mainstay repair` has replaced a damaged data file.
     Rebuild,
     /// The member has replaced its damaged data file by itself.
     Repair,
@@ -55,7 +55,7 @@ impl Reason {
     pub fn text(self) -> &'static str {
         match self {
             Reason::Recovery => "'mainstay recover' replaced it",
-            Reason::Rebuild => "it was damaged, and 'mainstay recover' rebuilt it",
+            Reason::Rebuild => "it was damaged, and was repaired by hand",
             Reason::Repair => "it was damaged, and the member repaired itself",
             Reason::Removed => "the member was removed from its cluster",
             Reason::Restore => "--auto-restore replaced it with a backup",

@@ -211,8 +211,9 @@ fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
         file.write_all_at(&[0x55; 8192], 0)
             .expect("both meta pages are overwritten");
 
-        let steps = paste(&cluster, 0, "mainstay recover");
-        let source = after(&steps, "rebuild the data file from");
+        let refusal = paste(&cluster, 0, "! mainstay recover");
+        let steps = paste(&cluster, 0, after(&refusal, "run:"));
+        let source = after(&steps, "The data comes from");
         assert_eq!(source.starts_with("the backup"), is_restored, "{steps}");
         let kept = after(&steps, "The damaged file is now")
             .split(". ")
@@ -292,12 +293,11 @@ fn a_lone_member_keeps_all_keys_when_its_wal_or_a_snapshot_file_is_damaged() {
         }
         let plan = follow_advice(&mut cluster, 0);
         assert!(plan.contains(lost), "{damage}: {plan}");
-        let answers = if damage == "snap" {
-            ""
-        } else {
-            after(&plan, "A script confirms this by")
+        let command = match damage {
+            "snap" => after(&plan, "run:").to_owned(),
+            _ => format!("mainstay recover {}", after(&plan, "A script confirms this by")),
         };
-        paste(&cluster, 0, &format!("mainstay recover {answers}"));
+        paste(&cluster, 0, &command);
         cluster.spawn(0, &[]);
         cluster.wait(0);
         assert_eq!(keys(&cluster), before, "{damage}");
@@ -306,7 +306,7 @@ fn a_lone_member_keeps_all_keys_when_its_wal_or_a_snapshot_file_is_damaged() {
         scope.spawn(|| check("zeros", "no known write"));
         scope.spawn(|| check("both", "and this member's WAL up to entry"));
         scope.spawn(|| check("segment", "only writes after entry"));
-        scope.spawn(|| check("snap", "No write is lost"));
+        scope.spawn(|| check("snap", "without losing a write"));
     });
 }
 
@@ -327,7 +327,7 @@ fn hide_put(cluster: &Cluster, at: usize, key: &str) {
 #[test]
 fn only_a_lone_member_is_rebuilt_from_a_wal_that_has_lost_entries() {
     let harness = Harness::find();
-    let check = |members: usize, expected: &str| {
+    let check = |members: usize| {
         let mut cluster = Cluster::own(&harness, "forgotten", members);
         // Like one that etcd has written, this WAL has no sync marks.
         (0..members).for_each(|at| cluster.spawn(at, &["--unsafe-no-fsync"]));
@@ -339,13 +339,22 @@ fn only_a_lone_member_is_rebuilt_from_a_wal_that_has_lost_entries() {
         (0..members).for_each(|at| cluster.stop(at, Stop::Kill));
         fs::remove_file(cluster.members[0].db()).expect("removed");
         hide_put(&cluster, 0, "hidden");
-        let output = paste(&cluster, 0, "! mainstay recover");
-        assert!(output.contains(expected), "{output}");
+        let output = paste(&cluster, 0, "! mainstay recover && ! mainstay repair");
+        assert!(output.contains("recover on another member"), "{output}");
+        assert_eq!(output.contains("--accept-loss"), members == 1, "{output}");
         assert!(!cluster.members[0].db().exists());
+        if members > 1 {
+            paste(&cluster, 0, "! mainstay repair --accept-loss");
+            return;
+        }
+        paste(&cluster, 0, "mainstay repair --accept-loss");
+        cluster.spawn(0, &[]);
+        let keys = cluster.ctl_until_success(0, &["get", "", "--prefix"]);
+        assert!(keys.contains("kept") && !keys.contains("later"), "{keys}");
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| check(1, "would be lost. To accept that"));
-        scope.spawn(|| check(2, "recover on another member"));
+        scope.spawn(|| check(1));
+        scope.spawn(|| check(2));
     });
 }
 

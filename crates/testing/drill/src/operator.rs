@@ -81,12 +81,12 @@ pub fn complaints(world: &World, at: usize) -> String {
     Vec::from_iter(fields.filter_map(Value::as_str)).join("\n")
 }
 
-/// Stops the member, runs `recover` or `rejoin`, and starts the member again. Returns the output if the command refuses.
+/// Stops the member, runs `recover`, `rejoin` or `repair`, and starts the member again. Returns the output if the command refuses.
 pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     world.machines[at].kill();
     let confirmed = confirmed(world, at, line);
     let (is_done, output) = paste(world, at, &confirmed);
-    if is_done {
+    if is_done && !line.starts_with("mainstay repair") {
         world.doubt(at);
         world.machines[at].is_recovered = true;
         world.is_replaced |= !line.contains("rejoin") && !world.machines[at].is_outsider();
@@ -160,7 +160,9 @@ pub fn interrupt_recover(world: &mut World, at: usize) {
 
 /// Whether a command needs the member on its machine to be stopped.
 pub fn is_offline(line: &str) -> bool {
-    line.starts_with("mainstay recover") || line.starts_with("mainstay rejoin")
+    ["recover", "rejoin", "repair"]
+        .iter()
+        .any(|name| line.starts_with(&format!("mainstay {name}")))
 }
 
 /// Adds the flags that confirm the plan of such a command. If asked, the operator wants a replacement wherever one is possible.

@@ -215,7 +215,7 @@ impl Operator<'_> {
     /// Returns the output if `recover` refuses.
     fn recover(&mut self, at: usize, line: &str) -> Option<String> {
         let line = line.replace(" --dry-run", "");
-        if line.contains("rejoin") {
+        if line.contains("rejoin") || line.starts_with("mainstay repair") {
             return operator::recover(self.world, at, &line);
         }
         let plan = match line.contains(SAVE_REPLICA) {
@@ -226,9 +226,11 @@ impl Operator<'_> {
             return Some(plan);
         }
         self.members.iter().for_each(|at| self.world.machines[*at].kill());
-        // A damaged member is only rebuilt at first, and we are told to start it and run the command again.
+        // A damaged member is only repaired at first, and we are told to start it and run the command again.
         let (_, stopped) = self.world.run(at, &format!("{line} --dry-run"));
-        if stopped.contains("The plan is to rebuild") && operator::recover(self.world, at, &line).is_none() {
+        if stopped.contains("can be repaired")
+            && operator::recover(self.world, at, "mainstay repair").is_none()
+        {
             self.world.wait(3);
             self.world.machines[at].kill();
         }

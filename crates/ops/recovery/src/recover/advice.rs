@@ -136,7 +136,7 @@ impl Recovery<'_> {
                 "if the cluster has lost its quorum, run this command on a voter's machine. If no voter has any data, {keep}. \
                  To repair only this replica, empty its data directory and start it again"
             ),
-            Refusal::Damaged | Refusal::InvalidData(_) | Refusal::InvalidCopy => self.other_sources(),
+            Refusal::Damaged | Refusal::InvalidData(_) => self.other_sources(),
             Refusal::Forked => "if the cluster was restored with its old token, or another member was started with \
                  --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, \
                  --at=latest uses the backup"
@@ -168,7 +168,7 @@ impl Recovery<'_> {
                  data directory until then. See docs/runbooks/journal.md"
                 .to_owned(),
             Refusal::OtherRecovery(_) => "wait for it, or end it".to_owned(),
-            Refusal::Interrupted => "run the command without --dry-run to finish it".to_owned(),
+            Refusal::Interrupted => format!("finish it with: {}", self.installation.command("recover")),
             Refusal::NoWalDir(dir) => format!(
                 "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
                  command can rebuild the member from its data file or from the other members: mkdir -p {}",
@@ -208,12 +208,11 @@ impl Recovery<'_> {
             Refusal::ImpossibleRevision(_) => "search the file names in the target for this number, and move that file \
                  away; if there is none, move the local data file away"
                 .to_owned(),
-            Refusal::DamagedTarget { .. } | Refusal::LossUnconfirmed => String::new(),
-            Refusal::DoubtfulReplay(_) => format!(
-                "{}. If this is your only copy, accept the risk with --confirm={:x}",
-                self.other_sources(),
-                self.seen.cluster_id.unwrap_or_default()
-            ),
+            Refusal::DamagedTarget { .. } => String::new(),
+            Refusal::Repairable => format!("run: {}", self.installation.command("repair")),
+            Refusal::NoRepair(_) | Refusal::NothingToRepair => {
+                format!("to see what else can be done, run: {}", self.installation.command("recover --dry-run"))
+            }
             Refusal::NobodyToJoin => format!(
                 "give the client URL of a running member. If this was the only member, run: {}",
                 self.installation.command("recover --dry-run")
@@ -475,16 +474,17 @@ impl Recovery<'_> {
         ]
     }
 
-    pub(super) fn steps_after_rebuild(&self) -> Vec<String> {
+    pub(super) fn steps_after_repair(&self) -> Vec<String> {
+        let recover = self.installation.command("recover --dry-run");
         let then = match crate::check::has_met_other_history(&self.dirs.data) {
-            true => {
-                "It replays its WAL, and stops when it meets the other history. Then run this command again."
-            }
-            false => {
-                "It replays its WAL as it starts. If its cluster has lost the quorum for good, run this command again afterwards."
-            }
+            true => format!(
+                "It will stop again, because the other members have another history. It may have the only copy of your data, \
+                 so then run: {recover}"
+            ),
+            false => "If its cluster has lost the quorum for good, go on with docs/runbooks/quorum-loss.md."
+                .to_owned(),
         };
-        vec![self.start_step(), then.to_owned()]
+        vec![self.start_step(), then]
     }
 
     pub(super) fn steps_after_resuming(&self) -> Result<Vec<String>, Error> {

@@ -1,17 +1,17 @@
 //! One run of `mainstay recover`: it gathers the facts, plans what to do or refuses, and carries out the plan.
 //!
 //! `probe` looks for running members, `sources` reads backups, `losses` notices data that only the backups still have,
-//! and `staging` writes the new files. `rebuild` and `rejoin` repair a single member. `findings` describes what we saw,
+//! and `staging` writes the new files. `by_hand` and `rejoin` are the commands for a single member. `findings` describes what we saw,
 //! and `advice` says what to do next.
 //!
 //! Access to the backup target is blocking, so all of this runs outside the async runtime, and enters it only for
 //! requests to members.
 
 mod advice;
+mod by_hand;
 mod findings;
 mod losses;
 mod probe;
-mod rebuild;
 mod rejoin;
 mod sources;
 mod staging;
@@ -34,7 +34,6 @@ use tokio::runtime::Runtime;
 use types::Lookup;
 
 pub use self::findings::Summary;
-pub use self::rebuild::Rebuild;
 pub use self::rejoin::Rejoin;
 use self::sources::Sources;
 use crate::decision::{Answers, Plan, Situation};
@@ -75,9 +74,7 @@ pub struct Options {
     pub goal: Goal,
     /// Whether the plan will only be shown. Members may then still be running, so that plan can't be carried out.
     pub is_dry_run: bool,
-    /// The ID of the old cluster, with which the operator confirms that intact files or WAL entries are given up.
-    pub confirmed_id: Option<u64>,
-    /// Whether this member may rejoin a cluster that lacks some of its writes.
+    /// Whether this member may rejoin a cluster that lacks some of its writes, or be repaired although that may lose some.
     pub accepts_loss: bool,
     /// Whether the new cluster is a copy or a replacement, if the operator has said so.
     pub is_copy: Option<bool>,
@@ -136,10 +133,6 @@ pub enum Event<'a> {
 pub enum Action {
     /// Replace the old cluster with a new one, whose only member is on this machine.
     Replace(Plan),
-    /// Rebuild the damaged data file. The member stays in its cluster.
-    Rebuild(Rebuild),
-    /// Set these damaged `.snap` files aside. The member stays in its cluster.
-    SetAside(Vec<PathBuf>),
     /// Set the member's files aside, so that it can join a running cluster.
     Rejoin(Rejoin),
     /// Finish a swap of files that an interrupted run had already committed.
@@ -151,7 +144,7 @@ pub enum Action {
 pub struct Outcome {
     /// The directories that hold the member's old files.
     pub old_directories: Vec<PathBuf>,
-    /// Where the damaged data file is after a rebuild.
+    /// Where the damaged data file is after a repair.
     pub damaged_file: Option<PathBuf>,
     /// The new cluster, if this run has made one.
     pub new_cluster: Option<NewCluster>,
@@ -211,38 +204,18 @@ impl<'a> Recovery<'a> {
     /// Examines the member's files, the other members and the backups, and decides what to do. This changes nothing, but
     /// keeps the member from starting until the recovery is dropped.
     pub fn plan(&mut self) -> Result<Action, Error> {
-        if self.config().journal.is_some() || crate::check::is_journal_cache(&self.dirs.data) {
-            return Err(Refusal::Journal.into());
+        if let Some(action) = self.examine()? {
+            return Ok(action);
         }
-        self.show("Settings", format!("from {}", self.installation.origin));
-        self.lock()?;
-        if !Unfinished::is_in(&self.dirs.data) && self.dirs.is_committed()? {
-            return match self.options.is_dry_run {
-                true => Err(Refusal::Interrupted.into()),
-                false => Ok(Action::Resume),
-            };
-        }
-        self.read_local()?;
-        self.await_waiting_server()?;
-        self.show_local();
-        self.check_data_dir()?;
-        self.check_wal_dir()?;
         if let Goal::Rejoin(_) = self.options.goal {
             return Ok(Action::Rejoin(self.plan_rejoin()?));
         }
-        if let Some(rebuild) = self.plan_rebuild()? {
-            if self.options.is_dry_run {
-                let scratch = self.scratch_dir()?;
-                self.build_data_file(&rebuild, &scratch.path().join("db"))?;
-            }
-            return Ok(Action::Rebuild(rebuild));
-        }
+        self.prefer_repair()?;
         let planned = self.plan_new_cluster();
         self.show_observations();
         if planned.is_err() {
-            let damaged = self.snapshot_files_to_repair()?;
-            if !damaged.is_empty() {
-                return Ok(Action::SetAside(damaged));
+            if self.only_needs_snapshot_files_repaired()? {
+                return Err(Refusal::Repairable.into());
             }
             self.show_finished_recovery();
         }
@@ -252,6 +225,27 @@ impl<'a> Recovery<'a> {
             self.rehearse(&plan)?;
         }
         Ok(Action::Replace(plan))
+    }
+
+    /// Locks and reads the member's files. Returns [`Action::Resume`] if an interrupted run has to be finished first.
+    fn examine(&mut self) -> Result<Option<Action>, Error> {
+        if self.config().journal.is_some() || crate::check::is_journal_cache(&self.dirs.data) {
+            return Err(Refusal::Journal.into());
+        }
+        self.show("Settings", format!("from {}", self.installation.origin));
+        self.lock()?;
+        if !Unfinished::is_in(&self.dirs.data) && self.dirs.is_committed()? {
+            return match self.options.is_dry_run {
+                true => Err(Refusal::Interrupted.into()),
+                false => Ok(Some(Action::Resume)),
+            };
+        }
+        self.read_local()?;
+        self.await_waiting_server()?;
+        self.show_local();
+        self.check_data_dir()?;
+        self.check_wal_dir()?;
+        Ok(None)
     }
 
     /// Takes the operator's answer if the situation [lacks a purpose](Situation::lacks_purpose), and returns the new plan.
@@ -282,14 +276,6 @@ impl<'a> Recovery<'a> {
                 self.fence_old_clusters(cluster.id, plan);
                 outcome.new_cluster = Some(cluster);
                 self.steps_for_new_cluster(cluster.id, plan.is_copy, &advice)
-            }
-            Action::Rebuild(plan) => {
-                outcome.damaged_file = self.rebuild(plan)?;
-                self.steps_after_rebuild()
-            }
-            Action::SetAside(files) => {
-                files.iter().try_for_each(|path| self.dirs.set_aside(path))?;
-                vec![self.start_step()]
             }
             Action::Rejoin(plan) => {
                 plan.accept(answers)?;
@@ -485,11 +471,6 @@ impl<'a> Recovery<'a> {
             return Err(Refusal::NoPeerUrl);
         }
         Ok(())
-    }
-
-    /// Whether the operator has given the old cluster's ID.
-    fn is_confirmed(&self) -> bool {
-        self.options.confirmed_id == Some(self.seen.cluster_id.unwrap_or_default())
     }
 
     fn config(&self) -> &'a Config {

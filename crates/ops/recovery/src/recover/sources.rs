@@ -187,19 +187,7 @@ impl Recovery<'_> {
         if inventory.catalog.entries.is_empty() {
             return Err(Refusal::NoBackupOfCluster(archive.cluster_id).into());
         }
-        let identities = match &self.options.key_file {
-            None => Vec::new(),
-            Some(path) => Identity::read_file(path)?,
-        };
-        let work_dir = match self
-            .config()
-            .backup
-            .as_ref()
-            .map_or("", |backup| &backup.work_dir)
-        {
-            "" => doctor_host::existing_ancestor(&self.dirs.data),
-            dir => PathBuf::from(dir),
-        };
+        let (identities, work_dir) = (self.identities()?, self.work_dir());
         let observer = self.observer;
         let progress = |step, bytes, total| observer(super::Event::Progress { step, bytes, total });
         let restorer = Restorer {
@@ -245,6 +233,27 @@ impl Recovery<'_> {
         )?;
         self.sources.snapshot = Some(snapshot);
         Ok(())
+    }
+
+    /// The private keys for encrypted backups.
+    pub(super) fn identities(&self) -> Result<Vec<Identity>, backup::Error> {
+        self.options
+            .key_file
+            .as_deref()
+            .map_or(Ok(Vec::new()), Identity::read_file)
+    }
+
+    /// The directory for the temporary files of a restore.
+    pub(super) fn work_dir(&self) -> PathBuf {
+        match self
+            .config()
+            .backup
+            .as_ref()
+            .map_or("", |backup| &backup.work_dir)
+        {
+            "" => doctor_host::existing_ancestor(&self.dirs.data),
+            dir => PathBuf::from(dir),
+        }
     }
 
     /// Looks for entries in the WAL of a damaged member that are newer than the backup.

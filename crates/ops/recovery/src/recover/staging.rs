@@ -59,15 +59,10 @@ impl Recovery<'_> {
         done
     }
 
-    /// A temporary directory in which a dry run makes the new files, so that it meets the same obstacles as a real one.
-    pub(super) fn scratch_dir(&self) -> Result<tempfile::TempDir, Error> {
-        let parent = doctor_host::existing_ancestor(&self.dirs.data);
-        tempfile::TempDir::with_prefix_in("dry-run.", &parent).map_err(Error::at(&parent))
-    }
-
-    /// Makes the new cluster's files for a dry run, and discards them.
+    /// Makes the new cluster's files in a temporary directory, so that a dry run meets the same obstacles as a real one.
     pub(super) fn rehearse(&mut self, plan: &Plan) -> Result<(), Error> {
-        let scratch = self.scratch_dir()?;
+        let parent = doctor_host::existing_ancestor(&self.dirs.data);
+        let scratch = tempfile::TempDir::with_prefix_in("dry-run.", &parent).map_err(Error::at(&parent))?;
         let dirs = Directories {
             disk: self.dirs.disk.clone(),
             data: scratch.path().join("data"),
@@ -164,7 +159,7 @@ impl Recovery<'_> {
         replay().map_err(Error::Replay)
     }
 
-    pub(super) fn copy(&self, from: &Path, to: &Path) -> Result<(), Error> {
+    fn copy(&self, from: &Path, to: &Path) -> Result<(), Error> {
         let file = SnapshotFile::open(from, &std::env::temp_dir())?;
         let bytes = file.path.metadata().map_err(Error::at(from))?.len();
         self.check_room(bytes)?;

@@ -15,7 +15,6 @@ use prost::Message;
 use state_machine::{Member, Membership};
 use types::{LogIndex, MemberId, Revision, Term};
 
-use super::rebuild::Base;
 use super::*;
 use crate::new_cluster;
 
@@ -108,6 +107,8 @@ struct Rig {
     /// The server's flags.
     flags: Vec<String>,
     options: Options,
+    /// What the operator answers when `rejoin` asks.
+    confirmed_id: Option<u64>,
 }
 
 /// What a run has told the operator.
@@ -165,10 +166,10 @@ impl Rig {
                 "--name=m1".to_owned(),
                 format!("--initial-advertise-peer-urls={OWN_URL}"),
             ],
+            confirmed_id: None,
             options: Options {
                 goal: Goal::Newest,
                 is_dry_run: false,
-                confirmed_id: None,
                 accepts_loss: false,
                 is_copy: Some(false),
                 unrelated_urls: Vec::new(),
@@ -246,11 +247,23 @@ impl Rig {
         .unwrap();
     }
 
-    /// Commits a transaction that reads a future revision, which releases of etcd apply differently.
-    fn append_failing_transaction(&self) {
-        use api::etcdserverpb::{InternalRaftRequest, RangeRequest, RequestOp, request_op::Request};
+    /// Replaces the WAL by one whose only entry reads a future revision, which releases of etcd apply differently.
+    fn begin_with_failing_transaction(&self) {
+        use api::etcdserverpb::{
+            InternalRaftRequest, Metadata, RangeRequest, RequestOp, request_op::Request,
+        };
         let (disk, dir) = (RealDisk::shared(), self.path("data/member/wal"));
-        let (mut wal, mut log) = wal::Wal::open(&disk, &dir, &Default::default()).unwrap();
+        let identity = Metadata {
+            node_id: Some(self.own_id.0),
+            cluster_id: Some(1),
+        };
+        fs::remove_dir_all(&dir).unwrap();
+        let mut wal = wal::Wal::create(&disk, &dir, &identity.encode_to_vec()).unwrap();
+        let state = wal::HardState {
+            term: Term(1),
+            commit: LogIndex(1),
+            ..Default::default()
+        };
         let read = RangeRequest {
             revision: 1000,
             ..Default::default()
@@ -263,14 +276,13 @@ impl Rig {
             request: Some(Request::RequestRange(read)),
         };
         request.txn.get_or_insert_default().success.push(op);
-        log.hard_state.commit += 1;
         let entry = wal::Entry {
-            index: log.hard_state.commit,
-            term: log.hard_state.term,
+            index: state.commit,
+            term: state.term,
             kind: wal::EntryKind::Normal,
             data: request.encode_to_vec().into(),
         };
-        wal.save(Some(&log.hard_state), &[entry]).unwrap();
+        wal.save(Some(&state), &[entry]).unwrap();
     }
 
     /// Selects a snapshot file of the cluster.
@@ -339,7 +351,7 @@ impl Rig {
 
     fn confirmed(self) -> Rig {
         let cluster_id = state_machine::cluster_id(self.membership.members.keys().copied());
-        self.with(|rig| rig.options.confirmed_id = Some(cluster_id))
+        self.with(|rig| rig.confirmed_id = Some(cluster_id))
     }
 
     /// Runs `work`, and checks that it has left the member's data file alone if it fails.
@@ -383,7 +395,7 @@ impl Rig {
                 (answers.gone, answers.cluster_id) = (&plan.others | &plan.successors, Some(plan.cluster_id));
             }
             if let Action::Rejoin(_) = action {
-                answers.cluster_id = self.options.confirmed_id;
+                answers.cluster_id = self.confirmed_id;
             }
             meanwhile(self, &mut answers);
             recovery.carry_out(&action, &answers).map(drop)
@@ -394,13 +406,8 @@ impl Rig {
         self.run_with(|_, _| ())
     }
 
-    fn rebuild(&self, base: Base, lost: Option<std::ops::RangeInclusive<LogIndex>>) -> Told {
-        let action = Action::Rebuild(Rebuild {
-            source: String::new(),
-            lost,
-            base,
-        });
-        self.call(|recovery| recovery.carry_out(&action, &Answers::default()).map(drop))
+    fn repair(&self) -> Told {
+        self.call(|recovery| recovery.repair().map(drop))
     }
 }
 
@@ -524,11 +531,6 @@ fn every_refusal_has_its_cause_and_its_advice() {
         BackupAhead { .. }, "add --at=" => Rig::member(&[]).backup(1, 20).run();
 
         InvalidData(_), "another member" => Rig::survivor().snapshot().with(|rig| damage_page(&rig.path("snapshot"))).run();
-        InvalidCopy, "another member" => {
-            let rig = Rig::survivor().snapshot();
-            damage_page(&rig.path("snapshot"));
-            rig.rebuild(Base::Received(rig.path("snapshot")), None)
-        };
         Corrupt, "--snapshot=" => Rig::survivor().with(|rig| {
             let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Corrupt.into() };
             put(&open(&rig.data_file()), schema::ALARM, alarm.encode_to_vec(), "");
@@ -538,12 +540,10 @@ fn every_refusal_has_its_cause_and_its_advice() {
         }).run();
         DifferentHistories { .. }, "--at=latest" => Rig::survivor().backup(3, 20).run();
         ImpossibleRevision(_), "this number" => Rig::survivor().backup(3, mvcc::REVISION_MAX.0).snapshot().run();
-        LossUnconfirmed, "" => Rig::member(&[]).rebuild(Base::Empty, Some(LogIndex(4)..=LogIndex(5)));
-        DoubtfulReplay(_), "--confirm=" => {
-            let rig = Rig::member(&[]).with(|rig| rig.append_failing_transaction());
-            fs::copy(rig.data_file(), rig.path("base")).unwrap();
-            rig.rebuild(Base::Received(rig.path("base")), None)
-        };
+
+        Repairable, "mainstay repair" => Rig::member(&[]).touch("member/snap/0000000000000002-0000000000000003.snap").run();
+        NoRepair(_), "recover --dry-run" => Rig::survivor().touch("member/snap/db").repair();
+        NothingToRepair, "recover --dry-run" => Rig::survivor().repair();
 
         NobodyToJoin, "only member" => Rig::member(&[]).rejoin().run();
         SeveralToJoin(..), " doctor" => Rig::member(&[Forced; 2]).rejoin().run();
@@ -551,6 +551,17 @@ fn every_refusal_has_its_cause_and_its_advice() {
         NoQuorumToJoin(_), "half or more" => Rig::empty(&[]).goal(Goal::Rejoin(vec![Deposed.serve(1, 2)])).run();
         RejoinUnconfirmed, "--confirm" => Rig::member(&[Leads(3), Stopped]).rejoin().run();
     }
+}
+
+#[test]
+fn a_doubtful_replay_only_repairs_a_member_on_request() {
+    let mut rig = Rig::member(&[]).touch("member/snap/db");
+    rig.begin_with_failing_transaction();
+    let refusal = rig.repair().result.unwrap_err().to_string();
+    assert!(refusal.contains("whether entry 1 was refused"), "{refusal}");
+    rig.options.accepts_loss = true;
+    rig.repair().result.unwrap();
+    assert_ne!(rig.data_file().metadata().unwrap().len(), 0);
 }
 
 #[test]

@@ -110,6 +110,7 @@ pub(crate) static ETCDCTL: Tool = Tool {
         top::TOP,
         recover::RECOVER,
         recover::REJOIN,
+        recover::REPAIR,
         crate::ops::unfence::UNFENCE,
         COMPLETION,
         OPTIONS,
@@ -248,7 +249,7 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
         ["undo"] => undo::run(&context, &runtime),
         ["export"] => transfer::export(&context, &runtime),
         ["import"] => transfer::import(&context, &runtime),
-        ["recover" | "rejoin"] => recover::run(&context, &runtime),
+        ["recover" | "rejoin" | "repair"] => recover::run(&context, &runtime),
         ["unfence"] => runtime.block_on(crate::ops::unfence::run(&context)),
         _ => runtime.block_on(dispatch(&context)),
     };

@@ -36,28 +36,15 @@ impl Dialog<'_> {
     pub(super) fn show_plan(&self, recovery: &Recovery<'_>, action: &Action) {
         match action {
             Action::Replace(plan) => self.show_replacement(recovery, plan),
-            Action::Rebuild(plan) => {
-                self.show(format!("\nThe plan is to rebuild the data file from {}.", plan.source));
-                match &plan.lost {
-                    None if recovery::check::has_met_other_history(&self.installation.config.data_dir) => self.show(
-                        "That loses no write, but it is only the first step. The other members have another history, so this \
-                         one may have the only copy of your data. Afterwards, stop all members and run this command again.",
-                    ),
-                    None => self.show("No write is lost, and the member stays in its cluster."),
-                    Some(lost) => self.show(format!(
-                        "The writes in the entries {} to {}, and any after them, would be lost. To accept that, add --confirm={:x}",
-                        lost.start(),
-                        lost.end(),
-                        recovery.situation().cluster_id.unwrap_or_default()
-                    )),
-                }
-            }
-            Action::SetAside(_) => self.show(
-                "The plan is to set the damaged snapshot files aside. No write is lost, and the member stays in its cluster.",
-            ),
             Action::Rejoin(Rejoin { given_up: None, .. }) => {}
-            Action::Rejoin(Rejoin { urls, given_up: Some(data), cluster_id }) => {
-                self.show(format!("\nThe plan is to join the cluster at {urls}, and to set this member's own data aside."));
+            Action::Rejoin(Rejoin {
+                urls,
+                given_up: Some(data),
+                cluster_id,
+            }) => {
+                self.show(format!(
+                    "\nThe plan is to join the cluster at {urls}, and to set this member's own data aside."
+                ));
                 self.show_row("  Given up", format!("{data}, from the cluster {cluster_id:x}"));
                 self.show("Unless that cluster has the same data, this may be the last copy.");
                 self.show(format!("A script confirms this by --confirm={cluster_id:x}\n"));
@@ -244,22 +231,22 @@ impl Dialog<'_> {
                 "successors": plan.successors,
                 "is_copy": plan.is_copy,
             }),
-            Action::Rebuild(_) => json!({"source": "rebuild"}),
-            Action::SetAside(files) => json!({"source": "rebuild", "damaged_snapshot_files": files}),
             Action::Rejoin(plan) => json!({"cluster_id": format!("{:x}", plan.cluster_id)}),
             Action::Resume => json!({}),
         };
-        match (action, outcome) {
-            (Action::SetAside(_), _) | (_, None) => {}
-            (Action::Rebuild(_), Some(outcome)) => report["damaged_file"] = json!(outcome.damaged_file),
-            (_, Some(outcome)) => report["old_directories"] = json!(outcome.old_directories),
+        if let Some(outcome) = outcome {
+            report["old_directories"] = json!(outcome.old_directories);
         }
         if let Some(cluster) = outcome.and_then(|outcome| outcome.new_cluster) {
             report["new_cluster_id"] = json!(format!("{:x}", cluster.id));
             report["revision"] = json!(cluster.revision);
         }
+        self.print_json(&report);
+    }
+
+    pub(super) fn print_json(&self, report: &serde_json::Value) {
         if self.context.printer.format == Format::Json {
-            say!("{}", crate::json::line(&report));
+            say!("{}", crate::json::line(report));
         }
     }
 }

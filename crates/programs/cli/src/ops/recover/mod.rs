@@ -1,4 +1,4 @@
-//! The commands `recover` and `rejoin`, which turn their flags into [`Options`], show the plan, and ask the operator to confirm it.
+//! The commands `recover`, `rejoin` and `repair`, which turn their flags into [`Options`], show the plan, and ask the operator to confirm it.
 //! The `recovery` crate decides what is safe, and does the work.
 
 mod dialog;
@@ -37,10 +37,24 @@ pub(crate) const REJOIN: Command = command(
     UNRELATED,
 ]);
 
+pub(crate) const REPAIR: Command = command(
+    &["repair"],
+    "[options] [-- server flags]",
+    "Repairs the damaged data file of this machine's member from its WAL or its backups",
+)
+.flags(&[
+    switch(
+        "accept-loss",
+        "Repair even though writes may be lost, as the command has explained",
+    ),
+    TARGET,
+    KEY_FILE,
+]);
+
 pub(crate) const RECOVER: Command = command(
     &["recover"],
     "[options] [-- server flags]",
-    "Recovers from quorum loss, restores a backup, or repairs this machine's member",
+    "Makes a new cluster from a surviving member or a backup",
 )
 .flags(&[
     DRY_RUN,
@@ -101,12 +115,19 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     }
     let installation = installation::find(&Search::new(settings, doctor_host::default_host))
         .map_err(|error| failed(&error).with_tip(error.advice()))?;
-    let mut options = match is_rejoin {
-        true => Options {
+    let is_repair = context.parsed.command.path == REPAIR.path;
+    let mut options = if is_rejoin {
+        Options {
             accepts_loss: context.parsed.is("accept-loss"),
-            ..common_options(context, Goal::Rejoin(urls))
-        },
-        false => recover_options(context, &installation)?,
+            ..plan_options(context, base_options(context, Goal::Rejoin(urls)))
+        }
+    } else if is_repair {
+        Options {
+            accepts_loss: context.parsed.is("accept-loss"),
+            ..options_with_backups(context, &installation, Goal::Newest)
+        }
+    } else {
+        recover_options(context, &installation)?
     };
     let _copy = match &mut options.goal {
         Goal::Snapshot(path) if path.as_os_str() == "-" => {
@@ -129,6 +150,13 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         Event::Progress { step, bytes, total } => progress(step, bytes, total),
     };
     let mut recovery = Recovery::new(&installation, &options, runtime, &observer);
+    if is_repair {
+        let outcome =
+            (recovery.repair()).map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
+        dialog.show_outcome(&outcome);
+        dialog.print_json(&serde_json::json!({"damaged_file": outcome.damaged_file}));
+        return Ok(());
+    }
     let mut action = recovery
         .plan()
         .map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
@@ -153,18 +181,16 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The options that both commands have.
-fn common_options(context: &Context, goal: Goal) -> Options {
-    let parsed = &context.parsed;
-    let endpoints = parsed.given("endpoints").then(|| context.endpoints.clone());
+/// The options that all three commands have.
+fn base_options(context: &Context, goal: Goal) -> Options {
+    let endpoints = (context.parsed.given("endpoints")).then(|| context.endpoints.clone());
     Options {
         goal,
-        is_dry_run: parsed.is("dry-run"),
-        confirmed_id: u64::from_str_radix(parsed.text("confirm").trim(), 16).ok(),
-        unrelated_urls: parsed.list("unrelated"),
         client: context.config(endpoints.unwrap_or_default()),
         has_client_tls: super::doctor::installed::has_tls_flags(context),
         timeout: context.timeout(),
+        is_dry_run: false,
+        unrelated_urls: Vec::new(),
         accepts_loss: false,
         is_copy: None,
         backup_target: None,
@@ -173,12 +199,38 @@ fn common_options(context: &Context, goal: Goal) -> Options {
     }
 }
 
-fn recover_options(context: &Context, installation: &Installation) -> Result<Options, Failure> {
-    let (parsed, backup) = (&context.parsed, installation.config.backup.as_ref());
+/// Adds the flags of the commands that show a plan.
+fn plan_options(context: &Context, options: Options) -> Options {
+    let parsed = &context.parsed;
+    Options {
+        is_dry_run: parsed.is("dry-run"),
+        unrelated_urls: parsed.list("unrelated"),
+        ..options
+    }
+}
+
+fn options_with_backups(context: &Context, installation: &Installation, goal: Goal) -> Options {
+    let backup = installation.config.backup.as_ref();
     let target = match backup {
-        Some(backup) if !parsed.given(TARGET.name) => backup.target.clone(),
+        Some(backup) if !context.parsed.given(TARGET.name) => backup.target.clone(),
         _ => setting(context, TARGET.name),
     };
+    Options {
+        backup_target: Some(target).filter(|url| !url.is_empty()),
+        key_file: [setting(context, KEY_FILE.name)]
+            .into_iter()
+            .chain(backup.map(|backup| backup.key_file.clone()))
+            .find(|path| !path.is_empty()),
+        ..base_options(context, goal)
+    }
+}
+
+fn recover_options(context: &Context, installation: &Installation) -> Result<Options, Failure> {
+    let parsed = &context.parsed;
+    let options = plan_options(
+        context,
+        options_with_backups(context, installation, goal(parsed)?),
+    );
     Ok(Options {
         is_copy: match parsed.text("as") {
             _ if !parsed.given("as") => None,
@@ -186,15 +238,11 @@ fn recover_options(context: &Context, installation: &Installation) -> Result<Opt
                 Some(is_copy(word).ok_or_else(|| Failure::bad_args("--as must be 'copy' or 'replacement'"))?)
             }
         },
-        backup_target: Some(target).filter(|url| !url.is_empty() && !parsed.is("no-backup")),
+        backup_target: options.backup_target.filter(|_| !parsed.is("no-backup")),
         backup_cluster: parsed
             .given(CLUSTER_ID.name)
             .then(|| parsed.text(CLUSTER_ID.name).to_owned()),
-        key_file: [setting(context, KEY_FILE.name)]
-            .into_iter()
-            .chain(backup.map(|backup| backup.key_file.clone()))
-            .find(|path| !path.is_empty()),
-        ..common_options(context, goal(parsed)?)
+        ..options
     })
 }
 

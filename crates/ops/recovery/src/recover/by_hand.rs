@@ -1,0 +1,120 @@
+//! `mainstay repair`, which runs a member's [self-repair](crate::repair) by hand. Only a server can copy the data of
+//! another member, so the sources are the WAL and the backups.
+
+use std::path::PathBuf;
+
+use backup::Archive;
+use state_machine::Member;
+use types::LogIndex;
+
+use super::{Outcome, Recovery, staging};
+use crate::error::Error;
+use crate::local::Files;
+use crate::refusal::Refusal;
+use crate::repair::{self, Obstacle, Operator, Repair, Sources, Witness};
+
+impl Recovery<'_> {
+    /// Replaces a damaged data file, and sets damaged `.snap` files aside. The member keeps its identity, and loses no
+    /// write unless the operator has accepted that.
+    pub fn repair(&mut self) -> Result<Outcome, Error> {
+        if self.examine()?.is_some() {
+            return Err(Refusal::Interrupted.into());
+        }
+        let snapshot_files = match self.seen.local.files {
+            Files::InUse => return Err(Refusal::InUse.into()),
+            Files::Empty => Vec::new(),
+            _ => self.dirs.damaged_snapshot_files()?,
+        };
+        let mut outcome = Outcome::default();
+        if self.seen.local.has_damaged_data_file {
+            let (source, copy) = self.find_copy().map_err(Refusal::NoRepair)?;
+            self.show("Repair", format!("The data comes from {source}."));
+            self.set_owner(&copy)?;
+            self.seen.local.db = None;
+            outcome.damaged_file =
+                repair::install(&self.dirs, &copy, aside::Reason::Rebuild, staging::unix_ms())?;
+        } else if snapshot_files.is_empty() {
+            return Err(Refusal::NothingToRepair.into());
+        }
+        (snapshot_files.iter()).try_for_each(|path| self.dirs.set_aside(path))?;
+        outcome.next_steps = self.steps_after_repair();
+        Ok(outcome)
+    }
+
+    /// Refuses to make a new cluster from a damaged data file that can be repaired, since a repair loses nothing.
+    pub(super) fn prefer_repair(&mut self) -> Result<(), Refusal> {
+        if !self.seen.local.has_damaged_data_file || self.seen.backup_is_selected {
+            return Ok(());
+        }
+        // A member whose cluster has made way for another has to rejoin instead.
+        self.probe();
+        if matches!(self.seen.check_stopped(), Err(Refusal::OtherCluster(_))) {
+            return Ok(());
+        }
+        match self.find_copy() {
+            Ok((_, copy)) => {
+                repair::discard(&self.dirs, &copy);
+                Err(Refusal::Repairable)
+            }
+            Err(obstacle) => {
+                self.show("Here", format!("'mainstay repair' would fail: {obstacle}"));
+                Ok(())
+            }
+        }
+    }
+
+    /// Whether damaged `.snap` files are all that keeps this member from its cluster.
+    pub(super) fn only_needs_snapshot_files_repaired(&self) -> Result<bool, Error> {
+        let only_needs_start = matches!(
+            self.seen.plan(),
+            Err(Refusal::OnlyVoter | Refusal::HasLeader | Refusal::HasQuorum)
+        );
+        Ok(only_needs_start
+            && !self.seen.backup_is_selected
+            && matches!(self.seen.local.files, Files::Intact(_))
+            && !self.dirs.damaged_snapshot_files()?.is_empty())
+    }
+
+    fn find_copy(&self) -> Result<(String, PathBuf), Obstacle> {
+        let operator = Operator {
+            accepts_loss: self.options.accepts_loss,
+            learners_max: usize::try_from(self.config().max_learners).unwrap_or(0),
+        };
+        Repair::by_hand(&self.dirs, operator)?.find_copy(&mut Backups(self))
+    }
+}
+
+/// The only source that a command can reach.
+struct Backups<'a>(&'a Recovery<'a>);
+
+impl Backups<'_> {
+    fn archive(&self) -> Result<Option<Archive>, Obstacle> {
+        let own_id = self.0.seen.local.cluster_id;
+        Ok((self.0.open_archive()?).filter(|archive| Some(archive.cluster_id) == own_id))
+    }
+}
+
+impl Sources for Backups<'_> {
+    fn ask(&mut self, _: &Member, _: LogIndex) -> Result<Witness, Obstacle> {
+        Err(Obstacle::Lasting("only a server can copy its data".to_owned()))
+    }
+
+    fn fetch(&mut self, _: &Member) -> Result<PathBuf, Obstacle> {
+        unreachable!("no member has made an offer")
+    }
+
+    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
+        self.archive()?.as_ref().map_or(Ok(None), repair::newest_backup)
+    }
+
+    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
+        let recovery = self.0;
+        let archive = (self.archive()?).ok_or_else(|| Obstacle::Lasting("there are none".to_owned()))?;
+        let path = recovery.dirs.data_file().with_extension("tmp.restored");
+        let observer = recovery.observer;
+        let progress = |step, bytes, total| observer(super::Event::Progress { step, bytes, total });
+        let (identities, work_dir) = (recovery.identities()?, recovery.work_dir());
+        let end = repair::restore_backup(&archive, &identities, &work_dir, &progress, &path)?;
+        Ok((path, end))
+    }
+}

@@ -37,6 +37,11 @@ impl RealDisk {
 }
 
 impl Disk for RealDisk {
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        let space = rustix::fs::statvfs(dir).ok().filter(|space| space.f_blocks > 0)?;
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
     fn open(&self, path: &Path, open: Open) -> io::Result<Arc<dyn File>> {
         let mut options = fs::OpenOptions::new();
         options.read(true).mode(FILE_MODE);

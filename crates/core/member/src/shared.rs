@@ -37,6 +37,8 @@ use crate::void_entries::VoidEntries;
 /// While a follower is receiving a snapshot, the leader keeps WAL segments for it. Their total size is limited to this
 /// many bytes or twice the size of the data file, whichever is larger.
 const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
+/// We also search after this many bytes of entries, because a restart has to read every WAL segment that is left.
+pub(crate) const PURGE_EVERY_BYTES: u64 = 128 << 20;
 
 /// The members, versions and alarms as of the latest applied entries. The apply stage updates this before it publishes
 /// the matching view of the store. A reader that has waited for an index therefore always finds information that is at
@@ -337,10 +339,17 @@ impl Shared {
             .store(index.unwrap_or_default().0, Ordering::SeqCst);
     }
 
-    /// The number of WAL segments to keep for the log archive and for followers. Returns 0 on a full disk, because a
-    /// gap in the archive or an extra snapshot is better than refusing writes.
-    pub(crate) fn needed_segments(&self, segments: &wal::Segments, data_file_bytes: u64) -> usize {
-        if self.raft_status.a_disk_is_full() {
+    /// The number of WAL segments to keep for the log archive and for followers. Returns 0 if a disk is full, or if the
+    /// WAL's `free_bytes` may not last until the next purge, because a gap in the archive or an extra snapshot is better
+    /// than refusing writes.
+    pub(crate) fn needed_segments(
+        &self,
+        segments: &wal::Segments,
+        data_file_bytes: u64,
+        free_bytes: Option<u64>,
+    ) -> usize {
+        let reserve = PURGE_EVERY_BYTES + 2 * wal::SEGMENT_BYTES;
+        if self.raft_status.a_disk_is_full() || free_bytes.is_some_and(|free| free < reserve) {
             return 0;
         }
         let max = FOLLOWER_HOLD_BYTES_MIN.max(2 * data_file_bytes) / wal::SEGMENT_BYTES;
@@ -521,7 +530,11 @@ mod tests {
         ] {
             shared.hold_wal_for_follower(follower.map(LogIndex));
             shared.raft_status.set_full_disks(is_wal_full, is_file_full);
-            assert_eq!(shared.needed_segments(&segments, data_file_bytes), expected);
+            let needed = |free_bytes| shared.needed_segments(&segments, data_file_bytes, free_bytes);
+            assert_eq!(
+                [None, Some(1 << 30), Some(200 << 20)].map(needed),
+                [expected, expected, 0]
+            );
         }
     }
 }

@@ -82,8 +82,6 @@ const PUBLISH_EVERY: usize = 1024;
 
 /// The time between two searches for files that are no longer needed (etcd: purgeFileInterval).
 const PURGE_EVERY: Duration = Duration::from_secs(30);
-/// We also search after this many bytes of entries, because a restart has to read every WAL segment that is left.
-const PURGE_EVERY_BYTES: u64 = 128 << 20;
 /// A gap longer than this between two calls of `handle` counts as a stall, during which lease renewals may have been
 /// stuck in the queue.
 const LEASE_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -694,7 +692,7 @@ impl ApplyStage {
             self.purge_at = self.now + PURGE_EVERY;
             self.purge(router);
             self.shrink_if_half_free(router);
-        } else if self.unpurged_bytes >= PURGE_EVERY_BYTES {
+        } else if self.unpurged_bytes >= crate::shared::PURGE_EVERY_BYTES {
             self.purge(router);
         }
     }
@@ -725,7 +723,8 @@ impl ApplyStage {
             if config.wals_max > 0 {
                 log(
                     wal::Segments::list(&*disk, &config.wal_dir()).and_then(|segments| {
-                        let needed = shared.needed_segments(&segments, data_file_bytes);
+                        let free_bytes = disk.free_bytes(&config.wal_dir());
+                        let needed = shared.needed_segments(&segments, data_file_bytes, free_bytes);
                         segments.purge(&*disk, config.wals_max.max(needed))
                     }),
                 );

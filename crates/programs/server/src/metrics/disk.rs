@@ -65,6 +65,10 @@ impl MeasuredDisk {
 }
 
 impl Disk for MeasuredDisk {
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        self.disk.free_bytes(dir)
+    }
+
     fn open(&self, path: &Path, open: Open) -> io::Result<Arc<dyn File>> {
         let file = self.disk.open(path, open)?;
         let kind = match path.file_name().and_then(|name| name.to_str()) {

@@ -231,8 +231,12 @@ impl Frontend {
         if self.stopped {
             return Outcome::Done(Err(error::STOPPED));
         }
-        if self.shared.is_fenced() && matches!(read, Read::Range(_) | Read::Txn(..) | Read::RangeStream) {
-            return Outcome::Done(Err(error::FENCED));
+        match read {
+            _ if !self.shared.is_fenced() => {}
+            Read::Range(_) | Read::Txn(..) | Read::RangeStream => return Outcome::Done(Err(error::FENCED)),
+            // A fenced leader hands out no read index. A password is compared again once the login has been applied.
+            Read::Authenticate(..) | Read::Members => return self.read_now(token, read, context),
+            _ => {}
         }
         let index = self.shared.raft_status.read_index();
         if let Some(index) = index.filter(|index| self.views.peek().applied_index >= *index) {

@@ -5,6 +5,8 @@ use state_machine::author::{HEADER, has_field};
 
 /// The field of `InternalRaftRequest` with which a member announces itself.
 const CLUSTER_MEMBER_ATTR_SET: u64 = 1301;
+/// The field for a login, which changes no data, and which an operator needs in order to save what a fenced cluster has.
+const AUTHENTICATE: u64 = 1012;
 
 /// Removes the client requests from a message to a fenced member, and returns whether raft may see the rest. Members must
 /// still be able to start and to check their leader's history.
@@ -22,7 +24,7 @@ pub(super) fn admits(message: &mut Message) -> bool {
 fn is_harmless(entry: &Entry) -> bool {
     let has = |field| has_field(&entry.data, &[field]);
     // A member of a 3.5 cluster announces itself with a request of the v2 API, which has no header.
-    entry.kind == EntryKind::Normal && (!has(HEADER) || has(CLUSTER_MEMBER_ATTR_SET))
+    entry.kind == EntryKind::Normal && (!has(HEADER) || has(CLUSTER_MEMBER_ATTR_SET) || has(AUTHENTICATE))
 }
 
 #[cfg(test)]
@@ -56,6 +58,7 @@ mod tests {
             let txn = (0..depth).fold(TxnRequest::default(), |inner, _| nest(inner));
             assert!(!passes(&|request| request.txn = Some(txn.clone())), "{depth}");
         }
+        assert!(passes(&|request| request.authenticate = Some(Default::default())));
         assert!(passes(&|request| {
             request.cluster_member_attr_set = Some(Default::default());
         }));

@@ -8,6 +8,8 @@ mod inspect;
 mod migrate;
 pub(crate) mod restore;
 
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -357,6 +359,13 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
     );
     let copy = snap_dir.join(format!("db.tmp.{}", std::process::id()));
     let outcome = copy_to(&disk, &db, &copy).and_then(|after| {
+        // The member couldn't open a file that belongs to root. Other users may not give a file away.
+        let old = path.metadata()?;
+        if let Err(error) = chown(&copy, Some(old.uid()), Some(old.gid()))
+            && error.kind() != ErrorKind::PermissionDenied
+        {
+            return Err(error.into());
+        }
         disk.rename(&copy, &path)?;
         disk.sync_dir(&snap_dir)?;
         Ok(after)

@@ -55,15 +55,15 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "let a minority of the list accept writes",
         "crates/ops/fence/src/lib.rs",
-        "2 * voters > listed",
-        "2 * voters > listed.min(1)",
+        "2 * voters.count() > listed",
+        "2 * voters.count() > listed.min(1)",
         "sim/lib auto_cluster::",
     ),
     mutant(
         "ignore a listed replacement",
         "crates/ops/auto-cluster/src/report.rs",
-        "cluster_id != self.cluster_id &&",
-        "cluster_id == self.cluster_id &&",
+        "record.old == cluster_id",
+        "record.new == cluster_id",
         "sim/lib auto_cluster::",
     ),
 ];

@@ -167,8 +167,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "hold WAL segments on a full disk",
         "crates/core/member/src/shared.rs",
-        "if self.raft_status.a_disk_is_full() {",
-        "if false {",
+        "if self.raft_status.a_disk_is_full() ||",
+        "if",
         "member/lib segments_are_held",
     ),
     mutant(

@@ -114,13 +114,7 @@ impl Reconciler {
             return Step::Fail(error);
         }
         self.sides.sort(survey, own, fence, now);
-        for other in self
-            .claims
-            .drain(..)
-            .filter(|other| other.replaces(own.cluster_id))
-        {
-            fence.standing.note_replaced_by(other.cluster_id);
-        }
+        (self.claims.drain(..)).for_each(|other| other.tell(own.cluster_id, fence));
         let urls = survey.running().map(|(url, ..)| url.clone());
         let strangers = urls.filter(|url| self.sides.is_stranger(url)).collect();
         let cluster = Cluster::new(survey, own, strangers, self.pace.observe(own.applied, now));
@@ -412,6 +406,13 @@ impl<'a> Cluster<'a> {
     fn refusal(&self, newcomer: &Report) -> Option<String> {
         let Report { name, url, .. } = newcomer;
         let lists_it = |report: &Report| report.list.get(name) == Some(url);
+        // A copy may well have been given the list of its original, whose members are empty after they have lost a disk.
+        let mut our_urls = self.own.members.iter().flat_map(|member| &member.peer_urls);
+        if self.own.standing.is_copy && !our_urls.any(|ours| newcomer.list.values().any(|url| url == ours)) {
+            return Some(format!(
+                "this cluster is a copy, so {name}={url} can only join if it lists one of its members"
+            ));
+        }
         let mut own = self.survey.own.list.iter();
         let extends_ours = own.all(|(name, url)| newcomer.list.get(name) == Some(url));
         let is_wanted =

@@ -164,9 +164,15 @@ impl Survey {
 }
 
 impl Running {
-    /// Whether its cluster is the declared replacement of a separate cluster with this ID.
-    pub fn replaces(&self, cluster_id: u64) -> bool {
-        cluster_id != self.cluster_id && self.standing.replaces().contains(&cluster_id)
+    /// Passes on the records that concern the cluster `cluster_id`, whose fence is `fence`.
+    pub(crate) fn tell(&self, cluster_id: u64, fence: &mut fence::Fence) {
+        for record in self
+            .standing
+            .records(self.cluster_id)
+            .filter(|record| record.old == cluster_id)
+        {
+            fence.standing.note_replaced_by(record.new);
+        }
     }
 
     /// The facts that tell its history from others.

@@ -55,12 +55,12 @@ impl Sides {
             };
             if is_stranger {
                 self.strangers.insert(url.clone(), other.id);
-                if other.replaces(own.cluster_id) {
-                    fence.standing.note_replaced_by(other.cluster_id);
-                }
+                other.tell(own.cluster_id, fence);
                 let is_listed = survey.own.list.values().any(|listed| listed == url);
                 let is_serving = other.has_quorum && !other.is_fenced;
-                let lists_us = report.list.values().any(|listed| *listed == survey.own.url);
+                // A copy that was given our list is its own operator's problem, and it reports that itself.
+                let lists_us =
+                    !other.standing.is_copy && report.list.values().any(|url| *url == survey.own.url);
                 self.rivals
                     .extend((is_listed || lists_us && is_serving).then(|| Rival {
                         name: report.name.clone(),
@@ -82,7 +82,7 @@ impl Sides {
             .filter(|member| survey.connected.contains(&member.id));
         fence.has_served |= connected.any(|member| survey.is_unmanaged(member));
         let voters = own.members.iter().filter(|member| !member.is_learner);
-        fence.note_voters(voters.count(), survey.own.list.len());
+        fence.note_voters(voters.map(|voter| voter.id), survey.own.list.len());
     }
 }
 

@@ -98,7 +98,13 @@ pub(crate) fn create_dir(dir: &Path, root: &Path) -> io::Result<()> {
     };
     create_dir(parent, root)?;
     match DirBuilder::new().mode(0o700).create(dir) {
-        Ok(()) => drop(open_new_dir(dir).and_then(|new| hand_over(&new, parent))),
+        Ok(()) => drop(open_new_dir(dir).and_then(|new| {
+            // Records hold no secret, and must reach every member that can use the target, whoever has written them.
+            if dir == root.join(crate::target::RECORDS_FOLDER) {
+                new.set_permissions(fs::metadata(root)?.permissions())?;
+            }
+            hand_over(&new, parent)
+        })),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }
@@ -144,6 +150,10 @@ mod tests {
                 .unwrap();
             let file = fs::metadata(root.path().join("folder/file")).unwrap();
             assert_eq!((file.uid(), file.gid(), file.mode() & 0o777), expected);
+            let target = Directory(root.path().to_owned());
+            target.write("decisions/record", &mut io::empty()).unwrap();
+            let folder = fs::metadata(root.path().join("decisions")).unwrap();
+            assert_eq!(folder.mode() & 0o707, mode & 0o707);
         }
     }
 }

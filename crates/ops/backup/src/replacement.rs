@@ -8,13 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use fence::Standing;
+use fence::{Record, Standing};
 
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::location::{Location, cluster_id};
-
-const FOLDER: &str = "decisions/";
+use crate::target::RECORDS_FOLDER;
 
 /// The replacement records in a target.
 #[derive(Debug, Default)]
@@ -43,11 +42,21 @@ impl Replacements {
     }
 
     /// The clusters that the cluster `id` has replaced.
-    pub fn before(&self, id: u64) -> BTreeSet<u64> {
+    fn before(&self, id: u64) -> BTreeSet<u64> {
         let older = self.numbers.keys().map(|(old, _)| *old);
         older
             .filter(|old| self.recorded_for(*old).any(|new| new == id))
             .collect()
+    }
+
+    /// The records that have led to the cluster `id`, through any number of recoveries.
+    pub fn leading_to(&self, id: u64) -> BTreeSet<Record> {
+        let (mut found, mut pending) = (BTreeSet::new(), vec![id]);
+        while let Some(new) = pending.pop() {
+            let older = self.before(new).into_iter();
+            pending.extend(older.filter(|old| found.insert(Record { old: *old, new })));
+        }
+        found
     }
 
     /// The clusters that have replaced the cluster `id`, and their own replacements, except for those that it disregards.
@@ -68,7 +77,7 @@ impl Replacements {
 impl Location {
     /// Reads the target's replacement records.
     pub fn replacements(&self) -> Result<Replacements, Error> {
-        let files = self.list(FOLDER)?.files;
+        let files = self.list(RECORDS_FOLDER)?.files;
         Ok(Replacements::of(
             files.into_iter().map(|(name, _)| name).collect(),
         ))
@@ -108,13 +117,13 @@ impl Archive {
 
     fn record_names(&self, standing: &Standing) -> impl Iterator<Item = String> {
         let own = self.cluster_id;
-        let replaced = standing.replaces().iter().filter(move |old| **old != own);
-        let replaced = replaced.map(move |old| format!("{own:016x}-replaces-{old:016x}.1"));
+        let replaced =
+            (standing.records(own)).map(|Record { old, new }| format!("{new:016x}-replaces-{old:016x}.1"));
         replaced.chain(standing.disregarded().map(move |new| disregard_name(own, new)))
     }
 
     fn write_record(&self, name: &str) -> Result<(), Error> {
-        let path = format!("{FOLDER}{name}");
+        let path = format!("{RECORDS_FOLDER}{name}");
         let written = self.location.target.write(&path, &mut io::empty());
         written.map_err(self.location.failed("write", &path))
     }
@@ -160,6 +169,26 @@ mod tests {
             let found = Replacements::of(names.iter().cloned().collect()).after(1);
             assert!(found.iter().eq(expected), "{names:?}: {found:?}");
         }
+    }
+
+    #[test]
+    fn a_second_recovery_renews_the_first_record_without_overruling_a_lifted_fence() {
+        let dir = tempfile::tempdir().unwrap();
+        let location = Location::open(dir.path().to_str().unwrap()).unwrap();
+        let exchange = |id, standing| location.archive(id).exchange_records(standing).unwrap();
+        exchange(2, Standing::replacing([1]));
+        let mut third = Standing::replacing([2]);
+        third.inherit(location.replacements().unwrap().leading_to(2));
+        std::fs::remove_dir_all(dir.path().join(RECORDS_FOLDER)).unwrap();
+        exchange(3, third.clone());
+        let mut first = Fence {
+            standing: exchange(1, Standing::default()),
+            ..Fence::default()
+        };
+        assert!(first.standing.is_replaced());
+        first.lift();
+        exchange(3, third);
+        assert!(!exchange(1, first.standing).is_replaced());
     }
 
     #[test]

@@ -2,6 +2,9 @@
 
 use std::io::{self, Read};
 
+/// The folder of the records which say that one cluster replaces another.
+pub(crate) const RECORDS_FOLDER: &str = "decisions/";
+
 /// Storage for backup files. Paths are relative and separated by `/`. Implementations must report a missing file as
 /// [`io::ErrorKind::NotFound`], and a refused request as [`io::ErrorKind::PermissionDenied`].
 pub trait Target: Send + Sync {

@@ -170,6 +170,17 @@ impl Metrics {
         self.sum("mainstay_fenced") > Some(0.0)
     }
 
+    /// Whether the member's own run of this check has found an error.
+    pub(crate) fn reports_error(&self, check: &str) -> bool {
+        self.samples("mainstay_doctor_findings")
+            .iter()
+            .any(|(labels, count)| {
+                *count > 0.0
+                    && (value_of(labels, "check"), value_of(labels, "severity"))
+                        == (Some(check), Some("error"))
+            })
+    }
+
     /// The Kubernetes resource whose new objects the member refuses.
     pub(crate) fn reserved_resource(&self) -> Option<&str> {
         self.labels("mainstay_quota_reserve_refusing", "resource").next()

@@ -42,10 +42,23 @@ pub struct Fence {
 #[serde(from = "stored::Standing", into = "stored::Standing")]
 pub struct Standing {
     replaces: BTreeSet<u64>,
+    /// The records of the clusters that ours replaces, which can no longer pass them on themselves.
+    inherited: BTreeSet<Record>,
     /// The clusters that are recorded as replacing ours, and whether an operator has told us to disregard that.
     replaced_by: BTreeMap<u64, bool>,
     /// The members that `--force-new-cluster` has removed from our cluster.
     pub evicted: Vec<MemberId>,
+    /// Whether our cluster was recovered as a copy, so that its original may still be wanted.
+    pub is_copy: bool,
+}
+
+/// A person's word that one cluster replaces another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Record {
+    /// The ID of the cluster that must refuse writes.
+    pub old: u64,
+    /// The ID of its replacement.
+    pub new: u64,
 }
 
 /// A member of a separate cluster that is in our `--auto-cluster` list, or that serves clients and has us in its own.
@@ -82,9 +95,13 @@ impl Fence {
         replaced.or((self.has_list && !self.has_served).then_some(Reason::Minority))
     }
 
-    /// Lets the member in for good, if its cluster's `voters` are a majority of the `listed` members.
-    pub fn note_voters(&mut self, voters: usize, listed: usize) {
-        self.has_served |= 2 * voters > listed;
+    /// Lets the member in for good, if its cluster's `voters` are a majority of the `listed` members. Evicted voters don't
+    /// count, because the member may not have applied their removal yet.
+    pub fn note_voters(&mut self, voters: impl IntoIterator<Item = MemberId>, listed: usize) {
+        let voters = voters
+            .into_iter()
+            .filter(|id| !self.standing.evicted.contains(id));
+        self.has_served |= 2 * voters.count() > listed;
     }
 
     /// Takes note of the members that `--force-new-cluster` has removed. That makes a new cluster, which hasn't served.
@@ -111,6 +128,25 @@ impl Standing {
             replaces: ids.into_iter().take(ENTRIES_MAX).collect(),
             ..Standing::default()
         }
+    }
+
+    /// Takes over records, unchanged, so that a cluster that disregards one of them goes on doing so.
+    pub fn inherit(&mut self, records: impl IntoIterator<Item = Record>) {
+        for record in records {
+            if self.inherited.len() < ENTRIES_MAX {
+                self.inherited.insert(record);
+            }
+        }
+    }
+
+    /// The records that our cluster, which has the ID `own`, has to pass on.
+    pub fn records(&self, own: u64) -> impl Iterator<Item = Record> {
+        let direct = self
+            .replaces
+            .iter()
+            .map(move |old| Record { old: *old, new: own });
+        let all = direct.chain(self.inherited.iter().copied());
+        all.filter(move |record| record.old != own)
     }
 
     /// The IDs of the clusters that ours replaces.
@@ -145,7 +181,9 @@ impl Standing {
         }
         let room = ENTRIES_MAX.saturating_sub(self.replaces.len());
         self.replaces.extend(other.replaces.iter().take(room));
+        self.inherit(other.inherited.iter().copied());
         self.note_evicted(&other.evicted);
+        self.is_copy |= other.is_copy;
     }
 
     fn note_record(&mut self, id: u64, is_disregarded: bool) {
@@ -190,13 +228,14 @@ mod tests {
     #[test]
     fn a_minority_waits_until_it_has_served_once() {
         let mut fence = listed();
-        fence.note_voters(1, 2);
+        fence.note_voters([MemberId(1)], 2);
         assert_eq!(fence.reason(), Some(Reason::Minority));
-        fence.note_voters(1, 1);
-        fence.note_voters(1, 3);
+        fence.note_voters([MemberId(1)], 1);
+        fence.note_voters([MemberId(1)], 3);
         assert_eq!(fence.reason(), None);
         for reason in [Some(Reason::Minority), None] {
             fence.note_forced(&[MemberId(2)]);
+            fence.note_voters([MemberId(1), MemberId(2)], 2);
             assert_eq!(fence.reason(), reason);
             fence.lift();
         }

@@ -25,6 +25,8 @@ pub(crate) struct Standing {
     replaced_by: BTreeMap<u64, u64>,
     disregards: BTreeSet<u64>,
     evicted: Vec<MemberId>,
+    inherited: BTreeSet<crate::Record>,
+    is_copy: bool,
 }
 
 impl From<Fence> for crate::Fence {
@@ -53,6 +55,8 @@ impl From<Standing> for crate::Standing {
             .iter()
             .for_each(|id| standing.note_record(*id, true));
         standing.note_evicted(&stored.evicted);
+        standing.inherit(stored.inherited);
+        standing.is_copy = stored.is_copy;
         standing
     }
 }
@@ -68,6 +72,8 @@ impl From<crate::Standing> for Standing {
             replaced_by: standing.replacements().map(|id| (id, 1)).collect(),
             disregards: standing.disregarded().collect(),
             evicted: standing.evicted,
+            inherited: standing.inherited,
+            is_copy: standing.is_copy,
         }
     }
 }

@@ -63,7 +63,7 @@ impl Fencing {
         if let Some(settings) = &config.auto_cluster {
             let info = shared.cluster_info();
             let voters = info.members.iter().filter(|member| !member.is_learner);
-            fence.note_voters(voters.count(), settings.list.len());
+            fence.note_voters(voters.map(|voter| voter.id), settings.list.len());
             fence.has_list = true;
         }
         let endpoint = config

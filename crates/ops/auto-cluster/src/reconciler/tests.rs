@@ -25,6 +25,7 @@ fn next_with(mut fence: Fence, members: &str, processes: &str, seconds: u64) -> 
         is_learner: letter.is_uppercase(),
         has_started: true,
     });
+    let standing = fence.standing.clone();
     let mut reports = processes.split(' ').map(|word| {
         let name = word.chars().next().unwrap().to_ascii_lowercase();
         let rest = word[2..].trim_end_matches('!');
@@ -44,6 +45,7 @@ fn next_with(mut fence: Fence, members: &str, processes: &str, seconds: u64) -> 
                     id: MemberId(name.into()),
                     leader: MemberId('a'.into()),
                     is_ready: true,
+                    standing: standing.clone(),
                     members: members.clone().collect(),
                     dropped: dropped.chars().map(String::from).collect(),
                     ..Running::default()
@@ -99,6 +101,19 @@ fn a_minority_only_grows_if_no_other_cluster_can_be_waiting() {
         };
         let found = next_with(fence, members, processes, 0);
         assert!(found.contains(wanted), "{members} {processes}: {found}");
+    }
+}
+
+#[test]
+fn a_copy_leaves_the_empty_members_of_its_original_alone() {
+    for (processes, wanted) in [
+        ("a:abc b:bcd!", "this cluster is a copy"),
+        ("a:abc b:abc!", "added b"),
+    ] {
+        let mut fence = Fence::default();
+        fence.standing.is_copy = true;
+        let found = next_with(fence, "a", processes, 0);
+        assert!(found.contains(wanted), "{processes}: {found}");
     }
 }
 

@@ -31,7 +31,26 @@ pub(super) const SPLIT: Check = Check {
             .hosts()
             .filter(|(_, host)| host.fenced_for.is_none())
             .find_map(|(member, host)| has_rivals(cluster, member, host.rivals()));
-        Some(fenced.into_iter().chain(rivals).collect())
+        // Only root learns about the other cluster, but the metrics say that there is one.
+        let is_reported = |member: &&Member| {
+            member
+                .metrics
+                .as_ref()
+                .is_some_and(|it| it.after.reports_error("split"))
+        };
+        let is_withheld = members.is_empty() && cluster.hosts().next().is_none();
+        let reported = cluster
+            .members
+            .iter()
+            .find(is_reported)
+            .filter(|_| is_withheld)
+            .map(|member| {
+                let text = format!("{} has found a separate cluster.", member.label());
+                Finding::new(Severity::Error, &member.name, &text)
+                    .causes(Impact::Reduced, text)
+                    .advise("Run 'mainstay doctor' as the root user to see both sides.")
+            });
+        Some(fenced.into_iter().chain(rivals).chain(reported).collect())
     },
 };
 

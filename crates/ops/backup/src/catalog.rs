@@ -26,6 +26,8 @@ pub struct Catalog {
     pub entries: Vec<Entry>,
     /// The backups from histories whose loss has been accepted. Only an inventory fills this in.
     pub(crate) given_up: BTreeSet<BackupId>,
+    /// The backups that the log archive shows to be of one history. Only an inventory fills this in.
+    pub(crate) linked: BTreeSet<BackupId>,
 }
 
 /// The files that share a backup ID. They may or may not make up a complete backup.
@@ -120,7 +122,8 @@ impl Catalog {
             .filter_map(|(before, after)| {
                 let may_overlap = after.time - before.time <= OVERLAP_SECONDS_MAX
                     && after.revision.0 > before.revision.0 / 2;
-                (after.revision < before.revision && !may_overlap).then_some(before)
+                let are_linked = self.linked.contains(&before) && self.linked.contains(&after);
+                (after.revision < before.revision && !may_overlap && !are_linked).then_some(before)
             })
     }
 

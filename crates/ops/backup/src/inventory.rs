@@ -11,7 +11,7 @@ use std::fmt;
 use types::LogIndex;
 
 use crate::archive::Archive;
-use crate::catalog::{Catalog, Entry, OVERLAP_SECONDS_MAX};
+use crate::catalog::{Catalog, Entry, FUTURE_SECONDS_MAX, OVERLAP_SECONDS_MAX};
 use crate::error::Error;
 use crate::heartbeat::Heartbeat;
 use crate::log::name::{Chain, LogFile};
@@ -106,6 +106,7 @@ impl Archive {
             .iter()
             .filter(|entry| inventory.is_given_up(entry.point()));
         inventory.catalog.given_up = given_up.map(|entry| entry.id).collect();
+        inventory.catalog.linked = inventory.linked();
         Ok(inventory)
     }
 
@@ -153,6 +154,41 @@ impl Inventory {
         self.runs()
             .into_iter()
             .filter_map(|(to, files)| self.span(to, files))
+            .collect()
+    }
+
+    /// The backups that lie on the log archive, if all of that is one history. Their dates may be in any order, because a
+    /// clock may have been wrong.
+    fn linked(&self) -> BTreeSet<BackupId> {
+        let spans = self.spans();
+        let continues = |before: &Span<'_>, after: &Span<'_>| {
+            let is_fork = after.chain != before.chain && after.chain.is_fork;
+            !is_fork && after.from.index >= before.to.index && after.from.revision >= before.to.revision
+        };
+        if !spans.is_sorted_by(continues) {
+            return BTreeSet::new();
+        }
+        let bases = (spans.iter()).flat_map(|span| span.bases.iter().map(|(_, base)| (span.chain, base.id)));
+        // The first entries of an empty cluster look the same in every history.
+        let certain = bases.filter(|(chain, id)| id.revision.0 > 1 || id.nonce == chain.root);
+        certain.map(|(_, id)| id).collect()
+    }
+
+    /// The backups by date, except that those on the log archive are in the order of the log.
+    pub(crate) fn in_log_order(&self) -> Vec<&Entry> {
+        let is_linked = |entry: &Entry| self.catalog.linked.contains(&entry.id);
+        let mut linked = Vec::from_iter(self.catalog.entries.iter().filter(|entry| is_linked(entry)));
+        linked.sort_by_key(|entry| entry.id.index);
+        let mut linked = linked.into_iter();
+        let entries = self.catalog.entries.iter();
+        entries
+            .filter_map(|entry| {
+                if is_linked(entry) {
+                    linked.next()
+                } else {
+                    Some(entry)
+                }
+            })
             .collect()
     }
 
@@ -207,6 +243,13 @@ impl Inventory {
                 })
             })
             .collect();
+        // A backup can't be younger than the entries that follow it, whatever its clock has said.
+        for (point, _) in &mut bases {
+            let next = files.iter().find(|file| file.to.index > point.index);
+            if let Some(next) = next.filter(|next| point.time > next.to.time + FUTURE_SECONDS_MAX) {
+                point.time = next.to.time;
+            }
+        }
         bases.sort_by_key(|(point, _)| *point);
         Some(Span {
             from: bases.first()?.0,
@@ -519,7 +562,7 @@ impl Inventory {
         let resets = pairs.filter(|&(before, id)| {
             Some(before) == last_before
                 || is_root_of_fork(id)
-                || falls_behind_log(before, id)
+                || falls_behind_log(before, id) && !self.catalog.linked.contains(&id)
                 || follows_loss(before, id)
         });
         resets.last().map(|(_, id)| id)

@@ -48,6 +48,8 @@ impl Marks {
         if self.connected_at.is_some_and(|at| time - at > ABSENT_SECONDS_MAX) {
             self.late_until = time + ABSENT_SECONDS_MAX;
         }
+        // A clock that has jumped ahead may have returned.
+        self.late_until = self.late_until.min(time + ABSENT_SECONDS_MAX);
         let is_full = self.waiting.len() == MARKS_MAX;
         let is_late = is_full || self.connected_at.is_none() || time < self.late_until;
         self.connected_at = seen.is_connected().then_some(time).or(self.connected_at);
@@ -190,5 +192,6 @@ mod tests {
                 (33, 6, true)
             ]
         );
+        assert!(marks.late_until <= 21 + ABSENT_SECONDS_MAX);
     }
 }

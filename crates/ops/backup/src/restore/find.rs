@@ -40,7 +40,7 @@ impl Restorer<'_> {
         since: i64,
         found: &mut dyn FnMut(i64, Change),
     ) -> Result<Vec<String>, Error> {
-        let (spans, entries) = (self.inventory.spans(), &self.inventory.catalog.entries);
+        let (spans, entries) = (self.inventory.spans(), self.inventory.in_log_order());
         let mut notes = Vec::new();
         let mut report = |time, change| {
             if time >= since {
@@ -58,7 +58,8 @@ impl Restorer<'_> {
             }
         };
         let mut replayed: Option<(&Span<'_>, LogIndex)> = None;
-        for entry in &entries[entries.iter().rposition(is_start).unwrap_or(0)..] {
+        let start = entries.iter().copied().rposition(is_start).unwrap_or(0);
+        for &entry in &entries[start..] {
             let base = base_of(&spans, entry);
             let is_covered = replayed.is_some_and(|(span, index)| {
                 entry.id.index <= index
@@ -94,7 +95,7 @@ impl Restorer<'_> {
     /// Finds the time and revision of a key's last change. The search starts at the newest backup, and each further
     /// round goes back twice as many backups as the round before.
     pub(super) fn last_change(&self, key: &[u8]) -> Result<(i64, Revision), Error> {
-        let entries = self.inventory.catalog.entries.iter().rev().zip(1usize..);
+        let entries = self.inventory.in_log_order().into_iter().rev().zip(1usize..);
         let starts = entries.filter(|(_, number)| number.is_power_of_two());
         let starts = starts.map(|(entry, _)| {
             entry

@@ -241,6 +241,19 @@ impl Restorer<'_> {
             let limits = later.map(|next| next.from.time).chain(present);
             let time_max = limits.min().map_or(i64::MAX, |limit| limit + FUTURE_SECONDS_MAX);
             let (index, may_be_stale) = self.index_at(span, time, time_max, notes)?;
+            // After a clock was set back, two spans claim the same time. This one has nothing to show for it.
+            let is_rival = |other: &&Span<'_>| {
+                other.chain < span.chain
+                    && other.to.index <= span.from.index
+                    && (other.from.time..other.to.time - FUTURE_SECONDS_MAX).contains(&time)
+            };
+            if let Some(other) = spans.iter().find(is_rival).filter(|_| may_be_stale) {
+                return Err(Error::Unreachable(format!(
+                    "a wrong clock has dated changes both before and after revision {} to that time; --revision selects the \
+                     state that you want, and 'mainstay history KEY' helps to find it",
+                    other.to.revision
+                )));
+            }
             let restored = self.of_span(span, Goal::index(index), notes)?;
             return Ok(Restored {
                 may_be_stale,

@@ -859,6 +859,24 @@ fn a_backup_from_a_clock_that_jumped_ahead_is_no_sign_of_lost_data() {
 }
 
 #[test]
+fn the_log_archive_puts_a_misdated_backup_in_its_place() {
+    let mut run = Run::new(0);
+    let first = run.back_up(0, true);
+    run.upload(0, 6);
+    run.upload(6, 14);
+    // Its date has arrived by now, but it still has the older data.
+    run.back_up_skewed(6, 3600, true);
+    run.back_up(14, true);
+    let inventory = run.archive.inventory().unwrap();
+    assert_eq!(inventory.catalog.before_resets().count(), 0);
+    assert!(inventory.in_log_order().is_sorted_by_key(|entry| entry.id.index));
+    assert!(!inventory.catalog.entries.is_sorted_by_key(|entry| entry.id.index));
+    std::fs::remove_file(first).unwrap();
+    let inventory = run.archive.inventory().unwrap();
+    assert_eq!(inventory.spans()[0].from.time, run.steps[14].0.time);
+}
+
+#[test]
 fn a_backup_does_not_pass_for_the_beginning_of_its_second() {
     let mut run = Run::new(0);
     run.back_up(0, true);

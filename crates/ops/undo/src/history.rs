@@ -506,8 +506,10 @@ impl<'a> History<'a> {
                     lease: change.lease.0,
                     ..Default::default()
                 };
-                let time = change.origin.unix_ms.map_or(time, |ms| (ms / 1000) as i64);
-                record(&mut deletions, before.0, &last, Some(time));
+                // An inferred change only has the time of the backup that shows it.
+                let stamped = change.origin.unix_ms.map(|ms| (ms / 1000) as i64);
+                let time = stamped.or((!change.is_inferred).then_some(time));
+                record(&mut deletions, before.0, &last, time);
                 deletions
                     .last_mut()
                     .into_iter()

@@ -158,11 +158,9 @@ impl Backups<'_> {
         if first.is_some_and(|first| first.id.time < since) {
             return None;
         }
-        let (mut older, stored) = (
-            location.replacements().ok()?.before(self.archive.cluster_id),
-            location.clusters().ok()?,
-        );
-        older.retain(|id| stored.contains(id));
+        let records = location.replacements().ok()?.leading_to(self.archive.cluster_id);
+        let mut older = location.clusters().ok()?;
+        older.retain(|id| records.iter().any(|record| record.old == *id));
         let flags = Vec::from_iter(older.iter().map(|id| format!("--cluster-id={id:016x}"))).join(" or ");
         (!older.is_empty()).then(|| {
             format!("This cluster comes from a recovery. For the changes before it, run this command with {flags}.")
@@ -196,12 +194,13 @@ impl Backups<'_> {
             let chosen = choose_cluster(context, &location)?;
             return Backups::at(context, location, chosen);
         }
-        if !location.clusters()?.contains(&cluster_id) {
+        let stored = location.clusters()?;
+        if !stored.contains(&cluster_id) {
+            let (url, others) = (&location.url, former_clusters(&stored));
             return Err(failed(format!(
-                "{} has no backups of this cluster, {cluster_id:016x}",
-                location.url
+                "{url} has no backups of this cluster, {cluster_id:016x}{others}"
             ))
-            .with_tip("check that its volume is mounted. If the cluster was recovered, give its former ID with --cluster-id"));
+            .with_tip("check that its volume is mounted"));
         }
         Backups::at(context, location, cluster_id)
     }
@@ -216,7 +215,8 @@ impl Backups<'_> {
             .filter(|entry| entry.id.time > backup::now() + CLOCK_SECONDS_MAX)
         {
             note!(
-                "The backup {} is dated in the future, so 'latest' may not have the newest data. Check the clocks.",
+                "The backup {0} is dated in the future, so 'latest' may not have the newest data. If this machine's clock is \
+                 right, take a new backup, and then run 'mainstay backup delete {0}'.",
                 entry.id.short()
             );
         }
@@ -265,13 +265,22 @@ impl undo::Backups for Backups<'_> {
     }
 
     fn blind_spots(&self, compacted: Revision) -> Vec<String> {
-        self.blind_spots(i64::MIN, Some(compacted.0))
+        match self.inventory.spans().is_empty() {
+            true => self.gaps_since(i64::MIN, Some(compacted.0)),
+            false => self.blind_spots(i64::MIN, Some(compacted.0)),
+        }
     }
 
     fn state_with(&self, revision: Revision) -> Result<Snapshot, HostError> {
         match self.restore(&Moment::Revision(revision)) {
             Ok(restored) => Ok(restored.snapshot),
-            Err(failure) => Ok(self.fetch_for_use(keys::with_revision(self, revision).ok_or(failure)?)?),
+            Err(failure) => {
+                let Some(entry) = keys::with_revision(self, revision) else {
+                    self.before_recovery(i64::MIN).inspect(|text| note!("{text}"));
+                    return Err(failure.into());
+                };
+                Ok(self.fetch_for_use(entry)?)
+            }
         }
     }
 
@@ -283,6 +292,19 @@ impl undo::Backups for Backups<'_> {
     ) -> Result<Vec<String>, HostError> {
         let damage = self.with_restorer(|restorer| restorer.find(range, since, see));
         Ok(damage.map_err(Failure::from)?)
+    }
+}
+
+/// A sentence to append to the error for a target that only has the clusters `stored`. It isn't a tip, because commands that
+/// can do without backups only quote the error.
+fn former_clusters(stored: &[u64]) -> String {
+    let flags = Vec::from_iter(stored.iter().take(5).map(|id| format!("--cluster-id={id:016x}")));
+    match flags.is_empty() {
+        true => String::new(),
+        false => format!(
+            ". If the cluster comes from a recovery, name the former one with {}",
+            flags.join(" or ")
+        ),
     }
 }
 
@@ -331,13 +353,15 @@ fn location(context: &Context) -> Result<(Location, Option<u64>), Failure> {
     };
     // Insist on finding this cluster's backups in the target. The same path may be another directory on this machine, and
     // `backup now` can only tell from existing backups whether they have to be encrypted.
-    let has_backups = match location.clusters() {
-        Err(_) if url.starts_with("file:") => false,
-        clusters => clusters?.contains(&cluster_id),
+    let stored = match location.clusters() {
+        Err(_) if url.starts_with("file:") => Vec::new(),
+        clusters => clusters?,
     };
-    if !has_backups {
+    let wants_another = context.parsed.given(CLUSTER_ID.name) && !stored.is_empty();
+    if !stored.contains(&cluster_id) && !wants_another {
         return Err(failed(format!(
-            "the members' target is {url}, but from here it has none of their backups"
+            "the members' target is {url}, but from here it has none of their backups{}",
+            former_clusters(&stored)
         ))
         .with_tip(
             "run the command on a member's machine, with the backup volume mounted, or give --backup-target. A new \

@@ -42,6 +42,8 @@ pub struct Local {
     /// Whether the data file itself is missing or damaged. This is false if the problem is in the WAL, or if the WAL
     /// doesn't match the data file.
     pub has_damaged_data_file: bool,
+    /// The commit index in the WAL beside a damaged data file.
+    pub wal_commit: Option<LogIndex>,
     /// Whether the member has stopped because its cluster can't continue from these files, as its marker file shows.
     pub cannot_follow: bool,
     /// What can be saved if the WAL is damaged but the data file is not. The `Survivor` holds the data file and the
@@ -146,8 +148,9 @@ impl Local {
             Err(Error::Pages(bbolt::Error::Locked { .. })) => Files::InUse,
             Err(error) if error.is_denied() => return Err(error),
             Err(error) => {
-                if !local.has_damaged_data_file {
-                    local.salvage = local.salvage(dirs, members, progress);
+                match local.has_damaged_data_file {
+                    true => local.wal_commit = crate::replay::Log::read(dirs).ok().map(|log| log.commit),
+                    false => local.salvage = local.salvage(dirs, members, progress),
                 }
                 Files::Damaged(error.to_string())
             }
@@ -161,6 +164,13 @@ impl Local {
             Files::Intact(survivor) => Some(survivor),
             _ => self.salvage.as_ref().map(|(survivor, _)| survivor),
         }
+    }
+
+    /// The last entry that the stopped member knows to be committed, if its files say so.
+    pub(crate) fn commit(&self) -> Option<LogIndex> {
+        self.survivor()
+            .map(|survivor| survivor.commit)
+            .or(self.wal_commit)
     }
 
     /// The index of the last entry that was applied to the data file, or zero if that index can't be read.

@@ -45,8 +45,9 @@ impl Directories {
 
     /// Finds the entries that the WAL may have lost, and that replacing the damaged data file would give up for good.
     ///
-    /// `applied` is the last entry in that file. If it can't be read, we have to take a torn WAL for one that has lost its
-    /// end, and `archived` is called for the last entry that anything else proves the WAL to have had.
+    /// `applied` is the last entry in that file. If it can't be read, any sign that the WAL once went further counts: a torn
+    /// record, a last segment without spare room, a later `.snap` file, or the last entry in the backups, which `archived`
+    /// returns.
     pub(crate) fn lost_entries<E: From<Error>>(
         &self,
         applied: Option<LogIndex>,
@@ -58,8 +59,46 @@ impl Directories {
         let summary = wal::check(&*self.disk, &self.wal_dir()).map_err(Error::from)?;
         // An interrupted repair has made this check before it took the data file away.
         let is_resumed = !self.exists(&self.data_file())? && self.received_base()?.is_some();
-        let is_torn = matches!(summary.tail, Tail::Torn(_)) && !is_resumed;
-        Ok(self.hidden_entries(archived()?.max(readable_end(&summary) + u64::from(is_torn)))?)
+        let may_go_on = match summary.tail {
+            _ if is_resumed => false,
+            Tail::Torn(_) => true,
+            Tail::Clean(end) => self.last_segment_bytes()? == end,
+        };
+        let proved = archived()?.max(self.last_own_snapshot()?);
+        Ok(self.hidden_entries(proved.max(readable_end(&summary) + u64::from(may_go_on)))?)
+    }
+
+    /// A segment is preallocated, and only cut down to its records when the next one begins.
+    fn last_segment_bytes(&self) -> Result<u64, Error> {
+        let dir = self.wal_dir();
+        let last = self
+            .names(&dir)?
+            .into_iter()
+            .filter(|name| name.ends_with(".wal"))
+            .max();
+        let path = dir.join(last.unwrap_or_default());
+        (self
+            .disk
+            .open(&path, disk::Open::Read)
+            .and_then(|file| file.len()))
+        .map_err(Error::at(&path))
+    }
+
+    /// The index of the newest `.snap` file. One that came from a leader may be ahead of the WAL, and is left out.
+    fn last_own_snapshot(&self) -> Result<LogIndex, Error> {
+        let dir = disk::parent(&self.data_file());
+        let names = self
+            .names(&dir)?
+            .into_iter()
+            .filter(|name| name.ends_with(".snap"));
+        let indexes =
+            names.filter_map(|name| Some(wal::snapfile::read(&*self.disk, &dir.join(name)).ok()?.index));
+        let own = indexes.filter(|index| {
+            !self
+                .exists(&wal::snapfile::db_path(&dir, *index))
+                .unwrap_or(false)
+        });
+        Ok(own.max().unwrap_or_default())
     }
 
     /// Adds the members that any readable WAL record mentions. Use this when the data file can't be read.

@@ -7,8 +7,6 @@ use backup::Point;
 use gocompat::human_bytes;
 use types::{LogIndex, Revision};
 
-use crate::repair::Obstacle;
-
 /// Why the recovery is refused. The member's files are unchanged.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // The error messages document the variants.
@@ -74,7 +72,7 @@ pub enum Refusal {
     ForceNewCluster,
     #[error("--initial-advertise-peer-urls is not set")]
     NoPeerUrl,
-    #[error("{} is a mount point, so its files can't be exchanged", .0.display())]
+    #[error("the files in {} can't be exchanged, because there is no room for new ones beside it on the same mount", .0.display())]
     MountPoint(PathBuf),
     #[error("the new files need {} in {path}, and {} are free", human_bytes(*needed), human_bytes(*free))]
     NoRoom { path: String, needed: u64, free: u64 },
@@ -115,7 +113,7 @@ pub enum Refusal {
     #[error("this member can be repaired without losing a write, so it needs no recovery")]
     Repairable,
     #[error("the data file can't be repaired: {0}")]
-    NoRepair(Obstacle),
+    NoRepair(String),
     #[error("there is no damaged data file or snapshot file to repair")]
     NothingToRepair,
 

@@ -401,9 +401,8 @@ impl<'a> Repair<'a> {
         let Some(lost) = self.dirs.lost_entries(self.applied, archived)? else {
             return Ok(());
         };
-        let (first, last) = lost.into_inner();
-        let text =
-            format!("the WAL breaks off too, and may have lost the writes in the entries {first} to {last}");
+        let first = lost.start();
+        let text = format!("the WAL breaks off too, and may have lost the writes from entry {first} on");
         // In a larger cluster, the member could vote for a leader that lacks those entries. And backups may still have them.
         if self.operator.is_none() || !self.is_alone || newest_backup()?.is_some() {
             return Err(Obstacle::Lasting(text));
@@ -417,7 +416,7 @@ impl<'a> Repair<'a> {
         match self.operator {
             Some(operator) if operator.accepts_loss => Ok(()),
             Some(_) => Err(Obstacle::Lasting(format!(
-                "{risk} ('mainstay repair --accept-loss' accepts that)"
+                "{risk} (a repair with --accept-loss accepts that)"
             ))),
             None => Err(Obstacle::Lasting(risk)),
         }
@@ -479,7 +478,10 @@ impl<'a> Repair<'a> {
         };
         let mut restore = || {
             let newest = sources.newest_backup()?;
-            accept(newest.ok_or_else(|| Obstacle::Lasting("there are none".to_owned()))?)?;
+            accept(
+                newest
+                    .ok_or_else(|| Obstacle::Lasting("there are none that a member has taken".to_owned()))?,
+            )?;
             // If that state is damaged, we get an older one, which may be from another history.
             let (copy, end) = sources.restore()?;
             accept(end).inspect_err(|_| drop(self.dirs.disk.remove_file(&copy)))?;

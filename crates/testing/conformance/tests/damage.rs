@@ -498,7 +498,7 @@ fn a_repair_does_not_hide_that_the_end_of_the_wal_is_gone() {
         let finding = if how == "value" {
             "the WAL lacks"
         } else {
-            "would be lost"
+            "may have lost the writes"
         };
         assert_needs_an_operator(&mut cluster, &[], finding);
     }
@@ -509,7 +509,7 @@ fn cut_data_file(cluster: &Cluster, bytes: u64) {
     file.and_then(|file| file.set_len(bytes)).expect("cut");
 }
 
-/// Checks that neither a start with these flags nor an unconfirmed `recover` replaces the data file of a lone member.
+/// Checks that neither a start with these flags nor an unconfirmed `recover` or `repair` replaces the data file of a lone member.
 fn assert_needs_an_operator(cluster: &mut Cluster, flags: &[&str], finding: &str) {
     let before = fs::read(cluster.members[0].db()).expect("a data file");
     cluster.spawn(0, flags);
@@ -526,6 +526,11 @@ fn assert_needs_an_operator(cluster: &mut Cluster, flags: &[&str], finding: &str
     ];
     let (is_done, text) = run(&cluster.harness.mainstay, &[&line, flags].concat());
     assert!(!is_done && text.contains(finding), "{text}");
+    let (is_done, text) = run(
+        &cluster.harness.mainstay,
+        &[&["repair"], &line[1..], flags].concat(),
+    );
+    assert!(!is_done && text.contains("nothing was changed"), "{text}");
     assert!(before == fs::read(cluster.members[0].db()).expect("a data file"));
 }
 
@@ -555,7 +560,7 @@ fn a_repair_notices_that_the_backups_are_ahead_of_the_wal() {
     cluster.stop(0, Stop::Term);
     fs::rename(early, segment).expect("moved");
     cut_data_file(&cluster, 10_000);
-    assert_needs_an_operator(&mut cluster, &[&target], "it breaks off before entry");
+    assert_needs_an_operator(&mut cluster, &[&target], "the WAL breaks off too");
 }
 
 #[test]

@@ -945,6 +945,8 @@ fn a_survivor_behind_an_emptied_cluster_stops_and_wins_over_that_clusters_backup
         eventually(text, || list().contains(text).then_some(()))
     };
     cluster.start_all();
+    // If m0 were leading when it stops, its successor could archive an entry that m0 lacks.
+    cluster.make_leader(1);
     (0..5).for_each(|_| cluster.put(0, "old"));
     wait_for("(revision 6)");
     outrun_m0(&mut cluster);

@@ -196,9 +196,13 @@ fn a_damaged_data_file_is_rebuilt_from_the_wal_or_from_a_backup_and_the_wal() {
                 0,
                 &format!("{recover} {}", after(&plan, "A script confirms this by")),
             );
-            cluster.spawn(0, &[]);
+            cluster.spawn(0, &[&format!("--backup-target={dir}/target")]);
             cluster.wait(0);
-            paste(&cluster, 0, "mainstay backup now");
+            eventually("the first backup", || {
+                paste(&cluster, 0, "mainstay backup list || true")
+                    .contains("Any second")
+                    .then_some(())
+            });
         }
         cluster.put(0, "late");
         let keys = |cluster: &Cluster| cluster.ctl_until_success(0, &["get", "", "--prefix"]);

@@ -48,6 +48,8 @@ pub struct Situation {
     pub backup_is_selected: bool,
     /// The ID of the cluster whose backup or snapshot is used, if it is known.
     pub restored_id: Option<u64>,
+    /// Whether a snapshot file is used, and neither its members nor the operator say which cluster it comes from.
+    pub is_file_foreign: bool,
     /// The IDs of the clusters with which earlier recoveries have replaced that one.
     pub replacements: BTreeSet<u64>,
     /// Whether the plan will only be shown. In that case, it is fine if a leaderless minority is still running.
@@ -229,13 +231,14 @@ impl Situation {
     /// Refuses if the leader lacks entries that this member has committed. In Raft, that happens only after a quorum has
     /// started without its data, or with older data.
     pub fn check_leader(&self) -> Result<(), Refusal> {
-        match (self.local.survivor(), self.leader_commit) {
-            (Some(survivor), Some(leader)) if survivor.commit > leader => Err(Refusal::DataLost {
-                local: survivor.commit,
-                leader,
-            }),
+        let has_met_other_history = self
+            .local
+            .survivor()
+            .is_some_and(|survivor| survivor.met_other_history);
+        match self.local.commit().zip(self.leader_commit) {
+            Some((local, leader)) if local > leader => Err(Refusal::DataLost { local, leader }),
             _ if self.leader_has_write == Some(false) => Err(Refusal::OtherHistory),
-            (Some(survivor), _) if survivor.met_other_history && self.urls_with_leader().next().is_some() => {
+            _ if has_met_other_history && self.urls_with_leader().next().is_some() => {
                 Err(Refusal::OtherHistory)
             }
             _ => Ok(()),
@@ -352,7 +355,7 @@ impl Situation {
         // membership has changed since the cluster was founded.
         let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
         let cluster_id = self.restored_id.or(self.cluster_id);
-        if cluster_id.is_none() && self.is_copy == Some(false) {
+        if self.is_file_foreign && self.is_copy == Some(false) {
             return Err(Refusal::UnknownCluster);
         }
         Ok(Plan {

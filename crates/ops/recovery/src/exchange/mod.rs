@@ -86,15 +86,19 @@ impl Directories {
 
     /// A directory of the member that the exchange couldn't move, because it is on another mount than its staging directory.
     pub(crate) fn immovable(&self) -> Option<PathBuf> {
+        if self.data.starts_with(self.wal_dir()) {
+            return Some(self.wal_dir());
+        }
         let snap_dir = Some(self.data.join("member/snap")).filter(|dir| !dir.is_symlink());
         let wal = (self.wal_dir(), disk::parent(&self.wal_staging()).to_owned());
         let mut pairs = snap_dir
             .map(|dir| (dir, self.data.clone()))
             .into_iter()
             .chain([wal]);
+        let probe = |dir: &Path| doctor_host::existing_ancestor(dir).join(NO_SUCH_FILE);
         // Device numbers don't reveal a bind mount. The kernel compares the mounts before it looks for the file.
         let crosses_mounts = |(dir, staging): &(PathBuf, PathBuf)| {
-            let tried = std::fs::rename(dir.join(NO_SUCH_FILE), staging.join(NO_SUCH_FILE));
+            let tried = std::fs::rename(probe(dir), probe(staging));
             tried.is_err_and(|error| error.kind() == std::io::ErrorKind::CrossesDevices)
         };
         pairs.find(crosses_mounts).map(|(dir, _)| dir)

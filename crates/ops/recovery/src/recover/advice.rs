@@ -17,6 +17,9 @@ const OTHER_CLUSTER: &str =
     "--cluster-id selects the cluster from before an earlier recovery; 'mainstay backup list' shows it";
 const GIVE_SETTINGS: &str = "give the settings of this member: export its ETCD_ variables, or add its flags or its --config-file after --";
 
+const JOIN_LOGIN: &str = "Authentication is on, so this member needs a user with the root role to join: set ETCD_JOIN_USER and \
+                          ETCD_JOIN_PASSWORD_FILE, or join-user and join-password-file in a configuration file.";
+
 /// The default key prefixes of well-known etcd clients, each with advice on what that client needs after a recovery.
 const CLIENTS: [(&str, &str); 3] = [
     (
@@ -147,10 +150,14 @@ impl Recovery<'_> {
             Refusal::UnknownCluster => "give the ID of the cluster to replace as --cluster-id, which 'mainstay backup list' shows. If \
                  you can't find it out, use --as=copy, and make sure yourself that the old members stay down"
                 .to_owned(),
-            Refusal::MountPoint(dir) => format!(
-                "if this is the --wal-dir, move its files into a new directory inside it, such as {}, and use that from now on. \
-                 Otherwise, mount the volume at the data directory instead",
+            Refusal::MountPoint(dir) if *dir == self.dirs.wal_dir() => format!(
+                "move the WAL's files into a new directory inside it, and give the member --wal-dir={} from now on",
                 dir.join("wal").display()
+            ),
+            Refusal::MountPoint(_) => format!(
+                "one volume has to hold the whole data directory. Copy {0} elsewhere with 'cp -a', mount the volume at {0}, \
+                 and copy everything back",
+                self.dirs.data.display()
             ),
             Refusal::RejoinUnconfirmed => "type the cluster ID as shown above, or give it as --confirm".to_owned(),
             Refusal::NoData => format!("{GIVE_SETTINGS}; --backup-target or --snapshot names a backup"),
@@ -168,7 +175,7 @@ impl Recovery<'_> {
                  data directory until then. See docs/runbooks/journal.md"
                 .to_owned(),
             Refusal::OtherRecovery(_) => "wait for it, or end it".to_owned(),
-            Refusal::Interrupted => format!("finish it with: {}", self.installation.command("recover")),
+            Refusal::Interrupted => "to finish it, run 'recover' or 'rejoin' again, without --dry-run".to_owned(),
             Refusal::NoWalDir(dir) => format!(
                 "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
                  command can rebuild the member from its data file or from the other members: mkdir -p {}",
@@ -209,9 +216,9 @@ impl Recovery<'_> {
                  away; if there is none, move the local data file away"
                 .to_owned(),
             Refusal::DamagedTarget { .. } => String::new(),
-            Refusal::Repairable => format!("run: {}", self.installation.command("repair")),
+            Refusal::Repairable => format!("run: {}", self.command_with_backups("repair")),
             Refusal::NoRepair(_) | Refusal::NothingToRepair => {
-                format!("to see what else can be done, run: {}", self.installation.command("recover --dry-run"))
+                format!("to see what else can be done, run: {}", self.command_with_backups("recover --dry-run"))
             }
             Refusal::NobodyToJoin => format!(
                 "give the client URL of a running member. If this was the only member, run: {}",
@@ -229,6 +236,35 @@ impl Recovery<'_> {
         }
     }
 
+    /// A command line that repeats what the operator has said about the backups.
+    fn command_with_backups(&self, words: &str) -> String {
+        let own = self.config().backup.as_ref();
+        let flags = [
+            (
+                "backup-target",
+                &self.options.backup_target,
+                own.map(|own| &own.target),
+            ),
+            (
+                "backup-key-file",
+                &self.options.key_file,
+                own.map(|own| &own.key_file),
+            ),
+        ];
+        let given = flags.into_iter().filter_map(|(name, value, usual)| {
+            let value = value.as_ref().filter(|value| Some(*value) != usual)?;
+            Some(format!(" --{name}={}", installation::quote(value)))
+        });
+        self.installation
+            .command(&format!("{words}{}", String::from_iter(given)))
+    }
+
+    /// What a member needs in order to join, if its old data shows that the cluster uses authentication.
+    pub(super) fn login_step(&self) -> Option<String> {
+        let is_on = mvcc::schema::auth_enabled(&self.seen.local.db.as_ref()?.snapshot()).ok()?;
+        (is_on && self.config().auto_cluster.is_none()).then(|| JOIN_LOGIN.to_owned())
+    }
+
     /// Whether this member has data, and is the only voter that it knows. A running member's list may be unknown.
     fn is_only_voter(&self) -> bool {
         let mut voters = self.seen.members.iter().filter(|member| !member.is_learner);
@@ -243,12 +279,13 @@ impl Recovery<'_> {
         match self.seen.local.member_id.is_some_and(MemberId::is_replica) {
             true => format!(
                 "stop all members, save this replica's data with 'mainstay utl inspect {}{} --save=replica.db', copy that \
-                 file to a voter's machine, and there run 'mainstay recover --snapshot=replica.db'",
+                 file to a voter's machine, and there run 'mainstay recover --snapshot=replica.db --cluster-id={:x}'",
                 self.dirs.data.display(),
                 self.dirs
                     .wal
                     .as_ref()
-                    .map_or(String::new(), |dir| format!(" --wal-dir={}", dir.display()))
+                    .map_or(String::new(), |dir| format!(" --wal-dir={}", dir.display())),
+                self.seen.local.cluster_id.unwrap_or_default()
             ),
             false if self.is_only_voter() => format!(
                 "stop the other members, and on each of their machines run 'mainstay rejoin {}'",

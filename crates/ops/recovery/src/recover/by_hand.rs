@@ -27,7 +27,8 @@ impl Recovery<'_> {
         };
         let mut outcome = Outcome::default();
         if self.seen.local.has_damaged_data_file {
-            let (source, copy) = self.find_copy().map_err(Refusal::NoRepair)?;
+            let (source, copy) =
+                (self.find_copy()).map_err(|obstacle| Refusal::NoRepair(obstacle.to_string()))?;
             self.show("Repair", format!("The data comes from {source}."));
             self.set_owner(&copy)?;
             self.seen.local.db = None;

@@ -14,6 +14,8 @@ pub struct Summary {
     pub data: String,
     /// Which writes are lost.
     pub lost: String,
+    /// What this machine's member has, if that is set aside without being used.
+    pub given_up: Option<String>,
     /// If the data would turn authentication off, the command that turns it on again.
     pub enable_authentication: Option<String>,
 }
@@ -42,6 +44,19 @@ impl Recovery<'_> {
             ),
         };
         self.show("Here", format!("{} {files}", self.dirs.data.display()));
+        if seen.local.files == Files::Empty {
+            for kept in
+                aside::list(&self.dirs.disk, &self.dirs.data, self.dirs.wal.as_deref()).unwrap_or_default()
+            {
+                let path = installation::quote(&kept.path.to_string_lossy());
+                self.show(
+                    "Here",
+                    format!(
+                        "Earlier data has been set aside. To look at it, run: mainstay utl inspect {path}"
+                    ),
+                );
+            }
+        }
         if let Some((survivor, _)) = &seen.local.salvage {
             let (index, term) = survivor.last();
             self.show("Here", format!("The data file is intact. With what is left of the WAL, it reaches term {term}, entry {index}."));
@@ -135,6 +150,10 @@ impl Recovery<'_> {
         } else if self.options.backup_target.is_none() {
             let text = "No backup target was examined. If the cluster has one, it may have newer data: give --backup-target.";
             self.show("Backup", text);
+        } else if sources.file.is_some() {
+            let text = "The target wasn't examined, because the file doesn't name its cluster. It may have newer data, which \
+                        'mainstay backup list' would show.";
+            self.show("Backup", text);
         }
         (self.observer)(Event::Text(""));
     }
@@ -190,9 +209,18 @@ impl Recovery<'_> {
             .iter()
             .map(ToString::to_string);
         let loses_authentication = plan.source == Source::Backup && self.sources.loses_authentication;
+        let is_unused =
+            plan.source == Source::Backup && remains.is_none() && self.seen.local.files != Files::InUse;
+        let unused = self.seen.local.cluster_id.filter(|_| is_unused);
         Summary {
             data,
             lost,
+            given_up: unused.map(|id| {
+                format!(
+                    "{}, from the cluster {id:x}, which this member has now",
+                    self.describe_data()
+                )
+            }),
             enable_authentication: loses_authentication
                 .then(|| self.client_command(own.collect(), "auth enable")),
         }

@@ -1,8 +1,8 @@
 //! One run of `mainstay recover`: it gathers the facts, plans what to do or refuses, and carries out the plan.
 //!
 //! `probe` looks for running members, `sources` reads backups, `losses` notices data that only the backups still have,
-//! and `staging` writes the new files. `by_hand` and `rejoin` are the commands for a single member. `findings` describes what we saw,
-//! and `advice` says what to do next.
+//! and `staging` writes the new files. `by_hand` and `rejoin` are the commands for a single member. `findings` describes what
+//! we saw, and `advice` says what to do next.
 //!
 //! Access to the backup target is blocking, so all of this runs outside the async runtime, and enters it only for
 //! requests to members.
@@ -201,14 +201,18 @@ impl<'a> Recovery<'a> {
         &self.seen
     }
 
-    /// Examines the member's files, the other members and the backups, and decides what to do. This changes nothing, but
-    /// keeps the member from starting until the recovery is dropped.
+    /// Examines the member's files, the other members and the backups, and decides what to do. This changes nothing,
+    /// except that `rejoin` finishes an interrupted swap. The member can't start until the recovery is dropped.
     pub fn plan(&mut self) -> Result<Action, Error> {
         if let Some(action) = self.examine()? {
             return Ok(action);
         }
         if let Goal::Rejoin(_) = self.options.goal {
-            return Ok(Action::Rejoin(self.plan_rejoin()?));
+            let plan = self.plan_rejoin()?;
+            if self.options.is_dry_run {
+                self.rehearse(|_, dirs| dirs.stage_join())?;
+            }
+            return Ok(Action::Rejoin(plan));
         }
         self.prefer_repair()?;
         let planned = self.plan_new_cluster();
@@ -222,7 +226,7 @@ impl<'a> Recovery<'a> {
         let plan = planned?;
         self.check_settings()?;
         if self.options.is_dry_run && self.seen.local.files != Files::InUse {
-            self.rehearse(&plan)?;
+            self.rehearse(|this, dirs| this.stage(&plan, dirs).map(drop))?;
         }
         Ok(Action::Replace(plan))
     }
@@ -235,10 +239,19 @@ impl<'a> Recovery<'a> {
         self.show("Settings", format!("from {}", self.installation.origin));
         self.lock()?;
         if !Unfinished::is_in(&self.dirs.data) && self.dirs.is_committed()? {
-            return match self.options.is_dry_run {
-                true => Err(Refusal::Interrupted.into()),
-                false => Ok(Some(Action::Resume)),
-            };
+            match self.options.goal {
+                _ if self.options.is_dry_run => return Err(Refusal::Interrupted.into()),
+                // If that run has made a new cluster, it must now be set aside like any other, instead of being started.
+                Goal::Rejoin(_) => {
+                    for old in self.finish()? {
+                        self.show(
+                            "Here",
+                            format!("An interrupted run has set files aside in {}.", old.display()),
+                        );
+                    }
+                }
+                _ => return Ok(Some(Action::Resume)),
+            }
         }
         self.read_local()?;
         self.await_waiting_server()?;
@@ -279,12 +292,13 @@ impl<'a> Recovery<'a> {
             }
             Action::Rejoin(plan) => {
                 plan.accept(answers)?;
+                let login = self.login_step();
                 self.with_staging(|this| {
                     this.dirs.stage_join()?;
                     this.commit()
                 })?;
                 outcome.old_directories = self.finish()?;
-                self.steps_to_join(&plan.urls)
+                Vec::from_iter(login.into_iter().chain(self.steps_to_join(&plan.urls)))
             }
             Action::Resume => {
                 outcome.old_directories = self.finish()?;
@@ -310,14 +324,22 @@ impl<'a> Recovery<'a> {
     }
 
     /// Says which clusters the new one replaces: the one whose data it gets, that cluster's earlier replacements, and the one
-    /// on this machine.
+    /// on this machine. Whatever they have replaced stays so.
     fn standing(&self, plan: &Plan) -> Standing {
-        let earlier = self.seen.replacements.iter().copied();
-        let all = [plan.cluster_id]
-            .into_iter()
-            .chain(self.seen.local.cluster_id)
-            .chain(earlier);
-        Standing::replacing(all.filter(|_| !plan.is_copy))
+        if plan.is_copy {
+            let mut standing = Standing::default();
+            standing.is_copy = true;
+            return standing;
+        }
+        let local = self.seen.local.cluster_id;
+        let all = [plan.cluster_id].into_iter().chain(local);
+        let mut standing = Standing::replacing(all.chain(self.seen.replacements.iter().copied()));
+        if let Some((id, fence)) = local.zip(self.stored_fence()) {
+            standing.inherit(fence.standing.records(id));
+            standing.is_copy = fence.standing.is_copy && self.restores_own_cluster();
+        }
+        standing.inherit(self.sources.earlier_records.iter().copied());
+        standing
     }
 
     /// Tells the old clusters, through the backup target, that they have been replaced.
@@ -332,7 +354,7 @@ impl<'a> Recovery<'a> {
 
     /// Whether an earlier run has made a copy here. We go by the stored standing, because this run may have other flags.
     fn has_made_copy(&self) -> bool {
-        (self.stored_fence()).is_some_and(|fence| fence.standing.replaces().is_empty())
+        (self.stored_fence()).is_some_and(|fence| fence.standing.is_copy)
     }
 
     /// The old member's fence. If it can't be read, we only lose its permission to skip checks.

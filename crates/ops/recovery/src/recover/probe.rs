@@ -92,7 +92,7 @@ impl Recovery<'_> {
             }
         }
         self.seen.probes.sort_by_key(|probe| probe.member.clone());
-        if self.seen.local.survivor().is_some() {
+        if self.seen.local.commit().is_some() {
             let members = self
                 .seen
                 .urls_with_leader()

@@ -81,12 +81,15 @@ impl Recovery<'_> {
         })
     }
 
-    fn describe_data(&self) -> String {
+    /// Says what is in the member's files, as a noun phrase.
+    pub(super) fn describe_data(&self) -> String {
         let local = &self.seen.local;
         let store = (local.db.clone().filter(|_| !local.has_damaged_data_file))
             .and_then(|db| Store::open(db, StoreOptions::default()).ok());
         let Some((store, _)) = store else {
-            return "damaged files, whose keys can't be counted".to_owned();
+            let wal =
+                (local.wal_commit).map_or(String::new(), |index| format!(", with a WAL up to entry {index}"));
+            return format!("damaged files, whose keys can't be counted{wal}");
         };
         let keys = store.reader().count(b"\0", b"\0", store.revision());
         let later = match local.survivor().map_or(0, |survivor| survivor.entries.len()) {

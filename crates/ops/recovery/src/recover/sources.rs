@@ -1,6 +1,7 @@
 //! The data sources for a recovery besides the local member: a backup target or a snapshot file. A backup is restored
 //! into an unnamed temporary file, so a run that ends before the confirmation leaves nothing behind.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use backup::age::Identity;
@@ -27,6 +28,8 @@ pub(super) struct Sources {
     pub is_newest_given_up: bool,
     /// Where the backups of each earlier replacement end, by its ID.
     pub replacement_ends: Vec<(u64, Point)>,
+    /// The records of the recoveries that have led to the restored cluster.
+    pub earlier_records: BTreeSet<fence::Record>,
     /// The old cluster's last heartbeat, which stays the same for as long as that cluster doesn't run.
     heartbeat: Option<backup::Heartbeat>,
     /// The histories that the target has, but that the cluster went on without.
@@ -50,8 +53,10 @@ impl Recovery<'_> {
         if std::mem::replace(&mut self.sources.is_read, true) {
             return Ok(());
         }
-        let can_do_without =
-            self.has_snapshot_file() || (self.seen.local.db.is_some() && !self.seen.backup_is_selected);
+        let can_do_without = self.has_snapshot_file()
+            || (self.seen.local.db.is_some()
+                && self.seen.local.files != Files::Empty
+                && !self.seen.backup_is_selected);
         self.read_target().map_err(|error| match can_do_without {
             true => Error::OptionalTarget(Box::new(error)),
             false => error,
@@ -63,6 +68,11 @@ impl Recovery<'_> {
             };
             let file = SnapshotFile::open(path, &std::env::temp_dir())?;
             let db = Db::open(&self.dirs.disk, &file.path, options)?;
+            let known = &self.seen.members;
+            let is_known = |id| known.is_removed(id) || known.iter().any(|member| member.id == id);
+            self.seen.is_file_foreign = !schema::members(&db.snapshot())?
+                .iter()
+                .any(|member| is_known(member.id));
             self.note_backup(&db.snapshot(), &path.to_string_lossy())?;
             let revision = new_cluster::revision_of(&db.snapshot())?;
             if let Some(end) = self.sources.newest.filter(|end| end.revision > revision) {
@@ -73,14 +83,26 @@ impl Recovery<'_> {
             self.sources.file = Some(file);
             if let Some(text) = &self.options.backup_cluster {
                 let id = u64::from_str_radix(text, 16).map_err(|_| Refusal::UnknownCluster)?;
-                self.seen.restored_id = Some(id);
+                (self.seen.restored_id, self.seen.is_file_foreign) = (Some(id), false);
                 self.seen.cluster_id.get_or_insert(id);
             }
+        }
+        if let Some(fence) = self.stored_fence().filter(|_| self.restores_own_cluster()) {
+            self.seen.replacements.extend(fence.standing.replacements());
         }
         if self.seen.backup_is_selected && self.seen.backup.is_none() {
             return Err(Refusal::NoTarget.into());
         }
         Ok(())
+    }
+
+    /// Whether the new cluster's data comes from the cluster that this machine's member belongs to.
+    pub(super) fn restores_own_cluster(&self) -> bool {
+        let seen = &self.seen;
+        !seen.is_file_foreign
+            && seen
+                .restored_id
+                .is_none_or(|id| Some(id) == seen.local.cluster_id)
     }
 
     fn has_snapshot_file(&self) -> bool {
@@ -127,7 +149,9 @@ impl Recovery<'_> {
         self.note_losses(archive.cluster_id, &inventory);
         self.sources.heartbeat.clone_from(&inventory.heartbeat);
         self.seen.restored_id = Some(archive.cluster_id);
-        self.seen.replacements = archive.location.replacements()?.after(archive.cluster_id);
+        let records = archive.location.replacements()?;
+        self.seen.replacements = records.after(archive.cluster_id);
+        self.sources.earlier_records = records.leading_to(archive.cluster_id);
         for id in &self.seen.replacements {
             let end = archive.location.archive(*id).inventory()?.newest();
             self.sources.replacement_ends.extend(end.map(|end| (*id, end)));
@@ -326,7 +350,8 @@ impl Recovery<'_> {
         let Some(archive) = self.sources.archive.as_ref().filter(|_| !self.seen.wants_copy()) else {
             return Ok(());
         };
-        self.seen.replacements = archive.location.replacements()?.after(archive.cluster_id);
+        let recorded = archive.location.replacements()?.after(archive.cluster_id);
+        self.seen.replacements.extend(recorded);
         let inventory = archive.inventory()?;
         match inventory.newest() == self.sources.newest && inventory.heartbeat == self.sources.heartbeat {
             true => Ok(()),

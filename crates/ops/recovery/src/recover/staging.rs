@@ -38,6 +38,9 @@ impl Recovery<'_> {
     ) -> Result<T, Error> {
         let (data, is_new) = (&self.dirs.data, !self.dirs.data.exists());
         let parent = doctor_host::existing_ancestor(data);
+        let (member, wal) = (data.join("member"), self.dirs.wal_dir());
+        let on_the_way = member.ancestors().chain(wal.ancestors());
+        let missing = Vec::from_iter(on_the_way.filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()));
         disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;
         match self.installation.owner {
             _ if !is_new => {}
@@ -52,24 +55,37 @@ impl Recovery<'_> {
             Unfinished::discard(&self.dirs.data, &keep).map_err(Error::at(&self.dirs.data))?;
         }
         self.dirs.prepare()?;
-        self.set_owner(&self.dirs.data.join("member"))?;
-        self.set_owner(&self.dirs.wal_dir())?;
+        for dir in missing.into_iter().chain([&*member, &*wal]) {
+            self.set_owner(dir)?;
+        }
         let done = work(self);
         let _ = self.dirs.discard();
         done
     }
 
-    /// Makes the new cluster's files in a temporary directory, so that a dry run meets the same obstacles as a real one.
-    pub(super) fn rehearse(&mut self, plan: &Plan) -> Result<(), Error> {
-        let parent = doctor_host::existing_ancestor(&self.dirs.data);
-        let scratch = tempfile::TempDir::with_prefix_in("dry-run.", &parent).map_err(Error::at(&parent))?;
+    /// Runs `work` with temporary directories on the member's disks, so that a dry run meets the same obstacles as a real one.
+    pub(super) fn rehearse(
+        &mut self,
+        work: impl FnOnce(&mut Self, &Directories) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let scratch = |near: &Path| {
+            let parent = doctor_host::existing_ancestor(near);
+            tempfile::TempDir::with_prefix_in("dry-run.", &parent).map_err(Error::at(&parent))
+        };
+        let data = scratch(&self.dirs.data)?;
+        let wal = self
+            .dirs
+            .wal
+            .as_ref()
+            .map(|dir| scratch(&disk::parent(dir)))
+            .transpose()?;
         let dirs = Directories {
             disk: self.dirs.disk.clone(),
-            data: scratch.path().join("data"),
-            wal: None,
+            data: data.path().join("data"),
+            wal: wal.as_ref().map(|dir| dir.path().join("wal")),
         };
         dirs.prepare()?;
-        self.stage(plan, &dirs).map(drop)
+        work(self, &dirs)
     }
 
     /// Writes the new cluster's files to the staging directories of `dirs`. Also returns advice about any well-known client

@@ -647,6 +647,88 @@ fn a_replacement_names_the_earlier_ones_and_a_copy_leaves_no_trace() {
 }
 
 #[test]
+fn a_second_recovery_keeps_the_record_of_the_first() {
+    let rig = Rig::survivor().snapshot();
+    let first_id = state_machine::cluster_id(rig.membership.members.keys().copied());
+    rig.run().result.unwrap();
+    // The file has no member in common with the new cluster, so nothing says what it would replace.
+    assert_eq!(rig.run().refusal(), Some(&Refusal::UnknownCluster));
+    let rig = rig.with(|rig| rig.options.is_copy = None);
+    rig.run().result.unwrap();
+    let told = rig.call(|recovery| {
+        recovery.examine()?;
+        let standing = recovery.stored_fence().unwrap().standing;
+        assert!(
+            standing.records(0).any(|record| record.old == first_id),
+            "{standing:?}"
+        );
+        Ok(())
+    });
+    told.result.unwrap();
+}
+
+#[test]
+fn a_fenced_survivor_names_its_replacement_without_a_target() {
+    let rig = Rig::survivor();
+    let mut fence = fence::Fence::default();
+    fence.standing.note_replaced_by(0xab);
+    let path = crate::state_file::of_fence(&rig.path("data"), rig.own_id);
+    crate::state_file::write(&*RealDisk::shared(), &path, &fence).unwrap();
+    let told = rig.call(|recovery| {
+        assert!(matches!(recovery.plan()?, Action::Replace(plan) if plan.successors.contains("ab")));
+        Ok(())
+    });
+    told.result.unwrap();
+}
+
+#[test]
+fn rejoin_does_not_leave_the_cluster_of_an_interrupted_recovery_to_be_started() {
+    let rig = Rig::survivor();
+    let interrupted = rig.call(|recovery| {
+        let Action::Replace(plan) = recovery.plan()? else {
+            unreachable!()
+        };
+        recovery.with_staging(|this| this.stage(&plan, &this.dirs.clone()).and_then(|_| this.commit()))
+    });
+    interrupted.result.unwrap();
+    let rig = rig.goal(Goal::Rejoin(vec![Peer::Foreign.serve(1, 2)]));
+    rig.call(|recovery| {
+        assert!(matches!(recovery.plan()?, Action::Rejoin(plan) if plan.given_up.is_some()));
+        Ok(())
+    })
+    .result
+    .unwrap();
+}
+
+#[test]
+fn a_repair_notices_that_the_wal_once_went_further() {
+    for evidence in ["snapshot file", "closed segment"] {
+        let rig = Rig::member(&[]).touch("member/snap/db");
+        rig.begin_with_failing_transaction();
+        let (disk, dir) = (RealDisk::shared(), rig.path("data/member/wal"));
+        if evidence == "snapshot file" {
+            let snapshot = wal::snapfile::Snapshot {
+                index: LogIndex(9),
+                term: Term(1),
+                conf_state: rig.membership.conf_state(),
+                data: "{}".into(),
+            };
+            wal::snapfile::write(&*disk, &rig.path("data/member/snap"), &snapshot).unwrap();
+        } else if let wal::Tail::Clean(end) = wal::check(&*disk, &dir).unwrap().tail {
+            let segment = dir.join("0000000000000000-0000000000000000.wal");
+            fs::File::options()
+                .write(true)
+                .open(segment)
+                .unwrap()
+                .set_len(end)
+                .unwrap();
+        }
+        let refusal = rig.repair().result.unwrap_err().to_string();
+        assert!(refusal.contains("breaks off"), "{evidence}: {refusal}");
+    }
+}
+
+#[test]
 fn a_dry_run_meets_the_obstacles_of_a_real_one_and_says_what_it_has_not_seen() {
     let dry = |rig: Rig| {
         rig.with(|rig| rig.options.is_dry_run = true)

@@ -75,6 +75,9 @@ impl Dialog<'_> {
         );
         self.show_row("  Data", summary.data);
         self.show_row("  Lost", summary.lost);
+        if let Some(data) = summary.given_up {
+            self.show_row("  Set aside", data);
+        }
         if let Some(local) = seen
             .local
             .cluster_id
@@ -85,9 +88,17 @@ impl Dialog<'_> {
                 format!("also the cluster {local:x}, to which this member belongs"),
             );
         }
-        if seen.cluster_id.is_none() && !wants_copy {
-            let text = "The ID above is derived from the file's members. If they have ever changed, give the real one as \
-                        --cluster-id, or old members won't learn that they are replaced.";
+        if seen.is_file_foreign && !wants_copy {
+            let text = match seen.cluster_id {
+                None => {
+                    "The ID above is derived from the file's members. If they have ever changed, give the real one as \
+                         --cluster-id, or old members won't learn that they are replaced."
+                }
+                Some(_) => {
+                    "The file comes from another cluster than that one. To replace the file's cluster too, give its ID \
+                            as --cluster-id."
+                }
+            };
             self.show_row("  Warning", text);
         }
         if let Some(command) = summary.enable_authentication {
@@ -105,7 +116,9 @@ impl Dialog<'_> {
             false => self.show_conditions(plan, &others),
         }
         let mut purpose = "";
-        if seen.lacks_purpose() {
+        if seen.lacks_purpose() && seen.is_file_foreign {
+            self.show("That plan needs --as=replacement and --cluster-id. With --as=copy, the old cluster is left alone.");
+        } else if seen.lacks_purpose() {
             purpose = "--as=replacement ";
             self.show(
                 "That is the plan for --as=replacement. With --as=copy, the old cluster is left alone.",

@@ -55,7 +55,7 @@ pub struct Machine {
     /// Whether the operator has run `recover` on that data.
     pub is_recovered: bool,
     pub volume: Volume,
-    has_volume: bool,
+    pub has_volume: bool,
     network_fault: Option<NetworkFault>,
     /// Whether its wall clock is ours to set.
     has_fake_clock: bool,

@@ -169,9 +169,8 @@ pub fn is_offline(line: &str) -> bool {
 pub fn confirmed(world: &World, at: usize, line: &str) -> String {
     let (own, settings) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
     let (_, plan) = world.run(at, &format!("{own}{PREVIEW}{settings}"));
-    let purpose = match plan.contains("That is the plan for --as=replacement") {
-        true if plan.contains("derived from the file's members") => " --as=copy",
-        true => " --as=replacement",
+    let purpose = match plan.contains("needs --as=replacement and --cluster-id") {
+        true => " --as=copy",
         false => "",
     };
     let mut lines = plan.lines();

@@ -240,7 +240,14 @@ impl Operator<'_> {
         {
             Some(save) => {
                 self.world.run(at, &format!("{save}; mv replica.db $TMPDIR"));
-                (0, "mainstay recover --snapshot=$TMPDIR/replica.db".to_owned())
+                let mut commands = commands_in(&plan).into_iter();
+                let recover = commands.find(|command| command.contains("--snapshot=replica.db"));
+                (
+                    0,
+                    recover
+                        .unwrap_or_default()
+                        .replace("replica.db", "$TMPDIR/replica.db"),
+                )
             }
             None => (at, line),
         };

@@ -150,6 +150,14 @@ pub fn save(world: &mut World, at: usize) {
 
 /// The part of a step that concerns a single machine.
 fn act(world: &mut World, verb: &str, at: usize) {
+    // The empty disk may have taken the member's place by now. As in etcd, the old data then belongs to a removed member or
+    // to another cluster. Only --auto-cluster promises to bring a removed member back.
+    if verb == "boot-with-volume"
+        && !world.machines[at].has_volume
+        && !(world.is_auto(at) && world.is_original)
+    {
+        world.doubt(at);
+    }
     let machine = &mut world.machines[at];
     let data = machine.member.data().display().to_string();
     let restore = format!("etcdutl snapshot restore --data-dir={data}");

@@ -195,7 +195,12 @@ impl World {
         let sure = self.machines[..founders]
             .iter()
             .filter(|machine| !machine.is_in_doubt);
-        self.is_original &= sure.count() > founders / 2;
+        let has_sure_quorum = sure.count() > founders / 2;
+        self.is_original &= has_sure_quorum;
+        // A replica keeps its history, so it has no quorum among voters that have been given another one.
+        if let Some(replica) = self.find("r1").filter(|_| !has_sure_quorum) {
+            self.machines[replica].is_in_doubt = true;
+        }
     }
 
     pub fn can_write_to_target(&self, at: usize) -> bool {

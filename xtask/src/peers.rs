@@ -125,6 +125,8 @@ fn build_wal_tools() -> Result<(), String> {
 }
 
 fn build_suite(suite: &str) -> Result<(), String> {
+    // The suites read files from this module without importing it, and may have no network when they run.
+    module_folder(&root().join("interop/suites"), "go.etcd.io/etcd/v3")?;
     // Without this tag, the `common` suite wouldn't start real binaries.
     let tags = if suite == "common" { "e2e" } else { "" };
     run(go(&root().join("interop/suites"), "test")

@@ -52,9 +52,9 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     } else {
         skipped.push(browser::TESTS);
     }
-    // Building our first release takes longer than most of these tests, so its tests run only if it is provided.
-    if std::env::var_os("MAINSTAY_1_0_0").is_none() {
-        skipped.push("1_0_0");
+    // Building the previous release takes longer than most of these tests, so its test runs only if it is provided.
+    if std::env::var_os("MAINSTAY_1_2_0").is_none() {
+        skipped.push("1_2_0");
     }
     let peers = peers::provide(&programs)?;
     let wal_tools = ["waltool-3.6", "waltool-3.7"].map(|name| peers.join(name).display().to_string());

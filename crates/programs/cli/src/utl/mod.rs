@@ -9,7 +9,7 @@ mod migrate;
 pub(crate) mod restore;
 
 use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -361,7 +361,7 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
     let outcome = copy_to(&disk, &db, &copy).and_then(|after| {
         // The member couldn't open a file that belongs to root. Other users may not give a file away.
         let old = path.metadata()?;
-        if let Err(error) = chown(&copy, Some(old.uid()), Some(old.gid()))
+        if let Err(error) = lchown(&copy, Some(old.uid()), Some(old.gid()))
             && error.kind() != ErrorKind::PermissionDenied
         {
             return Err(error.into());

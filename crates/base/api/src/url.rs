@@ -4,7 +4,7 @@ use core::net::IpAddr;
 use std::fmt;
 
 /// As the first peer URL of a `MemberAdd` request, this asks for a read replica. etcd refuses it as an
-/// invalid URL, whereas they would ignore a new field and add an ordinary learner.
+/// invalid URL, whereas it would ignore a new field and add an ordinary learner.
 pub const REPLICA_MARKER: &str = "mainstay-replica";
 
 /// The scheme of a URL, which selects the kind of connection.

@@ -37,7 +37,8 @@ use crate::void_entries::VoidEntries;
 /// While a follower is receiving a snapshot, the leader keeps WAL segments for it. Their total size is limited to this
 /// many bytes or twice the size of the data file, whichever is larger.
 const FOLLOWER_HOLD_BYTES_MIN: u64 = 1 << 30;
-/// We also search after this many bytes of entries, because a restart has to read every WAL segment that is left.
+/// Old WAL segments are purged after this many bytes of entries, as well as on a timer, because a restart has to read
+/// every segment that is left.
 pub(crate) const PURGE_EVERY_BYTES: u64 = 128 << 20;
 
 /// The members, versions and alarms as of the latest applied entries. The apply stage updates this before it publishes

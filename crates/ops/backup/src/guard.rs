@@ -17,7 +17,7 @@ use types::Lookup;
 use crate::checksum::sha256;
 use crate::error::{Error, Unmarked};
 use crate::location::{Location, cluster_id};
-use crate::target::{Listing, Target};
+use crate::target::{Listing, RECORDS_FOLDER, Target};
 
 /// Version 1.2 gave each mark a random name with this prefix.
 const MARK_PREFIX: &str = "mainstay-target.";
@@ -184,7 +184,8 @@ impl Location {
         }
         let Listing { files, folders } = self.target.list("")?;
         let is_ours = |name: &String| {
-            cluster_id(name).is_some() || ["decisions", "heartbeats"].contains(&name.as_str())
+            cluster_id(name).is_some()
+                || [RECORDS_FOLDER.trim_end_matches('/'), "heartbeats"].contains(&name.as_str())
         };
         Ok(folders.iter().any(is_ours) || files.iter().any(|(name, _)| name.starts_with(MARK_PREFIX)))
     }

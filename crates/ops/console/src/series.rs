@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_travel_in_a_form_that_version_1_1_0_understands() {
+    fn errors_travel_beside_the_points_and_may_be_missing() {
         let own = series([1], |_| 5);
         let new = json!(own.report(Period::Hour, STEP_MS));
         assert_eq!(new["points"][0][1].as_array().unwrap().len(), 7);

@@ -277,14 +277,7 @@ fn judge_silent_members(cluster: &mut Cluster, contacts: &[Contact], has_quorum:
         .iter()
         .any(|window| window.after.leader_commit().is_some());
     let pages = || contacts.iter().filter_map(|contact| contact.facts.as_ref());
-    // Version 1.1.0 only reports heartbeats as part of its host.
-    let rows = pages().filter_map(|facts| facts.host.as_ref()?.journal.as_ref());
-    let rows = rows.flat_map(|journal| &journal.members).filter(|row| row.is_up);
-    let beating = BTreeSet::from_iter(
-        pages()
-            .flat_map(|facts| &facts.heartbeats)
-            .chain(rows.map(|row| &row.id)),
-    );
+    let beating = BTreeSet::from_iter(pages().flat_map(|facts| &facts.heartbeats));
     for member in cluster
         .members
         .iter_mut()

@@ -2,8 +2,7 @@
 //!
 //! Each process gets the real [`Archiver`], which reads the member's WAL and writes the real file formats to an
 //! in-memory target. In addition to the usual faults, the target fails and hangs, and the members' wall clocks disagree
-//! and jump. At the
-//! end of the run, `archive_checker` restores from the target and checks the result.
+//! and jump. At the end of the run, `archive_checker` restores from the target and checks the result.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};

@@ -426,15 +426,17 @@ impl Recovery<'_> {
             true => "On each other machine of the copy, if any:",
             false => "On each other machine, old or new:",
         };
+        // We can't tell whether a server is waiting, because it may have made way before we first looked.
+        let start = match self.config().auto_cluster.is_some() && self.seen.local.cluster_id.is_none() {
+            true => "A member that was waiting here now starts by itself. If there is none, start it",
+            false => "Start this member",
+        };
         let mut steps = vec![
             format!("The new cluster {cluster_id:x} is ready."),
-            match self.has_waiting_server {
-                true => "  1. The member that was waiting here now starts by itself.".to_owned(),
-                false => format!(
-                    "  1. Start this member with its usual settings:  {}",
-                    self.installation.start()
-                ),
-            },
+            format!(
+                "  1. {start} with its usual settings:  {}",
+                self.installation.start()
+            ),
             format!("  2. {machines:43} mainstay rejoin {url}"),
             "     Then run the commands that it prints, which start that member and make it join.".to_owned(),
         ];

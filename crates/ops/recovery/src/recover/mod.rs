@@ -60,8 +60,6 @@ pub struct Recovery<'a> {
     dirs: Directories,
     /// The locked data directory, once it exists. The lock keeps out other runs of this command.
     lock: Option<File>,
-    /// Whether a server without data has made way for us. It starts again by itself when we are done.
-    has_waiting_server: bool,
     seen: Situation,
     /// The client URLs in the member list of each peer that has a leader, by its peer URL.
     listed_urls: BTreeMap<String, Vec<String>>,
@@ -177,7 +175,6 @@ impl<'a> Recovery<'a> {
                 wal: config.wal_dir.clone(),
             },
             lock: None,
-            has_waiting_server: false,
             seen: Situation {
                 peer_urls: config
                     .initial_advertise_peer_urls
@@ -425,7 +422,6 @@ impl<'a> Recovery<'a> {
         {
             thread::sleep(LOCK_PAUSE);
             self.read_local()?;
-            self.has_waiting_server = !is_waiting(&self.seen.local);
         }
         Ok(())
     }

@@ -256,6 +256,30 @@ fn only_a_replacement_fences_the_old_cluster_and_its_replica() {
 }
 
 #[test]
+fn a_member_that_cannot_read_the_records_serves_and_says_so() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-unreadable", 1);
+    let target = cluster.members[0].dir.join("backups");
+    fs::create_dir_all(&target).expect("the test's own files");
+    let target_flag = format!("--backup-target={}", target.display());
+    cluster.spawn(
+        0,
+        &[&cluster.initial(&[0]), &target_flag, "--backup-log-interval=1s"],
+    );
+    cluster.put(0, "before");
+    let is_failing = || cluster.members[0].metrics().contains("mainstay_backup_failing{");
+
+    // Unlike missing permissions, a file in the folder's place also stops root.
+    fs::write(target.join("decisions"), "").expect("the test's own files");
+    eventually("the failure is reported", || is_failing().then_some(()));
+    let (_, text) = cluster.try_ctl(0, &["doctor", "--window=0s"], "");
+    assert!(text.contains("backup-failing"), "{text}");
+    cluster.put(0, "meanwhile");
+    fs::remove_file(target.join("decisions")).expect("the test's own files");
+    eventually("the failure has ended", || (!is_failing()).then_some(()));
+}
+
+#[test]
 fn an_unrelated_cluster_that_is_listed_by_mistake_is_reported_and_stops_nobody() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "split-unrelated", 2);

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
-use backup::{Action, Input, Lane};
+use backup::{Action, Error, Input, Lane};
 use logging::Log;
+use mutex::lock;
 
 use super::workers::{Common, Report, Supervisor};
 
@@ -20,8 +21,8 @@ pub(super) struct Records {
     is_idle: bool,
     /// Dropped after the first look.
     first_look: Option<Sender<()>>,
-    /// Whether the last look has failed.
-    is_blind: bool,
+    /// Since when every look has failed.
+    failing_since: Option<Instant>,
 }
 
 impl Records {
@@ -32,7 +33,7 @@ impl Records {
             log: log.clone(),
             is_idle: false,
             first_look: None,
-            is_blind: false,
+            failing_since: None,
         };
         // A journal's database decides which cluster is the current one.
         if common.source.shared.journal.is_none() {
@@ -46,17 +47,30 @@ impl Records {
     /// worker does so too, so giving up on a look that is merely slow loses nothing.
     pub(super) fn tick(&mut self, report: &mut Option<Report>, now: Instant) {
         if let Some(Input::Done(_, result)) = self.supervisor.poll(report, now) {
-            if let (Err(error), false) = (&result, self.is_blind) {
-                let text = "cannot read from the backup target whether another cluster has replaced this one";
-                self.log.warn(text).error(error).emit();
-            }
-            (self.is_blind, self.is_idle, self.first_look) = (result.is_err(), true, None);
+            self.report(result.err(), now);
+            (self.is_idle, self.first_look) = (true, None);
         }
         let schedule = self.common.settings.log_schedule;
         let pause = schedule.map_or(PAUSE_MAX, |schedule| schedule.interval().min(PAUSE_MAX));
         // The pause counts from the start of the last look, so the time for which it hung isn't added on top.
         if self.is_idle && self.supervisor.elapsed() >= pause {
             self.look(now);
+        }
+    }
+
+    /// Tells the log and `doctor` once a replacement could have gone unnoticed for longer than we promise.
+    fn report(&mut self, error: Option<Error>, now: Instant) {
+        self.failing_since = error.as_ref().map(|_| self.failing_since.unwrap_or(now));
+        let error = error.filter(|_| self.failing_since.is_some_and(|since| now >= since + PAUSE_MAX));
+        let cause = error.as_ref().map(Error::cause);
+        let before = std::mem::replace(&mut lock(&self.common.status).records_failing, cause);
+        if let (Some(error), None) = (error, before) {
+            let part = "checking whether another cluster has replaced this one";
+            self.log
+                .error("backup failed")
+                .text("part", part)
+                .error(error)
+                .emit();
         }
     }
 

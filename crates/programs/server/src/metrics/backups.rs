@@ -34,6 +34,8 @@ pub struct Status {
     pub log: LogStatus,
     /// The cause of the failure if the last heartbeat couldn't be written.
     pub heartbeat_failing: Option<&'static str>,
+    /// The cause of the failure if the replacement records have been unreadable for a while.
+    pub records_failing: Option<&'static str>,
     /// The losses that the target records.
     pub losses: Vec<Loss>,
     /// The newest data that the backup target held for this cluster before this process started.
@@ -195,7 +197,7 @@ impl Status {
         text.gauge("mainstay_backup_damaged", "Backups with an invalid manifest, or with a snapshot that is missing or has another size.", self.damaged);
         text.counter("mainstay_backup_failures_total", "Failed attempts of this member.", self.failures);
         self.log.write(text);
-        if let Some(cause) = self.failing.or(self.log.failing).or(self.heartbeat_failing) {
+        if let Some(cause) = self.failing.or(self.log.failing).or(self.heartbeat_failing).or(self.records_failing) {
             one(text, "mainstay_backup_failing", "Present while the attempts of this member fail.", &format!("cause=\"{cause}\""));
         }
     }

@@ -25,6 +25,10 @@ use crate::error::Error;
 pub const RESTORE_STAGING: &str = "mainstay-unfinished-restore";
 
 const STAGING: &str = "recovery.tmp";
+/// A file in each staging directory that reserves room for the folders and the record which the last step creates. A full
+/// disk then stops the exchange before its commit, while the member can still start.
+const BALLAST: &str = "ballast";
+const BALLAST_BYTES: usize = 64 << 10;
 const NO_SUCH_FILE: &str = "mainstay-no-such-file";
 
 /// The directories of a member. Only one process at a time may change them.
@@ -81,7 +85,19 @@ impl Directories {
             self.data.join("member"),
             self.wal_dir(),
         ];
-        all.iter().try_for_each(|dir| self.create(dir))
+        let reserve = |path: &PathBuf| {
+            let file = self.disk.open(path, Open::Truncate);
+            file.and_then(|file| file.write_at(&vec![0; BALLAST_BYTES], 0))
+                .map_err(Error::at(path))
+        };
+        (all.iter().try_for_each(|dir| self.create(dir)))
+            .and_then(|()| self.ballast().iter().try_for_each(reserve))
+            .inspect_err(|_| drop(self.discard()))
+    }
+
+    /// The two paths are the same unless the WAL has a directory of its own.
+    fn ballast(&self) -> [PathBuf; 2] {
+        [self.data.join(STAGING), self.wal_staging()].map(|dir| dir.join(BALLAST))
     }
 
     /// A directory of the member that the exchange couldn't move, because it is on another mount than its staging directory.
@@ -170,6 +186,11 @@ impl Directories {
                 marker.display()
             )));
         };
+        for path in self.ballast() {
+            if self.exists(&path)? {
+                self.disk.remove_file(&path).map_err(Error::at(&path))?;
+            }
+        }
         let old_member = old.path.join("member");
         if self.exists(&self.staged_snap_dir())? {
             self.check_unused(&self.data_file())?;

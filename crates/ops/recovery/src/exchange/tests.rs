@@ -125,6 +125,26 @@ fn after_a_crash_at_any_step_a_member_has_the_old_files_or_the_new_ones_or_does_
 }
 
 #[test]
+fn a_full_disk_never_stops_an_exchange_halfway() {
+    for wal in [None, Some("/fast/wal/")] {
+        let initial = MemDisk::new();
+        recover(&directories(&initial, wal), Start::Member(OLD)).unwrap();
+        for free_bytes in (0..).step_by(4096) {
+            let disk = initial.crash(0, CrashMode::KeepAll);
+            disk.set_space(Some(disk.used_bytes() + free_bytes));
+            let dirs = directories(&disk, wal);
+            let is_done = recover(&dirs, Start::OnlyWithJoin).is_ok();
+            disk.set_space(None);
+            if is_done {
+                assert_eq!(start(&dirs), Start::OnlyWithJoin);
+                break;
+            }
+            assert_eq!(start(&dirs), Start::Member(OLD), "{wal:?}, {free_bytes} bytes");
+        }
+    }
+}
+
+#[test]
 fn an_exchange_waits_for_a_running_member_and_needs_its_staged_files() {
     let dirs = directories(&MemDisk::new(), None);
     recover(&dirs, Start::Member(OLD)).unwrap();

@@ -296,7 +296,7 @@ fn ask(context: &Context, runtime: &Runtime, endpoint: &str, query: &Query) -> R
         Some(page) => Ok(page),
         None => Err(
             Failure::new(EXIT_ERROR, format!("{endpoint} doesn't tell its history"))
-                .with_tip("it may run etcd or a proxy. Choose another member with --endpoints"),
+                .with_tip("it may run etcd or a proxy, so choose another member with --endpoints. If it is only busy, raise --command-timeout"),
         ),
     }
 }

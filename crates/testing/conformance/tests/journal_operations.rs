@@ -169,8 +169,8 @@ fn a_member_without_a_cache_does_not_fill_in_a_missing_backup_volume() {
     std::fs::remove_dir_all(&volume).unwrap();
     std::fs::create_dir(&volume).unwrap();
     cluster.start_all();
-    eventually("the member misses the mark", || {
-        let has_noticed = cluster.server(0).log().contains("its mark is missing");
+    eventually("the member misses its files", || {
+        let has_noticed = cluster.server(0).log().contains("has none of its files");
         assert_eq!(std::fs::read_dir(&volume).unwrap().count(), 0);
         has_noticed.then_some(())
     });

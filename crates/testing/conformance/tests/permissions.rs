@@ -600,9 +600,10 @@ struct Subject<'a> {
 
 impl<'a> Subject<'a> {
     fn start(harness: &'a Harness, program: Program, prefix: &'static str, flags: &[&str]) -> Subject<'a> {
-        let side = match program {
-            Program::Etcd(_) => "etcd",
-            Program::Mainstay(_) => "ours",
+        let (side, keep_alarms) = match program {
+            Program::Etcd(_) => ("etcd", None),
+            // On a slow machine, our member would clear the NOSPACE alarm before a caller has asked all its questions.
+            Program::Mainstay(_) => ("ours", Some("--auto-disarm=false")),
         };
         let member = Member::new(&format!("permissions-{}-{side}", prefix.trim()));
         let keys = certificates(&member);
@@ -620,6 +621,7 @@ impl<'a> Subject<'a> {
             .chain(&certified)
             .chain(&flags)
             .map(String::as_str)
+            .chain(keep_alarms)
             .collect();
         let server = member.start(harness, program, &flags);
         let subject = Subject {

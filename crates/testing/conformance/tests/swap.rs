@@ -158,7 +158,12 @@ fn every_tool_knows_of_damage_that_only_the_checkpoint_revealed() {
         &peer,
         &cluster,
     ];
-    for (args, succeeds) in [(&["utl", "check", &dir][..], false), (&recover, true)] {
+    let repair = [&["repair"], &recover[3..]].concat();
+    for (args, succeeds) in [
+        (&["utl", "check", &dir][..], false),
+        (&recover, false),
+        (&repair, true),
+    ] {
         let (succeeded, text) = conformance::run(&harness.mainstay, args);
         assert!(
             succeeded == succeeds && text.contains("a damaged row"),

@@ -164,6 +164,8 @@ impl Queues {
 /// The process of a member.
 pub struct Running {
     pub member: Member,
+    /// Its release line. While it is stopping for an upgrade, the node's settings already have the next one.
+    pub line: ReleaseLine,
     pub queues: Queues,
     pub pool: JobPool,
     /// The front threads that have clients.
@@ -237,6 +239,7 @@ impl Running {
         Ok(Running {
             memory: ClientMemory::new(&member.shared.memory),
             member,
+            line: config.line,
             queues,
             pool: JobPool::default(),
             fronts,

@@ -204,7 +204,8 @@ pub(crate) fn exchange_versions(sim: &mut Simulation) {
         };
         let others = up.iter().filter(|&&other| other != node_index && reached(other));
         let versions: BTreeMap<MemberId, Version> = others
-            .filter_map(|&other| Some((sim.nodes[other].id()?, sim.nodes[other].config.line.release())))
+            .map(|&other| &sim.nodes[other])
+            .filter_map(|other| Some((other.id()?, other.running.as_ref()?.line.release())))
             .collect();
         if let Some(running) = &sim.nodes[node_index].running {
             running.queues.to_apply(ToApply::PeerVersions(versions));

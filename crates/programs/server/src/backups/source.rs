@@ -168,6 +168,8 @@ impl Source {
     }
 
     fn peer_hash(&self, url: &str, revision: Revision) -> Result<MemberHash, String> {
+        // A frozen peer still accepts connections, and would hold up the backup for the whole timeout of a hash.
+        bootstrap::send(&self.dialer, url, Call::get("/version", VERSION_TIMEOUT))?;
         let call = peer_codec::hash_call(self.shared.cluster_id, revision, HASH_TIMEOUT);
         let response = bootstrap::send(&self.dialer, url, call)?;
         let found = peer_codec::read_hash(&response);

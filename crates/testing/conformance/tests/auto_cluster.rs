@@ -136,6 +136,27 @@ fn one_list_forms_repairs_shrinks_grows_and_moves_a_cluster() {
 }
 
 #[test]
+fn a_member_that_starts_during_a_recovery_waits_for_it() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "auto-make-way", 1);
+    configure(&mut cluster, &[0]);
+    let member = &cluster.members[0];
+    fs::create_dir_all(member.data().join("member/snap")).expect("the test's own files");
+    // These are the two locks that `mainstay recover` holds.
+    let locks = [fs::File::open(member.data()), fs::File::create(member.db())].map(|file| {
+        let file = file.expect("the test's own files");
+        file.lock().expect("nobody else has the lock");
+        file
+    });
+    cluster.spawn(0, &[]);
+    wait_for_reason(&cluster, 0, "is working on its data directory");
+    for file in locks.iter().rev() {
+        file.unlock().expect("we have the lock");
+    }
+    cluster.put(0, "afterwards");
+}
+
+#[test]
 fn a_cluster_without_disks_waits_until_a_person_restores_it() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "auto-recover", 2);

@@ -4,7 +4,6 @@
 //! `mainstay recover`, because in a container, stopping it would also end the place in which to run that command.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -33,6 +32,7 @@ const TARGET_PAUSE: Duration = Duration::from_secs(1);
 const START_EXTENSION: Duration = Duration::from_secs(120);
 
 const MAKING_WAY: &str = "'mainstay recover' is working on its data directory";
+const MADE_WAY: &str = "'mainstay recover' has run on the data directory";
 
 /// The parts of a starting server that the wait needs.
 pub struct Lobby<'a> {
@@ -49,15 +49,12 @@ pub struct Lobby<'a> {
 /// The state that the stand-in server shares with the waiting thread.
 struct Waiting {
     newcomer: Mutex<Newcomer>,
-    /// Whether `mainstay recover` is working on the data directory, so that we can no longer claim to have no data.
-    has_made_way: AtomicBool,
     since: Instant,
 }
 
 impl Waiter for Waiting {
     fn reason(&self) -> String {
         match lock(&self.newcomer).note() {
-            _ if self.has_made_way.load(Ordering::SeqCst) => MAKING_WAY.to_owned(),
             "" => "it has only just started".to_owned(),
             note => note.to_owned(),
         }
@@ -65,8 +62,7 @@ impl Waiter for Waiting {
 
     fn reply(&self, question: &[u8]) -> Option<HttpResponse> {
         Some(wire::respond(question, |asker| {
-            let reply = lock(&self.newcomer).reply(asker, self.since.elapsed());
-            reply.filter(|_| !self.has_made_way.load(Ordering::SeqCst))
+            lock(&self.newcomer).reply(asker, self.since.elapsed())
         }))
     }
 
@@ -76,13 +72,43 @@ impl Waiter for Waiting {
     }
 }
 
+/// Stands in while `mainstay recover` is at work, when we can't tell the other members whether we have data.
+struct MakingWay;
+
+impl Waiter for MakingWay {
+    fn reason(&self) -> String {
+        MAKING_WAY.to_owned()
+    }
+
+    fn reply(&self, question: &[u8]) -> Option<HttpResponse> {
+        Some(wire::respond(question, |_| None))
+    }
+}
+
 impl Lobby<'_> {
-    /// Takes the place of [`bootstrap::before_opening`]. Returns at once if the member has a WAL. Otherwise it blocks
-    /// for as long as it takes, and then stores in `config` how the member has to start.
+    /// Takes the place of [`bootstrap::before_opening`]. A member without a WAL blocks here for as long as it
+    /// takes, and `config` then says how it has to start. Any member waits while `mainstay recover` is at work.
     ///
     /// # Errors
     /// If the data directory is unusable, or a fixed list doesn't have this member.
     pub fn before_opening(&self, config: &mut member::Config) -> Result<(), StartError> {
+        let is_recovering = || recovery::is_at_work(&self.given.data_dir);
+        if !is_recovering() {
+            // The command may begin at any moment, and its locks and files can make any of our steps fail.
+            let found = self.find_cluster(config);
+            if found.is_ok() || !is_recovering() {
+                return found;
+            }
+        }
+        let _stand_in = StandIn::start(self.listeners, Arc::new(MakingWay), self.log)?;
+        while is_recovering() {
+            logging::notify_systemd_status(MAKING_WAY, Some(START_EXTENSION));
+            thread::sleep(PAUSE);
+        }
+        Err(StartError::Changed(MADE_WAY))
+    }
+
+    fn find_cluster(&self, config: &mut member::Config) -> Result<(), StartError> {
         config.new_cluster = false;
         let must_join = wal::awaits_join(&**self.disk, &config.wal_dir());
         // Treat an unreadable WAL as existing. The error will be reported when the member is opened.
@@ -118,7 +144,6 @@ impl Lobby<'_> {
         let (name, url) = (config.name.clone(), self.settings.url.clone());
         let waiting = Arc::new(Waiting {
             newcomer: Mutex::new(Newcomer::new(name, url, own)),
-            has_made_way: AtomicBool::new(false),
             since: Instant::now(),
         });
         self.log
@@ -155,15 +180,7 @@ impl Lobby<'_> {
                 return Err(StartError::Changed("the data directory has been replaced"));
             }
             if recovery::is_at_work(&config.data_dir) {
-                waiting.has_made_way.store(true, Ordering::SeqCst);
-                drop(data_file);
-                while recovery::is_at_work(&config.data_dir) {
-                    logging::notify_systemd_status(MAKING_WAY, Some(START_EXTENSION));
-                    thread::sleep(PAUSE);
-                }
-                return Err(StartError::Changed(
-                    "'mainstay recover' has run on the data directory",
-                ));
+                return Err(StartError::Changed(MADE_WAY));
             }
             let round = newcomer().begin_round(list);
             wire::ask_all(self.dialer, &round.peers, &round.report, &|name, answer| {

@@ -133,7 +133,10 @@ pub enum Response {
     /// One of the request's checks has failed, and a [`Resume`] will tell why. The append step may have succeeded.
     MustResume,
     /// The new epoch is in force, and the member can go on with rounds.
-    Resumed,
+    Resumed {
+        /// Identifies the server process, so it changes with each restart or failover.
+        server: u64,
+    },
     /// The server is not the one that the journal last ran on, and some members haven't shown their position to it yet.
     GateClosed,
     /// The member's position is before the first row that is kept, so it needs a snapshot.

@@ -109,7 +109,7 @@ impl Tables {
         Ok(match (cluster.server == server, is_trimmed) {
             (false, _) => Response::GateClosed,
             (true, true) => Response::Trimmed,
-            (true, false) => Response::Resumed,
+            (true, false) => Response::Resumed { server },
         })
     }
 

@@ -59,8 +59,9 @@ use snapshots::Snapshots;
 
 /// A member without a confirmed round for this long reports that it has no leader.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
-/// A reconnection counts as an outage if the last contact is longer ago than this. Shorter breaks only postpone the
-/// leases that are about to expire, or a load balancer that often closes connections would keep them alive for ever.
+/// A reconnection to the same server counts as an outage if the last contact is longer ago than this. Shorter breaks
+/// only postpone the leases that are about to expire, or a load balancer that often closes connections would keep them
+/// alive for ever.
 const OUTAGE_AFTER: Duration = Duration::from_secs(2);
 /// A round that takes longer than this may have held up renewals.
 const SLOW_ROUND: Duration = Duration::from_millis(500);
@@ -177,8 +178,8 @@ struct Interruptions {
     count: u64,
     /// When the engine last let us go on.
     contact_at: Instant,
-    /// Whether we have met a closed gate or a trimmed log since then.
-    is_outage: bool,
+    /// The server whose log we have followed since the last resume. `None` at the start, and once we need a snapshot.
+    server: Option<u64>,
     was_slow: bool,
 }
 
@@ -229,7 +230,7 @@ impl JournalStage {
             interruptions: Interruptions {
                 count: 0,
                 contact_at: now,
-                is_outage: false,
+                server: None,
                 was_slow: false,
             },
             announced: Leadership {
@@ -598,7 +599,7 @@ impl JournalStage {
         self.queries.append(&mut request.queries);
         self.is_listed |= matches!(
             result,
-            Ok(Response::Resumed | Response::GateClosed | Response::Trimmed | Response::Halted(..))
+            Ok(Response::Resumed { .. } | Response::GateClosed | Response::Trimmed | Response::Halted(..))
         );
         match result {
             Err(error) => {
@@ -625,23 +626,24 @@ impl JournalStage {
                 "another member has picked a similar ID. Start this one again",
                 router,
             ),
-            Ok(Response::Resumed | Response::GateClosed | Response::Trimmed) if self.is_lost => {
+            Ok(Response::Resumed { .. } | Response::GateClosed | Response::Trimmed) if self.is_lost => {
                 let reason = "the server that answered at the start was out of date. Start this member again";
                 self.fail(reason, router);
             }
             Ok(Response::GateClosed) => {
-                self.interruptions.is_outage = true;
                 self.session.gate_is_closed(now);
                 let problem =
                     "the database has restarted or failed over, and not all members have checked it yet";
                 self.state()
                     .update(|status| status.problem = Some(problem.to_owned()));
             }
-            Ok(Response::Resumed) if !self.snapshots.is_loading => self.resumed(now, router),
+            Ok(Response::Resumed { server }) if !self.snapshots.is_loading => {
+                self.resumed(server, now, router)
+            }
             // A snapshot has been loaded since we asked.
             Ok(Response::Trimmed) if request.row != self.position.row => self.session.wait_until(now),
-            Ok(Response::Trimmed | Response::Resumed) => {
-                self.interruptions.is_outage = true;
+            Ok(Response::Trimmed | Response::Resumed { .. }) => {
+                self.interruptions.server = None;
                 self.outbox.abandon();
                 self.session.wait_until(now + WAIT);
                 self.load_snapshot(now, router);
@@ -652,14 +654,16 @@ impl JournalStage {
         }
     }
 
-    fn resumed(&mut self, now: Instant, router: &dyn Router) {
+    fn resumed(&mut self, server: u64, now: Instant, router: &dyn Router) {
         self.session.resumed();
         self.outbox.fence();
         self.report_at = now;
         if self.halt.take().is_some() {
             self.state().update(|status| status.halt = None);
         }
-        let is_outage = self.interruptions.is_outage || self.interruptions.contact_at + OUTAGE_AFTER < now;
+        // However short a failover was for us, the other members may still be reconnecting.
+        let is_new_server = self.interruptions.server.replace(server) != Some(server);
+        let is_outage = is_new_server || self.interruptions.contact_at + OUTAGE_AFTER < now;
         self.interrupted(is_outage, now, router);
         self.tell_fronts(&FrontendEvent::FirstCommitInTerm, router);
     }
@@ -882,7 +886,6 @@ impl JournalStage {
     fn interrupted(&mut self, is_outage: bool, now: Instant, router: &dyn Router) {
         let interruptions = &mut self.interruptions;
         interruptions.count += 1;
-        interruptions.is_outage = false;
         let event = Event::Interrupted {
             number: interruptions.count,
             since: std::mem::replace(&mut interruptions.contact_at, now),

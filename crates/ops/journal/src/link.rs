@@ -1,7 +1,7 @@
 //! A running member's main connection.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use journal_protocol::{
     Append, Appended, Caller, Confirmed, Error, Overview, ROW_OVERHEAD_BYTES, Request, Response, Resume,
@@ -112,7 +112,11 @@ async fn resume(connection: &mut Connection, request: &Resume, timeout: Duration
         .await?;
     let row = &rows[0];
     Ok(match get(row, "outcome")? {
-        "resumed" => Response::Resumed,
+        "resumed" => {
+            let started = get::<SystemTime>(row, "server")?.duration_since(SystemTime::UNIX_EPOCH);
+            let server = started.unwrap_or_default().as_micros() as u64;
+            Response::Resumed { server }
+        }
         "must resume" => Response::MustResume,
         "gate closed" => Response::GateClosed,
         "trimmed" => Response::Trimmed,

@@ -10,6 +10,7 @@ use journal_protocol::{
     Append, BATCH_BYTES_MAX, Caller, CompactionHash, Engine, Error, Expiries, Founding, Position, Profile,
     Report, Request, Response, Resume, Round, Snapshot, Tables,
 };
+use local_postgres::Cluster;
 use types::{LeaseId, LogIndex, MemberId, Revision, Term};
 
 use crate::support::{LONG, Member, append, single, start};
@@ -29,6 +30,12 @@ struct Pair {
     epochs: [u64; MEMBERS.len()],
     /// The words in all answers, which show what the run has covered.
     seen: BTreeSet<String>,
+}
+
+/// When the server started, in microseconds since 1970.
+fn start_time(cluster: &Cluster) -> u64 {
+    let query = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
+    cluster.sql(0, query).unwrap().trim().parse().unwrap()
 }
 
 #[test]
@@ -52,11 +59,12 @@ fn postgres_answers_as_the_reference_engine_does() {
             epochs: [0; MEMBERS.len()],
             seen,
         };
+        pair.tables.server = start_time(&cluster);
         pair.postgres.create_schema().unwrap();
         for step in 0..STEPS {
             if step % 500 == 250 {
                 cluster.stop(0).and_then(|()| cluster.restart(0)).unwrap();
-                pair.tables.server += 1;
+                pair.tables.server = start_time(&cluster);
                 (pair.postgres, pair.member) = (Postgres::new(&journal).unwrap(), Member::new(&journal, 0));
                 pair.postgres.create_schema().unwrap();
             }

@@ -110,7 +110,7 @@ impl Member {
 
     pub fn join(journal: &config::Journal, id: u64) -> Member {
         let mut member = Member::new(journal, id);
-        assert_eq!(member.resume(LONG), Ok(Response::Resumed));
+        assert!(matches!(member.resume(LONG).unwrap(), Response::Resumed { .. }));
         member
     }
 

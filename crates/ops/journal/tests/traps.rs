@@ -73,7 +73,7 @@ fn a_row_that_a_restart_has_made_visible_still_waits_for_a_standby() {
         waiting(&cluster) == 2
     });
     cluster.attach(1).unwrap();
-    assert_eq!(member.response(), Ok(Response::Resumed));
+    assert!(matches!(member.response().unwrap(), Response::Resumed { .. }));
     assert_eq!(export.join().unwrap().unwrap().unwrap().rows[0].data, "a");
 }
 
@@ -153,7 +153,7 @@ fn a_round_on_a_replaced_primary_does_not_wait_for_its_deadline() {
     let (mut cluster, _, mut member) = start_with_member(2);
     cluster.fail_over(OldPrimary::Running).unwrap();
     assert_fails(member.write("lost"), "has been replaced");
-    assert_eq!(member.resume(LONG), Ok(Response::Resumed));
+    assert!(matches!(member.resume(LONG).unwrap(), Response::Resumed { .. }));
     assert_eq!(member.write("a"), Ok(1));
 }
 
@@ -334,7 +334,7 @@ fn a_silent_primary_does_not_hide_a_promotion() {
             .all(|standby| cluster.log(*standby).contains("pg_walfile_name"))
     });
     cluster.fail_over(OldPrimary::Running).unwrap();
-    assert_eq!(member.response(), Ok(Response::Resumed));
+    assert!(matches!(member.response().unwrap(), Response::Resumed { .. }));
     cluster.kill(0).unwrap();
 }
 

@@ -522,7 +522,8 @@ mod tests {
     #[ignore = "takes a minute"]
     fn no_seed_loses_a_write_or_gets_stuck() {
         let seeds = std::env::var("MAINSTAY_JOURNAL_SEEDS").map_or(500, |count| count.parse().unwrap());
-        for seed in 0..seeds {
+        // In the extra seed, the leader is the last to reach the new server after a quick failover.
+        for seed in (0..seeds).chain([1_000_272]) {
             let mut trace = Trace::default();
             if let Err(violation) = run(&Plan::new(seed, Duration::from_secs(30)), &mut trace) {
                 panic!("{}\nseed {seed}: {violation}", trace.lines().join("\n"));

@@ -159,6 +159,24 @@ fn backups_continue_without_the_member_that_made_them() {
 }
 
 #[test]
+fn a_frozen_member_does_not_hold_up_a_backup() {
+    let (bucket, harness) = (Bucket::start(), Harness::find());
+    let configured = with_target(&bucket.url());
+    let mut cluster = Cluster::start(&harness, "backup-frozen", &[OURS; 3], &[]);
+    // Followers are asked for their hashes in the order of their IDs, so the frozen one will be asked first.
+    let mut order = cluster.all();
+    order.sort_by_cached_key(|at| u64::from_str_radix(&cluster.id(*at), 16).expect("an ID"));
+    let (frozen, maker) = (order[0], order[1]);
+    cluster.stop(maker, Stop::Term);
+    cluster.server(frozen).signal("STOP");
+    cluster.harness = &configured;
+    cluster.spawn(maker, &["--backup-interval=1s"]);
+    eventually("the other two members verify a backup", || {
+        cluster.server(maker).log().contains(SAVED).then_some(())
+    });
+}
+
+#[test]
 fn no_fault_of_the_target_passes_for_a_success() {
     let faults = [
         (("GET", "bucket", Fault::Status(403)), "denied", "cannot list"),

@@ -11,7 +11,7 @@ use backup::{Cluster, MemberHash, Observation, Point, Rules, Voter};
 use disk::Disk;
 use journal_protocol::{CompactionHash, MemberRow};
 use member::Shared;
-use rafthttp::{Call, Dialer};
+use rafthttp::{Call, Dialer, HttpResponse};
 use types::{LogIndex, Lookup, MemberId, Revision, Term};
 
 use crate::peer_kinds::BACKUP_TARGET_HEADER;
@@ -127,10 +127,7 @@ impl Source {
             .iter()
             .filter(|voter| voter.id != self.shared.member_id)
         {
-            let ask = |url: &String| {
-                bootstrap::send(&self.dialer, url, Call::get("/version", VERSION_TIMEOUT)).ok()
-            };
-            match voter.urls.iter().find_map(ask) {
+            match voter.urls.iter().find_map(|url| self.probe(url).ok()) {
                 Some(response) if response.header(BACKUP_TARGET_HEADER) == Some(digest) => {
                     return Lookup::Found(());
                 }
@@ -167,9 +164,13 @@ impl Source {
         })
     }
 
+    fn probe(&self, url: &str) -> Result<HttpResponse, String> {
+        bootstrap::send(&self.dialer, url, Call::get("/version", VERSION_TIMEOUT))
+    }
+
     fn peer_hash(&self, url: &str, revision: Revision) -> Result<MemberHash, String> {
         // A frozen peer still accepts connections, and would hold up the backup for the whole timeout of a hash.
-        bootstrap::send(&self.dialer, url, Call::get("/version", VERSION_TIMEOUT))?;
+        self.probe(url)?;
         let call = peer_codec::hash_call(self.shared.cluster_id, revision, HASH_TIMEOUT);
         let response = bootstrap::send(&self.dialer, url, call)?;
         let found = peer_codec::read_hash(&response);

@@ -40,7 +40,7 @@ pub struct World {
     pub is_replaced: bool,
     /// Whether a majority of the voters has never been in doubt at once.
     pub is_original: bool,
-    /// Whether no member has ever been in doubt.
+    /// Whether no member has ever been in doubt, and the operator has imported no other data into the journal.
     pub is_untouched: bool,
     /// Whether the target is full or read-only.
     pub is_target_unwritable: bool,

@@ -84,8 +84,11 @@ pub fn complaints(world: &World, at: usize) -> String {
 /// Stops the member, runs `recover`, `rejoin` or `repair`, and starts the member again. Returns the output if the command refuses.
 pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
     world.machines[at].kill();
-    let confirmed = confirmed(world, at, line);
-    let (is_done, output) = paste(world, at, &confirmed);
+    let (mut is_done, mut output) = paste(world, at, &confirmed(world, at, line));
+    // The dry run was refused, but the obstacle has gone since. A person would simply answer the question.
+    if !is_done && output.contains("To confirm, type") {
+        (is_done, output) = paste(world, at, &confirmed(world, at, line));
+    }
     if is_done && !line.starts_with("mainstay repair") {
         world.doubt(at);
         world.machines[at].is_recovered = true;

@@ -256,6 +256,27 @@ fn a_fork_is_acted_on_as_soon_as_it_is_proven() {
 }
 
 #[test]
+fn another_encoding_of_a_founding_entry_is_no_fork() {
+    for (term, is_fork) in [(1, false), (2, true)] {
+        let end = file(OWN, 5);
+        let found = Leader::new().until(100, |action| match action {
+            Action::ReadEntry(index, _) => Some(Outcome::Entry(Some(wal::Entry {
+                kind: wal::EntryKind::ConfChange,
+                term: Term(term),
+                ..entry(*index, b"a member")
+            }))),
+            Action::RecordLoss(_) => None,
+            _ => target(&end)(action),
+        });
+        assert_eq!(
+            matches!(found, Some((_, Action::RecordLoss(_)))),
+            is_fork,
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
 fn one_member_writes_the_heartbeats_and_another_takes_over() {
     let (mut members, end) = ([Leader::new(), Leader::new()], file(OWN, 5));
     members[1].now.unix_seconds -= 50;

@@ -19,7 +19,8 @@
 use std::time::Duration;
 
 use api::clock::Instant;
-use types::LogIndex;
+use types::{LogIndex, Term};
+use wal::EntryKind;
 
 use super::marks::Marks;
 use super::protocol::{Action, Context, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
@@ -142,7 +143,7 @@ enum Relation {
     Same,
     /// The point is ahead of this member, which has not yet applied and synced the entry at that index.
     Ahead,
-    /// The WAL no longer has the entry.
+    /// The WAL no longer has the entry, or has one that proves nothing.
     Missing,
     Forked,
 }
@@ -709,6 +710,8 @@ fn mark_for(point: &Point, marks: &Marks, cx: &Context<'_>) -> Result<Mark, Rela
 fn relation_by_entry(point: &Point, mark: &Mark, entry: Option<&wal::Entry>) -> Relation {
     match entry {
         Some(entry) if fingerprint(entry) == point.fingerprint => Relation::Same,
+        // Each founder writes the entries that add the first members by itself, and releases encode them differently.
+        Some(entry) if entry.term == Term(1) && entry.kind == EntryKind::ConfChange => Relation::Missing,
         Some(_) => Relation::Forked,
         // The WAL lacks the entry because this member received exactly that state as a snapshot.
         None if (mark.index, mark.revision) == (point.index, point.revision) => Relation::Same,

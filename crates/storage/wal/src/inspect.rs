@@ -54,7 +54,11 @@ pub fn snapshot_record_before(
     let Some(from) = snapshots.iter().rfind(|snapshot| snapshot.index <= index) else {
         return Ok(None);
     };
-    let mut records = Records::open_from(disk, dir, from.index)?;
+    // A snapshot record can be in a later segment than its entry, and so outlive it.
+    let mut records = match Records::open_from(disk, dir, from.index) {
+        Err(Error::NoSegment { .. }) => return Ok(None),
+        records => records?,
+    };
     let mut replay = Replay::new(from);
     while let Some(located) = records.next()? {
         match replay.apply(&located) {

@@ -332,6 +332,24 @@ fn released_segments_are_purged_oldest_first() {
 }
 
 #[test]
+fn no_replay_starts_at_a_snapshot_record_whose_entry_was_purged() {
+    let memory = memory();
+    let mut wal = Wal::create(&memory.shared(), dir(), METADATA).unwrap();
+    wal.set_segment_bytes(1);
+    for index in 1..=6 {
+        wal.save(Some(&state(1, 1, index)), &[entry(1, index, "x")])
+            .unwrap();
+    }
+    for index in [2, 6] {
+        wal.save_snapshot_record(&snapshot_record(1, index)).unwrap();
+    }
+    wal.release_to(LogIndex(6));
+    wal::purge(&memory, dir(), 1).unwrap();
+    let found = wal::snapshot_record_before(&memory, dir(), LogIndex(3));
+    assert_eq!(found.unwrap(), None);
+}
+
+#[test]
 fn a_new_wal_is_created_together_with_its_first_entries() {
     let memory = memory();
     let disk = memory.shared();

@@ -167,7 +167,9 @@ impl Gap {
                 .iter()
                 .copied()
                 .filter(|snapshot| *snapshot <= applied)
-                .max(),
+                .max()
+                // As in etcd, a replay can only begin at a record whose index a segment still covers.
+                .filter(|from| Records::open_from(&disk, wal_dir, *from).is_ok()),
             snapshot: snapshots.into_iter().max().unwrap_or_default(),
             terms,
         }

@@ -3,8 +3,10 @@
 //!
 //! These runs have no other faults, since those could fail a write for good reasons.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use api::clock::Instant;
 use member::Config;
 use types::Term;
 
@@ -18,6 +20,27 @@ use crate::simulation::{Event, Simulation};
 const INTERVAL: Duration = Duration::from_secs(9);
 /// A write must succeed if its client waits for at least this long.
 const PATIENCE: Duration = Duration::from_secs(6);
+/// How long after its start a hiccup is over, along with the slow disks and the time for which members keep extra entries.
+const OVER_AFTER: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(crate) struct Hiccups {
+    /// When the latest hiccup began, and the highest term at that time.
+    latest: Option<(Instant, Term)>,
+    /// If a follower was further behind then than the others' logs reach, how many snapshots had been installed.
+    snapshots_before: Option<u64>,
+    /// The periods without a hiccup that have led up to the sending of a snapshot. Simulated members keep so few
+    /// entries that a burst of writes is enough to cause one, and the writes in it then time out, as they do with etcd.
+    unrelated_snapshots: Vec<RangeInclusive<Instant>>,
+}
+
+impl Hiccups {
+    pub(crate) fn note_snapshot(&mut self, sent_at: Instant) {
+        let calm_since = self.latest.map(|(began, _)| began + OVER_AFTER);
+        self.unrelated_snapshots
+            .push(calm_since.unwrap_or_default()..=sent_at);
+    }
+}
 
 impl Simulation {
     pub(crate) fn add_hiccups(&mut self) {
@@ -40,10 +63,10 @@ impl Simulation {
         let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
         let terms = running.map(|running| running.member.shared.raft_status.term());
         let term = terms.max().unwrap_or(Term::ZERO);
-        if (self.term_before_hiccup.replace(term)).is_some_and(|before| term > before + 1) {
+        if (self.hiccups.latest.replace((self.now, term))).is_some_and(|(_, before)| term > before + 1) {
             return self.fail("a hiccup of the leader has caused several elections".to_owned());
         }
-        self.snapshots_before_hiccup =
+        self.hiccups.snapshots_before =
             (self.has_straggler()).then(|| self.trace.counted(Counter::SnapshotsInstalled));
         let Some(leader) = faults::leader(self) else {
             return;
@@ -86,10 +109,10 @@ impl Simulation {
         let is_patient_write = pending.op.first_put().is_some() && pending.timeout >= PATIENCE;
         // Only the old leader has kept entries for a straggler. docs/decisions/fast-failover.md names this cost.
         let snapshots = self.trace.counted(Counter::SnapshotsInstalled);
-        let is_excused = self
-            .snapshots_before_hiccup
-            .is_some_and(|before| snapshots > before);
-        if is_patient_write && self.term_before_hiccup.is_some() && !self.settling && !is_excused {
+        let hiccups = &self.hiccups;
+        let is_excused = hiccups.snapshots_before.is_some_and(|before| snapshots > before);
+        let is_unrelated = (hiccups.unrelated_snapshots.iter()).any(|period| period.contains(&pending.since));
+        if is_patient_write && hiccups.latest.is_some() && !self.settling && !is_excused && !is_unrelated {
             self.fail(format!(
                 "a hiccup of the leader has failed {}",
                 pending.op.describe()

@@ -23,6 +23,7 @@ use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
 use crate::faults::{Fault, Faults};
 use crate::hash_requests::HashRequest;
+use crate::hiccups::Hiccups;
 use crate::identity::Account;
 use crate::invariants::is_vote;
 use crate::leader_requests::LeaderCall;
@@ -133,10 +134,7 @@ pub struct Simulation {
     pub(crate) evidence: BTreeMap<usize, u8>,
     /// When each node last answered a heartbeat.
     pub(crate) leader_heard_at: BTreeMap<usize, Instant>,
-    /// The highest term when the latest hiccup of the leader began.
-    pub(crate) term_before_hiccup: Option<Term>,
-    /// If a follower was further behind then than the others' logs reach, how many snapshots had been installed.
-    pub(crate) snapshots_before_hiccup: Option<u64>,
+    pub(crate) hiccups: Hiccups,
     /// Whether the members have `--detect-silent-leader`.
     pub(crate) detects_silence: bool,
     /// The ID of the last known leader.
@@ -372,8 +370,7 @@ impl Simulation {
             lease_grant_terms: BTreeMap::new(),
             evidence: BTreeMap::new(),
             leader_heard_at: BTreeMap::new(),
-            term_before_hiccup: None,
-            snapshots_before_hiccup: None,
+            hiccups: Hiccups::default(),
             last_leader: MemberId::NONE,
             clients,
             bursts,
@@ -941,6 +938,9 @@ impl Simulation {
                     watcher.has_new_snapshot |= watcher.stream.is_some_and(|at| at.node_index == node_index);
                 }
                 self.snapshot_installed(node_index, view.applied_index);
+            }
+            if line.msg == "sending merged snapshot" {
+                self.hiccups.note_snapshot(self.now);
             }
             self.trace.log_member_line(self.now, node_index, &line);
             // No simulated fault forks the cluster's history, so a warning about "another history" must be a bug.

@@ -27,10 +27,10 @@ const OVER_AFTER: Duration = Duration::from_secs(3);
 pub(crate) struct Hiccups {
     /// When the latest hiccup began, and the highest term at that time.
     latest: Option<(Instant, Term)>,
-    /// If a follower was further behind then than the others' logs reach, how many snapshots had been installed.
+    /// How many snapshots had been installed when that hiccup began. `None` unless a follower was already far behind.
     snapshots_before: Option<u64>,
-    /// The periods without a hiccup that have led up to the sending of a snapshot. Simulated members keep so few
-    /// entries that a burst of writes is enough to cause one, and the writes in it then time out, as they do with etcd.
+    /// Simulated members keep so few entries that a burst of writes can cause a snapshot without any hiccup. Writes
+    /// then time out, as they do with etcd. Each range runs from the start of a calm period to such a snapshot.
     unrelated_snapshots: Vec<RangeInclusive<Instant>>,
 }
 

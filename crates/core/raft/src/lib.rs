@@ -108,7 +108,8 @@
 //! - The response to an append that only brings a new commit index for entries that were already acknowledged.
 //!
 //! Such members also commit early, so a follower's commit index can be ahead of its leader's. Only a read index is sure
-//! to cover every entry that a member has applied.
+//! to cover every entry that a member has applied. And while they have no leader, they refuse a vote request of an older
+//! term instead of ignoring it.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 #[macro_use]

@@ -185,11 +185,19 @@ impl Raft {
             self.send_durably(response);
         } else if kind == MessageKind::PreVote {
             // A candidate of an older term must learn of the newer one, or it would ask for pre-votes forever.
-            let mut response = self.message(MessageKind::PreVoteResponse, message.from);
-            response.reject = true;
-            self.send_durably(response);
+            self.refuse_stale_candidate(MessageKind::PreVoteResponse, message.from);
+        } else if kind == MessageKind::Vote && self.config.shortcuts && self.leader == MemberId::NONE {
+            // etcd stays silent, and relies on its own campaigns to spread its term. But those only go to the voters that
+            // we know, so a voter that was added without our knowledge might never catch up with our term.
+            self.refuse_stale_candidate(MessageKind::VoteResponse, message.from);
         }
         false
+    }
+
+    fn refuse_stale_candidate(&mut self, kind: MessageKind, candidate: MemberId) {
+        let mut response = self.message(kind, candidate);
+        response.reject = true;
+        self.send_durably(response);
     }
 
     /// Rejects a message that no correct member sends.

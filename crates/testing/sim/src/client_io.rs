@@ -155,7 +155,7 @@ impl Simulation {
             return;
         };
         self.trace.count(Counter::RequestsAbandoned);
-        self.check_timeout(&pending);
+        self.check_timeout(node_index, &pending);
         let (incarnation, token) = (pending.incarnation, pending.token);
         self.record_unknown(pending);
         let node = &mut self.nodes[node_index];
@@ -330,7 +330,7 @@ impl Simulation {
                     self.trace.count(Counter::RequestTimeouts);
                 }
                 if [api::error::TIMEOUT, api::error::TIMEOUT_DUE_TO_LEADER_FAIL].contains(&status) {
-                    self.check_timeout(&pending);
+                    self.check_timeout(self.clients[client].node_index, &pending);
                 }
                 match auth_checker::is_refusal(&status) {
                     true => {

@@ -29,16 +29,16 @@ pub(crate) struct Hiccups {
     latest: Option<(Instant, Term)>,
     /// How many snapshots had been installed when that hiccup began. `None` unless a follower was already far behind.
     snapshots_before: Option<u64>,
-    /// Simulated members keep so few entries that a burst of writes can cause a snapshot without any hiccup. Writes
-    /// then time out, as they do with etcd. Each range runs from the start of a calm period to such a snapshot.
-    unrelated_snapshots: Vec<RangeInclusive<Instant>>,
+    /// Simulated members keep so few entries that a burst of writes can cause a snapshot without any hiccup. The receiver's
+    /// writes then time out, as they do with etcd. This lists each receiver, and the calm period that has led up to its snapshot.
+    unrelated_snapshots: Vec<(usize, RangeInclusive<Instant>)>,
 }
 
 impl Hiccups {
-    pub(crate) fn note_snapshot(&mut self, sent_at: Instant) {
+    pub(crate) fn note_snapshot(&mut self, to: usize, sent_at: Instant) {
         let calm_since = self.latest.map(|(began, _)| began + OVER_AFTER);
         self.unrelated_snapshots
-            .push(calm_since.unwrap_or_default()..=sent_at);
+            .push((to, calm_since.unwrap_or_default()..=sent_at));
     }
 }
 
@@ -105,13 +105,14 @@ impl Simulation {
     }
 
     /// Checks a request that has timed out, at its member or at its client.
-    pub(crate) fn check_timeout(&mut self, pending: &PendingRequest) {
+    pub(crate) fn check_timeout(&mut self, node_index: usize, pending: &PendingRequest) {
         let is_patient_write = pending.op.first_put().is_some() && pending.timeout >= PATIENCE;
         // Only the old leader has kept entries for a straggler. docs/decisions/fast-failover.md names this cost.
         let snapshots = self.trace.counted(Counter::SnapshotsInstalled);
         let hiccups = &self.hiccups;
         let is_excused = hiccups.snapshots_before.is_some_and(|before| snapshots > before);
-        let is_unrelated = (hiccups.unrelated_snapshots.iter()).any(|period| period.contains(&pending.since));
+        let is_unrelated = (hiccups.unrelated_snapshots.iter())
+            .any(|(to, period)| *to == node_index && period.contains(&pending.since));
         if is_patient_write && hiccups.latest.is_some() && !self.settling && !is_excused && !is_unrelated {
             self.fail(format!(
                 "a hiccup of the leader has failed {}",

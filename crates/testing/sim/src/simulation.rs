@@ -939,9 +939,6 @@ impl Simulation {
                 }
                 self.snapshot_installed(node_index, view.applied_index);
             }
-            if line.msg == "sending merged snapshot" {
-                self.hiccups.note_snapshot(self.now);
-            }
             self.trace.log_member_line(self.now, node_index, &line);
             // No simulated fault forks the cluster's history, so a warning about "another history" must be a bug.
             if line.msg.contains("another history") {

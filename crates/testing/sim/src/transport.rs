@@ -80,7 +80,12 @@ impl Simulation {
                     self.at(at, Event::Deliver { to, message });
                 }
             }
-            ToPeer::Snapshot(transfer) => self.send_snapshot(from, incarnation, to, *transfer),
+            ToPeer::Snapshot(transfer) => {
+                if let Some(to) = to {
+                    self.hiccups.note_snapshot(to, self.now);
+                }
+                self.send_snapshot(from, incarnation, to, *transfer);
+            }
             ToPeer::LeaderRequest { id, request, .. } => self.send_leader_call(LeaderCall {
                 from: (from, incarnation),
                 to,

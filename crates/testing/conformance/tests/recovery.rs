@@ -767,7 +767,8 @@ fn interrupt_an_exchange(etcd_lines: &[&'static str]) {
     for line in etcd_lines {
         does_not_start(&mut cluster, 0, Program::Etcd(line), "is a directory");
     }
-    recover(&cluster, 0, "", READY);
+    recover(&cluster, 0, "--dry-run", "if the old cluster is serving again");
+    assert!(recover(&cluster, 0, "", READY).contains("Warning: this plan dates from before"));
     refuses(&cluster, 0, &line, UNCONFIRMED);
     start(&mut cluster, 0);
     assert_eq!(all_keys(&cluster, 0)["kvs"], old["kvs"]);

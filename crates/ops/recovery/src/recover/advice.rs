@@ -20,6 +20,10 @@ const GIVE_SETTINGS: &str = "give the settings of this member: export its ETCD_ 
 const JOIN_LOGIN: &str = "Authentication is on, so this member needs a user with the root role to join: set ETCD_JOIN_USER and \
                           ETCD_JOIN_PASSWORD_FILE, or join-user and join-password-file in a configuration file.";
 
+/// An interrupted recovery may be finished long after the operator has confirmed that the other members are gone.
+const OUTDATED_PLAN: &str = "Warning: this plan dates from before the interruption. If the old cluster is serving again, the new one \
+                             lacks its latest writes, and would stop it. In that case, run 'rejoin' here instead of the steps below.";
+
 /// The default key prefixes of well-known etcd clients, each with advice on what that client needs after a recovery.
 const CLIENTS: [(&str, &str); 3] = [
     (
@@ -175,7 +179,10 @@ impl Recovery<'_> {
                  data directory until then. See docs/runbooks/journal.md"
                 .to_owned(),
             Refusal::OtherRecovery(_) => "wait for it, or end it".to_owned(),
-            Refusal::Interrupted => "to finish it, run 'recover' or 'rejoin' again, without --dry-run".to_owned(),
+            Refusal::Interrupted => format!(
+                "if the old cluster is serving again, return to it with '{join}'. Otherwise, finish the recovery by \
+                 running 'recover' without --dry-run"
+            ),
             Refusal::NoWalDir(dir) => format!(
                 "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
                  command can rebuild the member from its data file or from the other members: mkdir -p {}",
@@ -531,7 +538,10 @@ impl Recovery<'_> {
         Ok(
             match (local.cluster_id, &local.db, self.configured_urls_to_join()) {
                 (Some(id), Some(db), _) => {
-                    self.steps_for_new_cluster(id, self.has_made_copy(), &for_clients(db)?)
+                    let is_copy = self.has_made_copy();
+                    let warning = (!is_copy).then(|| OUTDATED_PLAN.to_owned());
+                    let steps = self.steps_for_new_cluster(id, is_copy, &for_clients(db)?);
+                    warning.into_iter().chain(steps).collect()
                 }
                 (_, _, Some(urls)) => self.steps_to_join(&urls),
                 _ => vec![format!(

@@ -446,11 +446,11 @@ impl<W> Lessor<W> {
             .collect()
     }
 
-    /// Keeps a lease from expiring before `until` or its next renewal, because that renewal has arrived in time and is only
-    /// waiting for a quorum. etcd wouldn't have waited. A lease whose own time has run out isn't held any longer.
+    /// Notes a renewal that has arrived in time, and waits for a quorum until `until`. etcd would have granted it at once, so
+    /// if the quorum doesn't answer, the lease lasts as if it had been renewed at `until`. Its client can then try again.
     pub fn hold(&mut self, id: LeaseId, now: Instant, until: Instant) {
-        if let Some(lease) = self.leases.get_mut(&id).filter(|lease| lease.expiry > Some(now)) {
-            lease.held_until = until;
+        if let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.is_expired(now)) {
+            lease.held_until = until + seconds(lease.ttl);
         }
     }
 

@@ -5,6 +5,7 @@
 //! The stage also applies backpressure by refusing proposals when a disk is full or too much data is waiting in memory.
 //! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
+mod election_clock;
 mod fenced;
 mod gathering;
 mod leadership_transfer;
@@ -44,6 +45,7 @@ use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
 use crate::{marks, peer};
 
+use election_clock::ElectionClock;
 use gathering::{Gathering, LeaderLog};
 use leadership_transfer::{DiskFullTransfer, Removal};
 use proposal_queue::{ProposalQueue, Target};
@@ -97,6 +99,7 @@ pub struct RaftStage {
     request_ticks: u64,
     tick: Duration,
     election_ticks: u64,
+    election_clock: ElectionClock,
     /// The number of applied entries to keep in memory for slow followers.
     catchup_entries: u64,
     /// The in-memory log is compacted whenever it holds more than this many applied entries.
@@ -191,6 +194,7 @@ impl RaftStage {
                 as u64,
             tick: config.tick,
             election_ticks: u64::from(config.election_ticks),
+            election_clock: ElectionClock::new(config.election_ticks),
             catchup_entries: config.snapshot_catchup_entries,
             compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
             committed_bytes,
@@ -266,11 +270,11 @@ impl RaftStage {
             }
             ToRaft::Tick => {
                 self.advance_first_election();
-                self.raft.tick();
+                self.inflight_writes.tick();
+                self.tick_raft();
                 self.expect_leader_for(self.succession_ticks.saturating_sub(1));
                 self.listen_for_leader(now, router);
                 self.proposals.expire(now, router);
-                self.inflight_writes.tick();
                 self.transfer_from_stalled_disk(router);
                 self.transfer_from_unwritable_data_file(router);
                 self.warn(router);
@@ -329,6 +333,15 @@ impl RaftStage {
                 }
             }
         }
+    }
+
+    fn tick_raft(&mut self) {
+        match self.election_clock.tick(self.inflight_writes.stalled_ticks()) {
+            true => self.raft.tick(),
+            false => self.raft.tick_without_timeout(),
+        }
+        let stretch = self.tick * self.election_clock.stretch();
+        self.shared.raft_status.set_election_stretch(stretch);
     }
 
     /// Handles a message from another member. An invalid message is dropped. If a message shows that the cluster is

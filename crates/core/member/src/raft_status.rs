@@ -1,6 +1,7 @@
 //! Leader, term and commit index, which all threads read without asking the raft stage.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use types::{LogIndex, MemberId, Term};
 
@@ -13,6 +14,7 @@ pub struct RaftStatus {
     committed: AtomicU64,
     committed_anywhere: AtomicU64,
     follower_ahead: AtomicU64,
+    election_stretch_ms: AtomicU64,
     expects_leader: AtomicBool,
     read_gate: AtomicBool,
     learner: AtomicBool,
@@ -41,6 +43,17 @@ impl RaftStatus {
 
     pub(crate) fn set_expects_leader(&self, expects_leader: bool) {
         self.expects_leader.store(expects_leader, Ordering::Release);
+    }
+
+    /// How much longer than configured the election timeout has recently been, because of slow WAL syncs. Whoever relies on
+    /// a member noticing within two election timeouts that it is cut off must add this to each of them.
+    pub fn election_stretch(&self) -> Duration {
+        Duration::from_millis(self.election_stretch_ms.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_election_stretch(&self, stretch: Duration) {
+        let ms = stretch.as_millis() as u64;
+        self.election_stretch_ms.store(ms, Ordering::Release);
     }
 
     /// The latest term that began with a leadership transfer, as far as this member knows, or 0 if there is none.

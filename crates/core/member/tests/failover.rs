@@ -9,7 +9,7 @@ use member::{FullDisk, Router, ToRaft};
 use prost::Message;
 use types::{Revision, Term};
 
-use crate::driver::requests::put;
+use crate::driver::requests::{grant, put};
 use crate::driver::trio::{Trio, others};
 
 fn revision(trio: &Trio, at: usize) -> Revision {
@@ -356,4 +356,49 @@ fn a_follower_that_has_just_found_its_leader_again_does_not_call_it_silent() {
             "{tenths}"
         );
     }
+}
+
+/// Cuts the leader off from its followers' responses, and lets one of its syncs after another take `sync_ms`.
+fn deafen(trio: &mut Trio, leader: usize, sync_ms: u64, total_ms: u64) {
+    trio.cut.extend(others(leader).map(|other| (other, leader)));
+    for _ in 0..total_ms / sync_ms {
+        trio.members[leader].wal_is_frozen = true;
+        trio.members[leader].propose(put("k", ""));
+        trio.pass(Duration::from_millis(sync_ms));
+        trio.members[leader].wal_is_frozen = false;
+        trio.settle();
+    }
+}
+
+#[test]
+fn slow_syncs_make_a_leader_as_patient_as_etcd() {
+    for (case, sync_ms, total_ms, stays) in [
+        ("a fast disk", 50, 2100, false),
+        ("a slow disk", 400, 3600, true),
+        ("a slow disk and a long fault", 400, 8400, false),
+        ("a stuck disk", 3000, 3000, false),
+    ] {
+        let mut trio = Trio::start(|_| ());
+        let leader = trio.leader();
+        deafen(&mut trio, leader, sync_ms, total_ms);
+        assert_eq!(trio.leader_of(leader) == Some(leader), stays, "{case}");
+        if stays {
+            assert_eq!(others(leader).map(|at| trio.leader_of(at)), [Some(leader); 2]);
+        }
+    }
+}
+
+#[test]
+fn a_lease_outlasts_a_leader_that_cannot_confirm_its_renewals() {
+    let mut trio = Trio::start(|_| ());
+    let leader = trio.leader();
+    trio.call(leader, grant(7, 2));
+    for _ in 0..9 {
+        trio.ask_renewal(leader, 7);
+        deafen(&mut trio, leader, 900, 900);
+    }
+    trio.cut.clear();
+    let asked = trio.ask_renewal(leader, 7);
+    trio.pass(Duration::from_millis(600));
+    assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(2))));
 }

@@ -64,8 +64,6 @@ pub struct Raft {
 
     pub(crate) is_announcing: bool,
     pub(crate) is_disk_slow: bool,
-    /// The number of ticks for which this leader has had announcements outstanding without committing anything.
-    pub(crate) stalled_ticks: u32,
     /// The member that leadership is being transferred to.
     pub(crate) transferee: MemberId,
     /// An upper bound on the index of the last membership change in the log. The leader accepts no new membership
@@ -132,7 +130,6 @@ impl Raft {
             held_reads: Vec::new(),
             is_announcing: config.shortcuts,
             is_disk_slow: false,
-            stalled_ticks: 0,
             transferee: MemberId::NONE,
             pending_conf_index: LogIndex::ZERO,
             uncommitted_bytes: 0,
@@ -188,6 +185,16 @@ impl Raft {
         match self.role {
             Role::Leader => self.tick_leader(),
             _ => self.tick_election(),
+        }
+        self.tick_without_timeout();
+    }
+
+    /// Reports a tick that doesn't count towards the election timeout. A leader still sends its heartbeats, but comes no
+    /// closer to stepping down, and any other member comes no closer to a campaign.
+    pub fn tick_without_timeout(&mut self) {
+        match self.role {
+            Role::Leader => self.tick_heartbeat(),
+            _ => self.tick_vacancy(),
         }
         self.check();
     }

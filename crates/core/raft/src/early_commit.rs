@@ -30,9 +30,6 @@ impl Raft {
     }
 
     pub(crate) fn tick_lags(&mut self) {
-        if self.committed_anywhere() > self.log.commit() {
-            self.stalled_ticks = self.stalled_ticks.saturating_add(1);
-        }
         for Progress { lag, matched, .. } in &mut self.peers {
             lag.ticks = lag.ticks.saturating_add(1);
             if *matched >= lag.goal {
@@ -47,13 +44,6 @@ impl Raft {
         peer.commits_early
             && peer.state == PeerState::Replicate
             && lag <= self.config.election_ticks.div_ceil(3)
-    }
-
-    /// Whether reads have been waiting for an election timeout to learn what a silent follower has committed. Leases
-    /// can't be renewed then, so we must not stay in office and let them expire.
-    pub(crate) fn are_reads_stuck(&self) -> bool {
-        self.stalled_ticks >= self.config.election_ticks
-            && (self.peers.iter()).any(|peer| peer.announced > self.log.commit() && !peer.recent_active)
     }
 
     /// Tells the followers that can use it how far this leader has synced.

@@ -34,12 +34,9 @@ impl Raft {
             // is cut off.
             self.leader = MemberId::NONE;
         }
-        self.tick_vacancy();
     }
 
     pub(crate) fn tick_leader(&mut self) {
-        self.tick_lags();
-        self.heartbeat_elapsed += 1;
         self.election_elapsed += 1;
         if self.election_elapsed >= self.config.election_ticks {
             self.election_elapsed = 0;
@@ -49,20 +46,25 @@ impl Raft {
             // A leadership transfer has one election timeout to succeed.
             self.transferee = MemberId::NONE;
         }
-        if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_ticks {
+    }
+
+    pub(crate) fn tick_heartbeat(&mut self) {
+        self.tick_lags();
+        self.heartbeat_elapsed += 1;
+        if self.heartbeat_elapsed >= self.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
             self.send_heartbeats(true);
         }
     }
 
-    /// Steps down if no quorum has responded since the last check, or if we can't serve reads for another reason.
+    /// Steps down if no quorum has responded since the last check.
     fn check_quorum(&mut self) {
         let own = self.config.id;
         // The leader always counts itself as active, since it sends no messages to itself.
         let heard = self.peers.iter().filter(|peer| !peer.learner);
         let active =
             vote_result(heard.map(|peer| Some(peer.recent_active || peer.id == own))) == VoteResult::Won;
-        if !active || self.are_reads_stuck() {
+        if !active {
             self.become_follower(self.term, MemberId::NONE);
         }
         for peer in &mut self.peers {
@@ -267,7 +269,6 @@ impl Raft {
         self.announced = LogIndex::ZERO;
         self.binds = false;
         self.held_reads.clear();
-        self.stalled_ticks = 0;
         self.election_elapsed = 0;
         self.heartbeat_elapsed = 0;
         self.draw_election_timeout();

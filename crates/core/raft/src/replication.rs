@@ -104,7 +104,6 @@ impl Raft {
             return false;
         }
         self.log.commit_to(reached);
-        self.stalled_ticks = 0;
         let committed = self.log.payload_bytes(before, reached, self.term);
         self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(committed);
         true

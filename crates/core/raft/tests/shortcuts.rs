@@ -1,6 +1,6 @@
 //! Tests which messages `Config::shortcuts` leaves out or adds. `safety` runs most of its members with the shortcuts.
 
-use raft::MessageKind::{AppendResponse, Heartbeat, ReadIndex};
+use raft::MessageKind::{AppendResponse, Heartbeat, ReadIndex, Vote, VoteResponse};
 use raft::{ConfState, Entry, Message};
 use types::{MemberId, Term};
 
@@ -121,11 +121,31 @@ fn a_leader_only_announces_while_all_voters_are_prompt() {
 }
 
 #[test]
-fn a_leader_steps_down_if_it_cannot_learn_what_a_follower_has_committed() {
+fn a_leader_with_a_quorum_stays_although_it_cannot_learn_what_a_follower_has_committed() {
     let mut cluster = cluster(3);
     pass(&mut cluster, 1);
     (cluster.frozen, cluster.node(2).raft) = (3, None);
     cluster.propose(1, "a");
-    pass(&mut cluster, 20);
-    assert_eq!(cluster.node(1).raft().soft_state().leader, MemberId::NONE);
+    cluster.node(1).raft().read_index(7).unwrap();
+    pass(&mut cluster, 30);
+    assert_eq!(cluster.node(1).raft().soft_state().leader, MemberId(1));
+    assert_eq!(cluster.node(1).read_states, []);
+    cluster.frozen = 0;
+    pass(&mut cluster, 1);
+    let last = cluster.node(1).raft().last_index();
+    assert_eq!(cluster.node(1).read_states[0].index, last);
+}
+
+#[test]
+fn a_member_without_a_leader_tells_a_stale_candidate_its_term() {
+    for has_leader in [false, true] {
+        let mut cluster = cluster(3);
+        let term = cluster.node(2).raft().term();
+        let from = |id, kind, term| Message::new(kind, MemberId(2), MemberId(id), term);
+        let kind = if has_leader { Heartbeat } else { VoteResponse };
+        cluster.node(2).raft().step(from(1, kind, term + 5)).unwrap();
+        cluster.node(2).raft().step(from(3, Vote, term + 1)).unwrap();
+        cluster.settle();
+        assert_eq!(cluster.node(3).raft().term() == term + 5, !has_leader);
+    }
 }

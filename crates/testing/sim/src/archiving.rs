@@ -425,7 +425,7 @@ fn observe(shared: &member::Shared, view: &mvcc::View, config: &member::Config) 
         leader: shared.raft_status.leader(),
         running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
         has_peers: info.members.len() > 1,
-        election_timeout: config.tick * config.election_ticks,
+        election_timeout: config.election_timeout() + shared.raft_status.election_stretch(),
     }
 }
 

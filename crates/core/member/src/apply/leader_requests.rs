@@ -98,10 +98,8 @@ impl Confirming {
     /// Whether to give up, so that clients can try another member before their leases run out. (etcd always waits for
     /// the request timeout.)
     ///
-    /// A leader steps down after two election timeouts without a quorum, so a longer silence means that its raft stage
-    /// is stuck. We count attempts instead of reading the clock, or a slow entry in our own stage would look the same.
-    fn has_failed(&self, now: Instant, election_timeout: Duration) -> bool {
-        let patience = (2 * election_timeout).max(READ_RETRY * ATTEMPTS_MIN);
+    /// We count attempts instead of reading the clock, or a slow entry in our own stage would look like a silent quorum.
+    fn has_failed(&self, now: Instant, patience: Duration) -> bool {
         let is_silent = self.index.is_none() && READ_RETRY * self.attempts.len() as u32 >= patience;
         self.until <= now || (is_silent && self.retry_at <= now)
     }
@@ -181,8 +179,7 @@ impl ApplyStage {
         if let LeaderRequest::Renew { lease } = pending.request
             && self.check_renewal(&pending).is_ok()
         {
-            // By then, we have either heard from a quorum or stepped down.
-            let until = self.now + 2 * self.config.election_timeout() + READ_RETRY;
+            let until = self.now + self.confirmation_patience() + READ_RETRY;
             self.replica.lessor.hold(lease, self.now, until);
         }
         let committed = self.shared.raft_status.committed();
@@ -191,6 +188,12 @@ impl ApplyStage {
             return waiting.or_default().push(pending);
         }
         self.serve_when_confirmed(pending, router);
+    }
+
+    /// How long a round of confirmation lasts without an answer. A leader that has lost its quorum steps down by then.
+    fn confirmation_patience(&self) -> Duration {
+        let election_timeout = self.config.election_timeout() + self.shared.raft_status.election_stretch();
+        (2 * election_timeout).max(READ_RETRY * ATTEMPTS_MIN)
     }
 
     /// Serves a request once leadership is confirmed. The caller must have applied every entry that was committed when
@@ -403,7 +406,7 @@ impl ApplyStage {
         let Some(confirming) = &self.leader_requests.confirming else {
             return;
         };
-        if confirming.has_failed(self.now, self.config.election_timeout()) {
+        if confirming.has_failed(self.now, self.confirmation_patience()) {
             self.leader_requests.confirming = None;
             for pending in std::mem::take(&mut self.leader_requests.unconfirmed) {
                 self.refuse(&pending, error::LEADER_CHANGED);

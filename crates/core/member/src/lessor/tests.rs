@@ -66,16 +66,20 @@ fn a_renewal_keeps_the_extension_of_a_new_leader_but_earns_none() {
 #[test]
 fn a_lease_does_not_expire_while_its_renewal_waits_for_a_quorum() {
     let mut lessor = primary(false);
-    for id in leases([1, 2, 3]) {
+    for id in leases([1, 2, 3, 4]) {
         lessor.granted(id, 2, at(0));
     }
+    lessor.hold(LeaseId(4), at(1900), at(4000));
     lessor.hold(LeaseId(1), at(1900), at(4000));
     lessor.hold(LeaseId(2), at(1900), at(4000));
     lessor.hold(LeaseId(3), at(2000), at(4000));
     assert_eq!(lessor.poll(at(2000)), revokes(&[3]));
     assert_eq!(lessor.renew(LeaseId(1), at(3000)), Renewal::Renewed(2));
-    let seen = run(&mut lessor, at(6000));
-    assert_eq!(seen, [(4000, revokes(&[2])), (5000, revokes(&[1]))]);
+    // The client of this lease tries again, after its first renewal has been refused.
+    lessor.hold(LeaseId(4), at(4500), at(6500));
+    let seen = run(&mut lessor, at(9000));
+    let expected = [(5000, 1), (6000, 2), (8500, 4)].map(|(ms, id)| (ms, revokes(&[id])));
+    assert_eq!(seen, expected);
 }
 
 #[test]

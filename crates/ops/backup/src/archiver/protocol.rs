@@ -114,7 +114,7 @@ pub struct Observation {
     pub running: Vec<MemberId>,
     /// Whether the cluster has other members, running or not.
     pub has_peers: bool,
-    /// The member's election timeout.
+    /// The member's election timeout, including the time that slow syncs have recently added to it.
     pub election_timeout: Duration,
 }
 

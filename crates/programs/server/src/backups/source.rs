@@ -98,7 +98,7 @@ impl Source {
             },
             running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
             has_peers: info.members.len() > 1,
-            election_timeout: self.election_timeout,
+            election_timeout: self.election_timeout + shared.raft_status.election_stretch(),
         }
     }
 

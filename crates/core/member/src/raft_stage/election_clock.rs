@@ -1,0 +1,69 @@
+//! Decides which ticks count towards the election timeout, so that we are never less patient than etcd.
+//!
+//! etcd takes its ticks from the loop that also syncs the WAL, and only one tick can wait for that loop (etcd:
+//! server/etcdserver/raft.go, start). On a slow disk, its election timeout is therefore several times as long as the
+//! configured one, and it sits out network faults that would otherwise cause an election. Our raft stage never waits for
+//! the disk, so it has to leave those ticks out on purpose.
+//!
+//! Unlike etcd, we go on sending heartbeats meanwhile, and count again once a sync has lasted for a whole election
+//! timeout. A member whose disk is stuck must still notice that it has been cut off.
+
+pub(super) struct ElectionClock {
+    election_ticks: u32,
+    /// The ticks that have counted in the current period. A period ends after two election timeouts, which is the longest
+    /// that raft takes to notice that it has lost its leader or its quorum.
+    counted: u32,
+    /// The ticks that were left out in the current period, and in the previous one.
+    skipped: [u32; 2],
+}
+
+impl ElectionClock {
+    pub(super) fn new(election_ticks: u32) -> ElectionClock {
+        ElectionClock {
+            election_ticks,
+            counted: 0,
+            skipped: [0; 2],
+        }
+    }
+
+    /// Returns whether a tick counts. `sync_ticks` is the number of ticks during the current WAL sync, including this one.
+    pub(super) fn tick(&mut self, sync_ticks: u64) -> bool {
+        if (2..=u64::from(self.election_ticks)).contains(&sync_ticks) {
+            self.skipped[0] = self.skipped[0].saturating_add(1);
+            return false;
+        }
+        self.counted += 1;
+        if self.counted == 2 * self.election_ticks {
+            (self.counted, self.skipped) = (0, [0, self.skipped[0]]);
+        }
+        true
+    }
+
+    /// An upper bound on the ticks that were left out during the last two election timeouts, per timeout.
+    pub(super) fn stretch(&self) -> u32 {
+        self.skipped[0].saturating_add(self.skipped[1]).div_ceil(2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_tick_counts_for_each_sync_unless_the_disk_is_stuck() {
+        for (sync_ticks, expected) in [(1, 120), (2, 60), (3, 40), (10, 12), (120, 111)] {
+            let mut clock = ElectionClock::new(10);
+            let mut counted_at = Vec::new();
+            for now in 0..120 {
+                if clock.tick(u64::from(now % sync_ticks + 1)) {
+                    counted_at.push(now);
+                }
+                let two_timeouts_ago = counted_at.iter().nth_back(19).unwrap_or(&0);
+                assert!(now - two_timeouts_ago < 2 * (10 + clock.stretch()));
+            }
+            assert_eq!(counted_at.len(), expected, "syncs of {sync_ticks} ticks");
+            (0..40).for_each(|_| assert!(clock.tick(0)));
+            assert_eq!(clock.stretch(), 0);
+        }
+    }
+}

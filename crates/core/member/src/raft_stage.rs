@@ -412,9 +412,13 @@ impl RaftStage {
         self.note_leader_kind();
     }
 
-    /// Tells the failure detector of a message, if `from` is the leader.
+    /// Takes note of a message, if `from` is the leader.
     fn hear(&mut self, from: MemberId, now: Instant) {
-        if let Some(silence) = (self.silence.as_mut()).filter(|_| from == self.raft.soft_state().leader) {
+        if from != self.raft.soft_state().leader {
+            return;
+        }
+        self.proposals.hear_leader();
+        if let Some(silence) = &mut self.silence {
             silence.hear(self.raft.term(), now);
         }
     }

@@ -402,3 +402,25 @@ fn a_lease_outlasts_a_leader_that_cannot_confirm_its_renewals() {
     trio.pass(Duration::from_millis(600));
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(2))));
 }
+
+/// It can take four seconds to replace a leader that is deaf. etcd's would pass the write on when it hears again.
+#[test]
+fn a_forwarded_write_is_sent_again_unless_its_member_has_been_cut_off() {
+    for is_cut_off in [false, true] {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        let [follower, heir] = others(old);
+        trio.cut.insert((follower, old));
+        if is_cut_off {
+            trio.cut.insert((old, follower));
+        }
+        let id = trio.members[follower].propose(put("k", ""));
+        trio.pass(Duration::from_secs(4));
+        trio.cut.clear();
+        trio.pass(Duration::from_millis(300));
+        let to = trio.id(heir);
+        (trio.members[old].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
+        trio.pass(Duration::from_secs(1));
+        assert_eq!(is_lost(&trio, follower, id), !is_cut_off);
+    }
+}

@@ -92,6 +92,11 @@ impl ProposalQueue {
         }
     }
 
+    /// Notes a message from the leader, which shows that this member isn't cut off.
+    pub(super) fn hear_leader(&mut self) {
+        self.uncommitted.hear_leader();
+    }
+
     /// Reports the proposals that this output of raft proves to be lost.
     pub(super) fn report_lost(
         &mut self,

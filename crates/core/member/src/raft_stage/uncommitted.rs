@@ -4,8 +4,8 @@
 //! an entry of a later term is committed, a bound proposal that we haven't seen committed never will be. That is the only
 //! proof that we accept. Whenever we lack it, the proposal is forgotten, and its client waits for the timeout as with etcd.
 //!
-//! A lost write may only be sent again if its client is known to be waiting. So we must learn of the new term before we have
-//! been [out of touch](crate::out_of_touch) for too long, and of the loss soon after that.
+//! A lost write may only be sent again if its client is known to be waiting. So we must never have been
+//! [out of touch](crate::out_of_touch) for too long. We are in touch whenever we hear our leader, and when we learn of the new term.
 
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ pub(super) struct Uncommitted {
     proposals: IdMap<u64, Bound>,
     term: Term,
     committed_term: Term,
+    /// Whether a message from our leader has arrived since the last tick.
+    has_heard_leader: bool,
 }
 
 struct Bound {
@@ -45,6 +47,7 @@ impl Uncommitted {
             proposals: IdMap::default(),
             term: Term::ZERO,
             committed_term: Term::ZERO,
+            has_heard_leader: false,
         }
     }
 
@@ -58,18 +61,35 @@ impl Uncommitted {
         self.proposals.insert(id, bound);
     }
 
+    pub(super) fn hear_leader(&mut self) {
+        self.has_heard_leader = true;
+    }
+
+    /// Must be called with each tick.
     pub(super) fn expire(&mut self, now: Instant) {
         self.proposals.retain(|_, bound| bound.until > now);
+        if std::mem::take(&mut self.has_heard_leader) {
+            self.stay_in_touch(now, |_| true);
+        }
+    }
+
+    /// Notes that messages reach us. That doesn't make up for an earlier gap, in which a hang-up may have been lost.
+    fn stay_in_touch(&mut self, now: Instant, applies: impl Fn(&Bound) -> bool) {
+        let until = now + out_of_touch::patience(false, self.election_timeout);
+        for bound in self
+            .proposals
+            .values_mut()
+            .filter(|bound| applies(bound) && now <= bound.in_touch_until)
+        {
+            bound.in_touch_until = until;
+        }
     }
 
     /// Must see every output of raft, with raft's current `term`. Returns the lost proposals in the order of their IDs.
     pub(super) fn take_lost(&mut self, output: &raft::Output, term: Term, now: Instant) -> Vec<Lost> {
         let before = std::mem::replace(&mut self.term, term);
         if before != term {
-            let ended = self.proposals.values_mut().filter(|bound| bound.term == before);
-            for bound in ended.filter(|bound| now <= bound.in_touch_until) {
-                bound.in_touch_until = now + out_of_touch::patience(false, self.election_timeout);
-            }
+            self.stay_in_touch(now, |bound| bound.term == before);
         }
         // A snapshot replaces entries that we will never see, and any of our proposals may be among them.
         if output.snapshot.is_some() {

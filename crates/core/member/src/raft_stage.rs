@@ -336,7 +336,13 @@ impl RaftStage {
     }
 
     fn tick_raft(&mut self) {
-        match self.election_clock.tick(self.inflight_writes.stalled_ticks()) {
+        // Waiting for a disk only helps the writes that haven't timed out yet. A full disk and a leadership transfer make
+        // us refuse writes, so those get less time.
+        let patience = match self.wal_full || self.raft.transferee() != MemberId::NONE {
+            true => self.election_ticks,
+            false => self.request_ticks,
+        };
+        match (self.election_clock).tick(self.inflight_writes.stalled_ticks(), patience) {
             true => self.raft.tick(),
             false => self.raft.tick_without_timeout(),
         }

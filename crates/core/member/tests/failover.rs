@@ -376,7 +376,8 @@ fn slow_syncs_make_a_leader_as_patient_as_etcd() {
         ("a fast disk", 50, 2100, false),
         ("a slow disk", 400, 3600, true),
         ("a slow disk and a long fault", 400, 8400, false),
-        ("a stuck disk", 3000, 3000, false),
+        ("a disk that stalls", 5000, 5000, true),
+        ("a stuck disk", 9200, 9200, false),
     ] {
         let mut trio = Trio::start(|_| ());
         let leader = trio.leader();
@@ -423,4 +424,26 @@ fn a_forwarded_write_is_sent_again_unless_its_member_has_been_cut_off() {
         trio.pass(Duration::from_secs(1));
         assert_eq!(is_lost(&trio, follower, id), !is_cut_off);
     }
+}
+
+#[test]
+fn a_leader_with_a_stalled_disk_is_in_no_hurry_to_hand_over_to_a_slow_follower() {
+    let mut trio = Trio::start(|_| ());
+    let leader = trio.leader();
+    let mut has_moved = Vec::new();
+    trio.members[leader].wal_is_frozen = true;
+    for _ in 0..12 {
+        let freeze = |trio: &mut Trio, is_frozen| {
+            for at in others(leader) {
+                trio.members[at].wal_is_frozen = is_frozen;
+            }
+        };
+        freeze(&mut trio, true);
+        trio.members[leader].propose(put("k", ""));
+        trio.pass(Duration::from_millis(700));
+        freeze(&mut trio, false);
+        trio.settle();
+        has_moved.push(trio.leader_of(leader) != Some(leader));
+    }
+    assert_eq!((has_moved[9], has_moved[11]), (false, true));
 }

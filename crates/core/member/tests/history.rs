@@ -85,12 +85,10 @@ fn etcd_13527_a_failed_transfer_is_repeated_at_equal_intervals() {
         moments.push(trio.now);
     }
     let distances: Vec<Duration> = moments.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    // An attempt that falls on a quorum check has to wait one more tick for the followers' responses.
+    let expected = ELECTION * 3..=ELECTION * 3 + trio.configs[0].tick;
     assert!(
-        distances.iter().all(|distance| *distance == distances[0]),
-        "{distances:?}"
-    );
-    assert!(
-        distances[0] >= ELECTION * 3 && distances[0] < ELECTION * 4,
+        distances.iter().all(|distance| expected.contains(distance)),
         "{distances:?}"
     );
     assert_eq!(trio.leader(), leader);

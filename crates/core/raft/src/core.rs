@@ -369,6 +369,11 @@ impl Raft {
         }
     }
 
+    /// The member that this leader is handing over to, or [`MemberId::NONE`].
+    pub fn transferee(&self) -> MemberId {
+        self.transferee
+    }
+
     /// Term, vote and commit index.
     pub fn hard_state(&self) -> HardState {
         HardState {

@@ -10,7 +10,7 @@
 //! Only fields that etcd leaves at zero are used: `index` in a heartbeat is the announcement, and so is `commit` in a read
 //! index response. In a heartbeat response, `index` is the last durable entry, and `reject` declines announcements.
 
-use types::LogIndex;
+use types::{LogIndex, MemberId};
 
 use crate::core::Raft;
 use crate::message::{Message, MessageKind};
@@ -40,10 +40,13 @@ impl Raft {
 
     /// Whether a follower wants announcements, and can be expected to commit them soon.
     pub(crate) fn is_prompt(&self, peer: &Progress) -> bool {
-        let lag = peer.lag.ticks.max(peer.lag.previous_ticks);
-        peer.commits_early
-            && peer.state == PeerState::Replicate
-            && lag <= self.config.election_ticks.div_ceil(3)
+        peer.commits_early && peer.state == PeerState::Replicate && self.keeps_up(peer.id)
+    }
+
+    /// Whether a follower has lately stored this leader's entries within about a third of the election timeout.
+    pub fn keeps_up(&self, id: MemberId) -> bool {
+        let ticks_max = self.config.election_ticks.div_ceil(3);
+        (self.peer(id)).is_some_and(|peer| peer.lag.ticks.max(peer.lag.previous_ticks) <= ticks_max)
     }
 
     /// Tells the followers that can use it how far this leader has synced.

@@ -5,8 +5,8 @@
 //! configured one, and it sits out network faults that would otherwise cause an election. Our raft stage never waits for
 //! the disk, so it has to leave those ticks out on purpose.
 //!
-//! Unlike etcd, we go on sending heartbeats meanwhile, and count again once a sync has lasted for a whole election
-//! timeout. A member whose disk is stuck must still notice that it has been cut off.
+//! Unlike etcd, we go on sending heartbeats meanwhile, which keep the others from electing a new leader. So our patience
+//! must have an end, or a leader whose disk is stuck could stay in office without a quorum.
 
 pub(super) struct ElectionClock {
     election_ticks: u32,
@@ -27,8 +27,9 @@ impl ElectionClock {
     }
 
     /// Returns whether a tick counts. `sync_ticks` is the number of ticks during the current WAL sync, including this one.
-    pub(super) fn tick(&mut self, sync_ticks: u64) -> bool {
-        if (2..=u64::from(self.election_ticks)).contains(&sync_ticks) {
+    /// Ticks count again once it exceeds `patience`.
+    pub(super) fn tick(&mut self, sync_ticks: u64, patience: u64) -> bool {
+        if (2..=patience).contains(&sync_ticks) {
             self.skipped[0] = self.skipped[0].saturating_add(1);
             return false;
         }
@@ -51,18 +52,18 @@ mod tests {
 
     #[test]
     fn one_tick_counts_for_each_sync_unless_the_disk_is_stuck() {
-        for (sync_ticks, expected) in [(1, 120), (2, 60), (3, 40), (10, 12), (120, 111)] {
+        for (sync_ticks, expected) in [(1, 120), (2, 60), (3, 40), (40, 3), (120, 51)] {
             let mut clock = ElectionClock::new(10);
             let mut counted_at = Vec::new();
             for now in 0..120 {
-                if clock.tick(u64::from(now % sync_ticks + 1)) {
+                if clock.tick(u64::from(now % sync_ticks + 1), 70) {
                     counted_at.push(now);
                 }
                 let two_timeouts_ago = counted_at.iter().nth_back(19).unwrap_or(&0);
                 assert!(now - two_timeouts_ago < 2 * (10 + clock.stretch()));
             }
             assert_eq!(counted_at.len(), expected, "syncs of {sync_ticks} ticks");
-            (0..40).for_each(|_| assert!(clock.tick(0)));
+            (0..40).for_each(|_| assert!(clock.tick(0, 70)));
             assert_eq!(clock.stretch(), 0);
         }
     }

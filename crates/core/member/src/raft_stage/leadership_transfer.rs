@@ -130,7 +130,8 @@ impl RaftStage {
     /// electing a leader with a working disk (etcd issue 13527).
     ///
     /// We only do so once the others have committed entries that are not durable here, which shows that they can form a
-    /// quorum without us.
+    /// quorum without us. So there is no hurry while we still accept writes. A transfer takes the successor three syncs, and
+    /// fails writes if it lasts longer than an election timeout, so we only turn to a slow successor after a request timeout.
     pub(super) fn transfer_from_stalled_disk(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Running
             || !self.leads()
@@ -143,7 +144,10 @@ impl RaftStage {
             // A transfer is under way already.
             return;
         }
-        let transferee = pick_transferee(&status, |peer| peer.recent_active && peer.matched > durable);
+        let is_urgent = self.refusal().is_some() || self.inflight_writes.is_stalled(self.request_ticks);
+        let transferee = pick_transferee(&status, |peer| {
+            peer.recent_active && peer.matched > durable && (is_urgent || self.raft.keeps_up(peer.id))
+        });
         let Some(transferee) = transferee.filter(|_| status.hard_state.commit > durable) else {
             return;
         };

@@ -201,8 +201,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "a leader without a quorum does not step down",
         ELECTION,
-        "if !active ||",
-        "if !active && self.peers.is_empty() ||",
+        "if !active {",
+        "if !active && self.peers.is_empty() {",
     ),
     mutant(
         "followers vote although they hear from the leader",

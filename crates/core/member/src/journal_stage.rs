@@ -558,7 +558,7 @@ impl JournalStage {
     fn drop_outdated(&mut self, now: Instant, router: &dyn Router) {
         let interruption = self.interruptions.count;
         // While a member's appends fail, its clients can't renew their leases.
-        let spares_leases = self.failed_appends.is_some() || self.roster.has_new_failures();
+        let spares_leases = self.failed_appends.is_some() || self.roster.may_hold_up_renewals(now);
         let is_void = |expiry: Expiry| expiry.interruption != interruption || spares_leases;
         let void = self
             .outbox
@@ -884,6 +884,9 @@ impl JournalStage {
     }
 
     fn interrupted(&mut self, is_outage: bool, now: Instant, router: &dyn Router) {
+        if is_outage {
+            self.roster.end_outage(now);
+        }
         let interruptions = &mut self.interruptions;
         interruptions.count += 1;
         let event = Event::Interrupted {

@@ -327,6 +327,24 @@ fn an_outage_ends_no_lease_but_reconnections_keep_none_alive() {
 }
 
 #[test]
+fn after_an_outage_leases_wait_for_the_last_member_but_not_for_ever() {
+    for (absence, lifetime) in [(0, 3..6), (10, 10..14), (40, 20..23)] {
+        let mut cluster = Cluster::of(2);
+        cluster.wait(3);
+        cluster.call(0, grant(1, 3)).unwrap();
+        cluster.nodes.iter_mut().for_each(|node| node.is_cut_off = true);
+        cluster.wait(5);
+        cluster.nodes[0].is_cut_off = false;
+        let seconds = (0..40).find(|second| {
+            cluster.nodes[1].is_cut_off = *second < absence;
+            cluster.wait(1);
+            !cluster.has_lease(0, 1)
+        });
+        assert!(lifetime.contains(&seconds.unwrap()), "{absence} {seconds:?}");
+    }
+}
+
+#[test]
 fn no_member_gives_a_lease_more_time_than_the_leader() {
     let mut cluster = Cluster::of(2);
     cluster.call(0, grant(1, 600)).unwrap();

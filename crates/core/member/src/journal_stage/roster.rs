@@ -21,7 +21,8 @@ const EVICT_AFTER: Duration = Duration::from_secs(60);
 /// A member counts as failing while it has to resume at least this often, although it gets rounds through in between.
 /// That is how it looks from outside when its appends fail.
 const FAILING_WITHIN: Duration = Duration::from_secs(5);
-/// For this long, no lease expires while a member is failing. By then, its clients should have moved to another one.
+/// For this long, no lease expires while a member is failing, or hasn't come back from an outage. By then, its clients should
+/// have moved to another member.
 const SPARE_LEASES_FOR: Duration = Duration::from_secs(20);
 
 /// The other members that the journal lists.
@@ -39,6 +40,8 @@ struct Seen {
     without_rounds: Duration,
     /// When we saw the first and the latest of its recent resumes.
     resumes: Option<(Instant, Instant)>,
+    /// Until when we wait for it to come back from the last outage.
+    awaited_until: Instant,
     /// Whether we have ever seen a sign of life: a heartbeat that moved, or the member's arrival.
     has_moved: bool,
     /// Whether a member with the same name and URLs has appeared since the last heartbeat. That is most likely a new
@@ -96,6 +99,7 @@ impl Roster {
                     true => Some((resumes.map_or(now, |(first, _)| first), now)),
                     false => resumes,
                 },
+                awaited_until: before.map_or(now, |seen| seen.awaited_until),
                 has_successor: still.is_some_and(|seen| seen.has_successor) || arrivals.iter().any(succeeds),
                 heartbeat: row.heartbeat,
                 silence: still.map_or(Duration::ZERO, |seen| seen.silence + watched),
@@ -125,13 +129,24 @@ impl Roster {
         self.members.get(&id).is_some_and(Seen::can_lead)
     }
 
-    /// Whether a member has begun to fail recently, so that renewals may be stuck there.
-    pub(super) fn has_new_failures(&self) -> bool {
-        let mut working = self
+    /// Notes that we can use the journal again. After a failover, the others may take longer to find the new primary.
+    pub(super) fn end_outage(&mut self, now: Instant) {
+        for seen in self
             .members
-            .values()
-            .filter(|seen| seen.without_rounds < DOWN_AFTER);
-        working.any(|seen| !seen.failing_for().is_zero() && seen.failing_for() < SPARE_LEASES_FOR)
+            .values_mut()
+            .filter(|seen| seen.has_moved && seen.is_up())
+        {
+            seen.awaited_until = now + SPARE_LEASES_FOR;
+        }
+    }
+
+    /// Whether renewals may be stuck at a member that has recently begun to fail, or hasn't come back from an outage.
+    pub(super) fn may_hold_up_renewals(&self, now: Instant) -> bool {
+        self.members.values().any(|seen| {
+            let is_failing = seen.without_rounds < DOWN_AFTER && !seen.failing_for().is_zero();
+            let is_awaited = now < seen.awaited_until && !seen.without_rounds.is_zero();
+            is_failing && seen.failing_for() < SPARE_LEASES_FOR || is_awaited
+        })
     }
 
     /// The members that are up, and since when.

@@ -446,8 +446,10 @@ impl<W> Lessor<W> {
             .collect()
     }
 
-    /// Notes a renewal that has arrived in time, and waits for a quorum until `until`. etcd would have granted it at once, so
-    /// if the quorum doesn't answer, the lease lasts as if it had been renewed at `until`. Its client can then try again.
+    /// Keeps a lease alive while its renewal waits for a quorum, which it does until `until` at the latest.
+    ///
+    /// etcd would have granted the renewal at once, so our wait mustn't cost the client its lease. The lease therefore lasts
+    /// for one more TTL after `until`, which leaves the client time to try again.
     pub fn hold(&mut self, id: LeaseId, now: Instant, until: Instant) {
         if let Some(lease) = self.leases.get_mut(&id).filter(|lease| !lease.is_expired(now)) {
             lease.held_until = until + seconds(lease.ttl);

@@ -338,7 +338,7 @@ impl RaftStage {
     fn tick_raft(&mut self) {
         // Waiting for a disk only helps the writes that haven't timed out yet. A full disk and a leadership transfer make
         // us refuse writes, so those get less time.
-        let patience = match self.wal_full || self.raft.transferee() != MemberId::NONE {
+        let patience = match self.wal_full || self.is_transferring() {
             true => self.election_ticks,
             false => self.request_ticks,
         };
@@ -346,8 +346,8 @@ impl RaftStage {
             true => self.raft.tick(),
             false => self.raft.tick_without_timeout(),
         }
-        let stretch = self.tick * self.election_clock.stretch();
-        self.shared.raft_status.set_election_stretch(stretch);
+        let timeout = self.tick * self.election_clock.timeout_ticks();
+        self.shared.raft_status.set_election_timeout(timeout);
     }
 
     /// Handles a message from another member. An invalid message is dropped. If a message shows that the cluster is

@@ -14,7 +14,7 @@ pub struct RaftStatus {
     committed: AtomicU64,
     committed_anywhere: AtomicU64,
     follower_ahead: AtomicU64,
-    election_stretch_ms: AtomicU64,
+    election_timeout_ms: AtomicU64,
     expects_leader: AtomicBool,
     read_gate: AtomicBool,
     learner: AtomicBool,
@@ -45,15 +45,15 @@ impl RaftStatus {
         self.expects_leader.store(expects_leader, Ordering::Release);
     }
 
-    /// How much longer than configured the election timeout has recently been, because of slow WAL syncs. Whoever relies on
-    /// a member noticing within two election timeouts that it is cut off must add this to each of them.
-    pub fn election_stretch(&self) -> Duration {
-        Duration::from_millis(self.election_stretch_ms.load(Ordering::Acquire))
+    /// The election timeout as it has recently been, which is longer than configured while WAL syncs are slow. A member
+    /// notices within two such timeouts that it is cut off.
+    pub fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.election_timeout_ms.load(Ordering::Acquire))
     }
 
-    pub(crate) fn set_election_stretch(&self, stretch: Duration) {
-        let ms = stretch.as_millis() as u64;
-        self.election_stretch_ms.store(ms, Ordering::Release);
+    pub(crate) fn set_election_timeout(&self, timeout: Duration) {
+        let ms = timeout.as_millis() as u64;
+        self.election_timeout_ms.store(ms, Ordering::Release);
     }
 
     /// The latest term that began with a leadership transfer, as far as this member knows, or 0 if there is none.

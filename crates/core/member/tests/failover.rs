@@ -385,6 +385,12 @@ fn slow_syncs_make_a_leader_as_patient_as_etcd() {
         assert_eq!(trio.leader_of(leader) == Some(leader), stays, "{case}");
         if stays {
             assert_eq!(others(leader).map(|at| trio.leader_of(at)), [Some(leader); 2]);
+            // The log archive and lease renewals rely on this bound.
+            let timeout = trio.members[leader].member.shared.raft_status.election_timeout();
+            assert!(
+                2 * timeout >= Duration::from_millis(total_ms),
+                "{case}: {timeout:?}"
+            );
         }
     }
 }

@@ -355,11 +355,7 @@ impl Archiving {
             return;
         };
         let shared = running.member.shared.clone();
-        let seen = observe(
-            &shared,
-            &running.member.views.load(),
-            &sim.nodes[node_index].config,
-        );
+        let seen = observe(&shared, &running.member.views.load());
         let outputs = process.archiver.handle(input, &seen, time);
         self.seconds.insert(time.unix_seconds + 1);
         let takes_backup = outputs
@@ -403,7 +399,7 @@ impl Archiving {
     }
 }
 
-fn observe(shared: &member::Shared, view: &mvcc::View, config: &member::Config) -> Observation {
+fn observe(shared: &member::Shared, view: &mvcc::View) -> Observation {
     let info = shared.cluster_info();
     let others = info
         .members
@@ -425,7 +421,7 @@ fn observe(shared: &member::Shared, view: &mvcc::View, config: &member::Config) 
         leader: shared.raft_status.leader(),
         running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
         has_peers: info.members.len() > 1,
-        election_timeout: config.election_timeout() + shared.raft_status.election_stretch(),
+        election_timeout: shared.raft_status.election_timeout(),
     }
 }
 

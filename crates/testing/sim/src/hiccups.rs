@@ -20,7 +20,7 @@ use crate::simulation::{Event, Simulation};
 const INTERVAL: Duration = Duration::from_secs(9);
 /// A write must succeed if its client waits for at least this long.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// How long after its start a hiccup is over, along with the slow disks and the time for which members keep extra entries.
+/// This long after a hiccup has begun, the disks are fast again and the members keep no extra entries.
 const OVER_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]

@@ -192,8 +192,7 @@ impl ApplyStage {
 
     /// How long a round of confirmation lasts without an answer. A leader that has lost its quorum steps down by then.
     fn confirmation_patience(&self) -> Duration {
-        let election_timeout = self.config.election_timeout() + self.shared.raft_status.election_stretch();
-        (2 * election_timeout).max(READ_RETRY * ATTEMPTS_MIN)
+        (2 * self.shared.raft_status.election_timeout()).max(READ_RETRY * ATTEMPTS_MIN)
     }
 
     /// Serves a request once leadership is confirmed. The caller must have applied every entry that was committed when

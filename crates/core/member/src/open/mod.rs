@@ -244,6 +244,7 @@ impl Loaded {
         );
         shared.memory = budget::Budget::new(config.client_memory_bytes);
         shared.evicted = identity.evicted;
+        shared.raft_status.set_election_timeout(config.election_timeout());
         shared.set_wall_clock(startup.now, startup.unix_ms);
         let marker = config.outvoted_marker(identity.member_id);
         let was_outvoted = disk

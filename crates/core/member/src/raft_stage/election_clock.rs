@@ -1,4 +1,4 @@
-//! Decides which ticks count towards the election timeout, so that we are never less patient than etcd.
+//! Decides which ticks count towards the election timeout, so that we sit out a slow disk as etcd does.
 //!
 //! etcd takes its ticks from the loop that also syncs the WAL, and only one tick can wait for that loop (etcd:
 //! server/etcdserver/raft.go, start). On a slow disk, its election timeout is therefore several times as long as the
@@ -40,9 +40,11 @@ impl ElectionClock {
         true
     }
 
-    /// An upper bound on the ticks that were left out during the last two election timeouts, per timeout.
-    pub(super) fn stretch(&self) -> u32 {
-        self.skipped[0].saturating_add(self.skipped[1]).div_ceil(2)
+    /// The length of the election timeout, including the ticks that were left out. The last two timeouts together have taken
+    /// at most twice this long.
+    pub(super) fn timeout_ticks(&self) -> u32 {
+        let skipped = self.skipped[0].saturating_add(self.skipped[1]);
+        self.election_ticks.saturating_add(skipped.div_ceil(2))
     }
 }
 
@@ -60,11 +62,11 @@ mod tests {
                     counted_at.push(now);
                 }
                 let two_timeouts_ago = counted_at.iter().nth_back(19).unwrap_or(&0);
-                assert!(now - two_timeouts_ago < 2 * (10 + clock.stretch()));
+                assert!(now - two_timeouts_ago < 2 * clock.timeout_ticks());
             }
             assert_eq!(counted_at.len(), expected, "syncs of {sync_ticks} ticks");
             (0..40).for_each(|_| assert!(clock.tick(0, 70)));
-            assert_eq!(clock.stretch(), 0);
+            assert_eq!(clock.timeout_ticks(), 10);
         }
     }
 }

@@ -126,6 +126,10 @@ fn pick_transferee(status: &raft::Status, may: impl Fn(&raft::PeerStatus) -> boo
 }
 
 impl RaftStage {
+    pub(super) fn is_transferring(&self) -> bool {
+        self.raft.transferee() != MemberId::NONE
+    }
+
     /// Transfers leadership if a local WAL write hangs. Our heartbeats would otherwise keep the other members from
     /// electing a leader with a working disk (etcd issue 13527).
     ///
@@ -135,15 +139,12 @@ impl RaftStage {
     pub(super) fn transfer_from_stalled_disk(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Running
             || !self.leads()
+            || self.is_transferring()
             || !self.inflight_writes.is_stalled(self.election_ticks)
         {
             return;
         }
         let (durable, status) = (self.raft.durable_index(), self.raft.status());
-        if status.transferee != MemberId::NONE {
-            // A transfer is under way already.
-            return;
-        }
         let is_urgent = self.refusal().is_some() || self.inflight_writes.is_stalled(self.request_ticks);
         let transferee = pick_transferee(&status, |peer| {
             peer.recent_active && peer.matched > durable && (is_urgent || self.raft.keeps_up(peer.id))
@@ -174,14 +175,13 @@ impl RaftStage {
         let is_in_doubt = self.shared.is_outvoted() || self.shared.counters.data_file_damaged.get() > 0;
         let is_unwritable = self.file_full || self.shared.raft_status.data_file_is_stalled() || is_in_doubt;
         self.disk_full_transfer.tick(leader, self.leads(), is_unwritable);
-        if self.stop_state != StopState::Running || !self.disk_full_transfer.is_due() {
+        if self.stop_state != StopState::Running
+            || self.is_transferring()
+            || !self.disk_full_transfer.is_due()
+        {
             return;
         }
         let status = self.raft.status();
-        if status.transferee != MemberId::NONE {
-            // A transfer is under way already.
-            return;
-        }
         let may_pick =
             |peer: &raft::PeerStatus| peer.recent_active && self.disk_full_transfer.may_pick(peer.id);
         let Some(transferee) = pick_transferee(&status, may_pick) else {

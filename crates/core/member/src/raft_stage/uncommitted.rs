@@ -33,6 +33,15 @@ struct Bound {
     until: Instant,
 }
 
+impl Bound {
+    /// Notes that messages reach us. That doesn't make up for an earlier gap, in which a hang-up may have been lost.
+    fn stay_in_touch(&mut self, now: Instant, election_timeout: Duration) {
+        if now <= self.in_touch_until {
+            self.in_touch_until = now + out_of_touch::patience(false, election_timeout);
+        }
+    }
+}
+
 /// A proposal that can no longer be committed.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Lost {
@@ -69,19 +78,9 @@ impl Uncommitted {
     pub(super) fn expire(&mut self, now: Instant) {
         self.proposals.retain(|_, bound| bound.until > now);
         if std::mem::take(&mut self.has_heard_leader) {
-            self.stay_in_touch(now, |_| true);
-        }
-    }
-
-    /// Notes that messages reach us. That doesn't make up for an earlier gap, in which a hang-up may have been lost.
-    fn stay_in_touch(&mut self, now: Instant, applies: impl Fn(&Bound) -> bool) {
-        let until = now + out_of_touch::patience(false, self.election_timeout);
-        for bound in self
-            .proposals
-            .values_mut()
-            .filter(|bound| applies(bound) && now <= bound.in_touch_until)
-        {
-            bound.in_touch_until = until;
+            for bound in self.proposals.values_mut() {
+                bound.stay_in_touch(now, self.election_timeout);
+            }
         }
     }
 
@@ -89,7 +88,9 @@ impl Uncommitted {
     pub(super) fn take_lost(&mut self, output: &raft::Output, term: Term, now: Instant) -> Vec<Lost> {
         let before = std::mem::replace(&mut self.term, term);
         if before != term {
-            self.stay_in_touch(now, |bound| bound.term == before);
+            for bound in self.proposals.values_mut().filter(|bound| bound.term == before) {
+                bound.stay_in_touch(now, self.election_timeout);
+            }
         }
         // A snapshot replaces entries that we will never see, and any of our proposals may be among them.
         if output.snapshot.is_some() {

@@ -32,7 +32,6 @@ pub struct Source {
     journal: Option<config::Journal>,
     disk: Arc<dyn Disk>,
     wal_dir: PathBuf,
-    election_timeout: Duration,
 }
 
 impl Source {
@@ -56,7 +55,6 @@ impl Source {
             journal,
             disk: disk.clone(),
             wal_dir: config.wal_dir(),
-            election_timeout: config.tick * config.election_ticks,
         }
     }
 
@@ -98,7 +96,7 @@ impl Source {
             },
             running: others.filter(|id| shared.active_since(*id).is_some()).collect(),
             has_peers: info.members.len() > 1,
-            election_timeout: self.election_timeout + shared.raft_status.election_stretch(),
+            election_timeout: shared.raft_status.election_timeout(),
         }
     }
 

@@ -133,9 +133,9 @@ impl RaftStage {
     /// Transfers leadership if a local WAL write hangs. Our heartbeats would otherwise keep the other members from
     /// electing a leader with a working disk (etcd issue 13527).
     ///
-    /// We only do so once the others have committed entries that are not durable here, which shows that they can form a
-    /// quorum without us. So there is no hurry while we still accept writes. A transfer takes the successor three syncs, and
-    /// fails writes if it lasts longer than an election timeout, so we only turn to a slow successor after a request timeout.
+    /// A transfer needs a quorum of votes within an election timeout, and if they come later, the cluster has no leader. So we
+    /// only begin one if the voters that keep up are a quorum without us, or if there is little to lose: we refuse writes
+    /// while the others could commit them, or our disk has hung for a whole request timeout.
     pub(super) fn transfer_from_stalled_disk(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Running
             || !self.leads()
@@ -145,11 +145,13 @@ impl RaftStage {
             return;
         }
         let (durable, status) = (self.raft.durable_index(), self.raft.status());
-        let is_urgent = self.refusal().is_some() || self.inflight_writes.is_stalled(self.request_ticks);
-        let transferee = pick_transferee(&status, |peer| {
-            peer.recent_active && peer.matched > durable && (is_urgent || self.raft.keeps_up(peer.id))
-        });
-        let Some(transferee) = transferee.filter(|_| status.hard_state.commit > durable) else {
+        let keeps_up = |id: MemberId| id != status.id && self.raft.keeps_up(id);
+        let voters = status.peers.iter().filter(|peer| !peer.learner);
+        let is_safe = 2 * voters.clone().filter(|peer| keeps_up(peer.id)).count() > voters.count();
+        let is_stuck = !self.wal_full && self.inflight_writes.is_stalled(self.request_ticks);
+        let is_due = is_stuck || status.hard_state.commit > durable && (is_safe || self.refusal().is_some());
+        let transferee = pick_transferee(&status, |peer| peer.recent_active && peer.matched > durable);
+        let Some(transferee) = transferee.filter(|_| is_due) else {
             return;
         };
         router.log(
@@ -173,7 +175,10 @@ impl RaftStage {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);
         let is_in_doubt = self.shared.is_outvoted() || self.shared.counters.data_file_damaged.get() > 0;
-        let is_unwritable = self.file_full || self.shared.raft_status.data_file_is_stalled() || is_in_doubt;
+        // If the WAL hangs too, `transfer_from_stalled_disk` knows better whether the others' disks work.
+        let is_stalled = self.shared.raft_status.data_file_is_stalled()
+            && self.inflight_writes.stalled_ticks() <= self.election_ticks;
+        let is_unwritable = self.file_full || is_stalled || is_in_doubt;
         self.disk_full_transfer.tick(leader, self.leads(), is_unwritable);
         if self.stop_state != StopState::Running
             || self.is_transferring()

@@ -9,7 +9,7 @@
 //! etcd: `server/etcdserver/v3_server.go`, `LeaseRenew` and `leaseTimeToLive`; `server.go`, `PromoteMember` and
 //! `ensureLeadership`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use api::authpb::permission::Type;
@@ -78,6 +78,8 @@ pub(super) struct PendingRequests {
     forwarded: BTreeMap<u64, (PendingRequest, MemberId)>,
     /// Requests to route again at the given time.
     pausing: VecDeque<(Instant, PendingRequest)>,
+    /// The IDs that were withdrawn in the current batch. A closed connection can withdraw thousands at once.
+    withdrawn: BTreeSet<u64>,
 }
 
 /// One round of confirming, through a read index request, that this member is still the leader.
@@ -112,11 +114,20 @@ impl PendingRequests {
         self.leader.len() + applied + unconfirmed + self.forwarded.len() + self.pausing.len()
     }
 
-    /// Forgets a request that waits for a leader, or for its response.
+    /// Notes that a request's client has left, for [`PendingRequests::drop_withdrawn`].
     pub(super) fn withdraw(&mut self, id: u64) {
-        self.leader.retain(|pending| pending.id != id);
-        self.pausing.retain(|(_, pending)| pending.id != id);
-        self.forwarded.remove(&id);
+        self.withdrawn.insert(id);
+    }
+
+    /// Forgets the withdrawn requests that wait for a leader, or for its response.
+    pub(super) fn drop_withdrawn(&mut self) {
+        let withdrawn = std::mem::take(&mut self.withdrawn);
+        if !withdrawn.is_empty() {
+            self.leader.retain(|pending| !withdrawn.contains(&pending.id));
+            self.pausing
+                .retain(|(_, pending)| !withdrawn.contains(&pending.id));
+            self.forwarded.retain(|id, _| !withdrawn.contains(id));
+        }
     }
 
     pub(super) fn next_wake(&self) -> Option<Instant> {

@@ -321,6 +321,7 @@ impl ApplyStage {
                 for request in requests {
                     self.take_or_postpone(request, router);
                 }
+                self.leader_requests.drop_withdrawn();
             }
             ToApply::FileCommitted(done) => self.file_committed(done, router)?,
             ToApply::JobDone(JobDone(result)) => match result {

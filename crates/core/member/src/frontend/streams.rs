@@ -411,6 +411,9 @@ impl Frontend {
             Kind::Watch => self.hub.close(token),
             Kind::KeepAlive(keep_alive) => {
                 for renewal in keep_alive.renewals {
+                    // A renewal that waited for a leader would extend the lease of a client that is gone.
+                    let withdrawal = ApplyRequest::Withdraw { id: renewal.id };
+                    self.to_apply.extend(renewal.ttl.is_none().then_some(withdrawal));
                     self.forget(renewal.id);
                 }
             }

@@ -65,6 +65,9 @@ const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 const OUTAGE_AFTER: Duration = Duration::from_secs(2);
 /// A round that takes longer than this may have held up renewals.
 const SLOW_ROUND: Duration = Duration::from_millis(500);
+/// A lost write is only sent again within this many election timeouts, because its client may have left unnoticed. A follower
+/// of etcd can deliver a write even later.
+const RESEND_TIMEOUTS: u32 = 3;
 /// The time between two resumes while the journal is halted or a snapshot is loading. They serve as heartbeats.
 const WAIT: Duration = Duration::from_secs(1);
 /// How long a member that is stopping may take to send its last writes and leave the cluster.
@@ -794,7 +797,7 @@ impl JournalStage {
         if row == self.last.row {
             self.read_all_at = Some(request.sent_at);
             if self.outbox.is_fenced() {
-                let patience = crate::out_of_touch::patience(false, self.config.election_timeout());
+                let patience = self.config.election_timeout() * RESEND_TIMEOUTS;
                 let until = now + self.config.request_timeout().saturating_sub(patience);
                 for id in self.outbox.drop_unsettled(until) {
                     refuse(&self.shared, id, error::TIMEOUT_DUE_TO_LEADER_FAIL, router);
@@ -886,6 +889,7 @@ impl JournalStage {
     fn interrupted(&mut self, is_outage: bool, now: Instant, router: &dyn Router) {
         if is_outage {
             self.roster.end_outage(now);
+            self.shared.raft_status.set_out_of_touch_at(now);
         }
         let interruptions = &mut self.interruptions;
         interruptions.count += 1;

@@ -74,7 +74,6 @@ mod marks;
 mod measure;
 mod message;
 mod open;
-mod out_of_touch;
 mod password_sources;
 pub mod peer;
 mod raft_stage;

@@ -5,6 +5,7 @@
 //! The stage also applies backpressure by refusing proposals when a disk is full or too much data is waiting in memory.
 //! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
+mod contact;
 mod election_clock;
 mod fenced;
 mod gathering;
@@ -45,6 +46,7 @@ use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
 use crate::{marks, peer};
 
+use contact::Contact;
 use election_clock::ElectionClock;
 use gathering::{Gathering, LeaderLog};
 use leadership_transfer::{DiskFullTransfer, Removal};
@@ -100,6 +102,7 @@ pub struct RaftStage {
     tick: Duration,
     election_ticks: u64,
     election_clock: ElectionClock,
+    contact: Contact,
     /// The number of applied entries to keep in memory for slow followers.
     catchup_entries: u64,
     /// The in-memory log is compacted whenever it holds more than this many applied entries.
@@ -195,6 +198,7 @@ impl RaftStage {
             tick: config.tick,
             election_ticks: u64::from(config.election_ticks),
             election_clock: ElectionClock::new(config.election_ticks),
+            contact: Contact::new(config.election_timeout()),
             catchup_entries: config.snapshot_catchup_entries,
             compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
             committed_bytes,
@@ -275,6 +279,8 @@ impl RaftStage {
                 self.expect_leader_for(self.succession_ticks.saturating_sub(1));
                 self.listen_for_leader(now, router);
                 self.proposals.expire(now, router);
+                let oldest_write = self.proposals.oldest_uncommitted();
+                self.contact.tick(&mut self.raft, oldest_write, now);
                 self.transfer_from_stalled_disk(router);
                 self.transfer_from_unwritable_data_file(router);
                 self.warn(router);
@@ -354,6 +360,7 @@ impl RaftStage {
     /// broken, this member stops.
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
+        self.contact.hear(from, &mut self.raft, now);
         self.hear(from, now);
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
             return;
@@ -423,7 +430,6 @@ impl RaftStage {
         if from != self.raft.soft_state().leader {
             return;
         }
-        self.proposals.hear_leader();
         if let Some(silence) = &mut self.silence {
             silence.hear(self.raft.term(), now);
         }
@@ -696,7 +702,10 @@ impl RaftStage {
         failpoint!("raftBeforeLeaderSend" if self.leads());
         let mut waiting = Vec::new();
         self.history.observe(&output);
-        self.proposals.report_lost(&output, self.raft.term(), now, router);
+        self.contact.note_commit(self.raft.commit_index(), now);
+        let out_of_touch_at = self.contact.out_of_touch_at();
+        self.shared.raft_status.set_out_of_touch_at(out_of_touch_at);
+        self.proposals.report_lost(&output, out_of_touch_at, router);
         let invites = (self.silence.as_ref()).is_some_and(|silence| silence.may_invite(now));
         for raft::Outgoing { mut message, after } in output.messages {
             marks::set(&mut message, &self.raft, invites);

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::error;
-use member::frontend::{FrontendEvent, RaftRequest};
+use member::frontend::{ApplyRequest, FrontendEvent, LeaderRequest, Origin, RaftRequest};
 use member::{FullDisk, Router, ToRaft};
 use prost::Message;
-use types::{Revision, Term};
+use types::{LeaseId, Revision, Term};
 
 use crate::driver::requests::{grant, put};
 use crate::driver::trio::{Trio, others};
@@ -418,11 +418,12 @@ fn a_forwarded_write_is_sent_again_unless_its_member_has_been_cut_off() {
         let old = trio.leader();
         let [follower, heir] = others(old);
         trio.cut.insert((follower, old));
-        if is_cut_off {
-            trio.cut.insert((old, follower));
-        }
         let id = trio.members[follower].propose(put("k", ""));
-        trio.pass(Duration::from_secs(4));
+        trio.pass(Duration::from_millis(2800));
+        if is_cut_off {
+            trio.cut.extend([(old, follower), (heir, follower)]);
+        }
+        trio.pass(Duration::from_millis(1200));
         trio.cut.clear();
         trio.pass(Duration::from_millis(300));
         let to = trio.id(heir);
@@ -433,23 +434,79 @@ fn a_forwarded_write_is_sent_again_unless_its_member_has_been_cut_off() {
 }
 
 #[test]
-fn a_leader_with_a_stalled_disk_is_in_no_hurry_to_hand_over_to_a_slow_follower() {
+fn followers_stay_in_touch_with_each_other_until_they_have_replaced_a_silent_leader() {
+    for seed in 0..24 {
+        let mut trio = Trio::start_with(seed, |_| ());
+        let old = trio.leader();
+        trio.cut
+            .extend(others(old).into_iter().flat_map(|at| [(at, old), (old, at)]));
+        let writes = others(old).map(|at| (at, trio.members[at].propose(put("k", ""))));
+        trio.pass(Duration::from_secs(6));
+        assert!(writes.iter().all(|(at, id)| is_lost(&trio, *at, *id)), "{seed}");
+    }
+}
+
+#[test]
+fn a_leader_with_a_stalled_disk_is_in_no_hurry_to_hand_over_if_a_vote_would_be_slow() {
+    for slow_followers in [1, 2] {
+        let mut trio = Trio::start(|_| ());
+        let leader = trio.leader();
+        let mut has_moved = Vec::new();
+        trio.members[leader].wal_is_frozen = true;
+        for _ in 0..12 {
+            let freeze = |trio: &mut Trio, is_frozen| {
+                for at in &others(leader)[..slow_followers] {
+                    trio.members[*at].wal_is_frozen = is_frozen;
+                }
+            };
+            freeze(&mut trio, true);
+            trio.members[leader].propose(put("k", ""));
+            trio.pass(Duration::from_millis(700));
+            freeze(&mut trio, false);
+            trio.settle();
+            has_moved.push(trio.leader_of(leader) != Some(leader));
+        }
+        assert_eq!((has_moved[9], has_moved[11]), (false, true), "{slow_followers}");
+    }
+}
+
+#[test]
+fn a_leader_with_a_stuck_disk_hands_over_although_it_reaches_only_one_follower() {
     let mut trio = Trio::start(|_| ());
     let leader = trio.leader();
-    let mut has_moved = Vec::new();
+    let [near, far] = others(leader);
+    trio.cut.extend([(leader, far), (far, leader)]);
     trio.members[leader].wal_is_frozen = true;
-    for _ in 0..12 {
-        let freeze = |trio: &mut Trio, is_frozen| {
-            for at in others(leader) {
-                trio.members[at].wal_is_frozen = is_frozen;
-            }
-        };
-        freeze(&mut trio, true);
-        trio.members[leader].propose(put("k", ""));
-        trio.pass(Duration::from_millis(700));
-        freeze(&mut trio, false);
-        trio.settle();
-        has_moved.push(trio.leader_of(leader) != Some(leader));
+    trio.members[leader].propose(put("k", ""));
+    trio.pass(Duration::from_secs(8));
+    assert_eq!(trio.leader_of(far), Some(near));
+}
+
+#[test]
+fn a_renewal_that_waits_for_a_leader_is_dropped_when_its_client_leaves() {
+    for is_withdrawn in [false, true] {
+        let mut trio = Trio::start(|_| ());
+        let leader = trio.leader();
+        let [alone, _] = others(leader);
+        trio.call(leader, grant(7, 60));
+        trio.cut.extend([(leader, alone), (alone, leader)]);
+        trio.until("it has no leader", |trio| trio.leader_of(alone).is_none());
+        let id = trio.members[alone].ask(|id| ApplyRequest::Leader {
+            id,
+            request: LeaderRequest::Renew { lease: LeaseId(7) },
+            origin: Origin::Client,
+            caller: state_machine::Caller::default(),
+            auth_token: None,
+        });
+        if is_withdrawn {
+            trio.members[alone].ask(|_| ApplyRequest::Withdraw { id });
+        }
+        trio.cut.clear();
+        // This cluster forwards no renewals, so the member has to lead in order to answer.
+        trio.pass(Duration::from_millis(300));
+        let to = trio.id(alone);
+        (trio.members[leader].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
+        trio.pass(Duration::from_secs(1));
+        assert_eq!(trio.renewal(alone, id).is_none(), is_withdrawn);
     }
-    assert_eq!((has_moved[9], has_moved[11]), (false, true));
 }

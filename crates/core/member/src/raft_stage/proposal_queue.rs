@@ -12,10 +12,10 @@ use api::clock::Instant;
 use api::error::{self, Status};
 use bytes::Bytes;
 use raft::{EntryKind, Raft};
-use types::{MemberId, Term};
+use types::MemberId;
 
 use super::refuse;
-use super::uncommitted::{Lost, Uncommitted};
+use super::uncommitted::Uncommitted;
 use crate::error::invariant;
 use crate::inflight_writes::cost;
 use crate::message::{FrontendEvent, ToApply, ToFront};
@@ -53,6 +53,7 @@ pub(super) struct ProposalQueue {
     /// The IDs that were withdrawn since `propose_new` last ran. A closed connection can withdraw thousands at once.
     withdrawn: BTreeSet<u64>,
     uncommitted: Uncommitted,
+    election_timeout: Duration,
 }
 
 impl ProposalQueue {
@@ -64,7 +65,8 @@ impl ProposalQueue {
             bytes: 0,
             has_new: false,
             withdrawn: BTreeSet::new(),
-            uncommitted: Uncommitted::new(election_timeout),
+            uncommitted: Uncommitted::default(),
+            election_timeout,
         }
     }
 
@@ -92,21 +94,21 @@ impl ProposalQueue {
         }
     }
 
-    /// Notes a message from the leader, which shows that this member isn't cut off.
-    pub(super) fn hear_leader(&mut self) {
-        self.uncommitted.hear_leader();
+    /// When the oldest proposal arrived that we would report if it were lost.
+    pub(super) fn oldest_uncommitted(&self) -> Option<Instant> {
+        self.uncommitted.oldest()
     }
 
-    /// Reports the proposals that this output of raft proves to be lost.
+    /// Reports the proposals that this output of raft proves to be lost. They may be sent again, unless we have been
+    /// [out of touch](super::contact) for the last election timeout before `out_of_touch_at`, while they were waiting.
     pub(super) fn report_lost(
         &mut self,
         output: &raft::Output,
-        term: Term,
-        now: Instant,
+        out_of_touch_at: Instant,
         router: &dyn Router,
     ) {
-        for Lost { id, may_send_again } in self.uncommitted.take_lost(output, term, now) {
-            if !may_send_again {
+        for (id, since) in self.uncommitted.take_lost(output) {
+            if since + self.election_timeout < out_of_touch_at {
                 refuse(&self.shared, id, error::TIMEOUT_DUE_TO_LEADER_FAIL, router);
                 continue;
             }
@@ -166,12 +168,7 @@ impl ProposalQueue {
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
             if let Some(term) = raft.binding_term().filter(|_| proposal.kind == EntryKind::Normal) {
-                let (leads, until) = (
-                    raft.soft_state().role == raft::Role::Leader,
-                    proposal.since + self.timeout,
-                );
-                self.uncommitted
-                    .insert(proposal.id, term, leads, proposal.since, until);
+                self.uncommitted.insert(proposal.id, term, proposal.since);
             }
         }
         accepted > 0
@@ -179,8 +176,8 @@ impl ProposalQueue {
 
     /// Refuses the proposals that have waited too long.
     pub(super) fn expire(&mut self, now: Instant, router: &dyn Router) {
-        self.uncommitted.expire(now);
         let timeout = self.timeout;
+        self.uncommitted.expire(|since| since + timeout <= now);
         self.refuse_where(router, |_, proposal| {
             (proposal.since + timeout <= now).then_some(error::TIMEOUT)
         });

@@ -268,6 +268,19 @@ fn a_snapshot_consists_of_the_file_and_its_hash() {
 }
 
 #[test]
+fn a_renewal_is_withdrawn_when_its_stream_is_closed() {
+    let mut rig = Rig::new();
+    rig.open(1, Method::LeaseKeepAlive);
+    rig.send(1, &pb::LeaseKeepAliveRequest { id: 7 });
+    let [ApplyRequest::Leader { id: asked, .. }] = rig.asked_apply()[..] else {
+        panic!("the renewal wasn't passed on");
+    };
+    rig.front.stream_close(Token(1));
+    rig.drain();
+    assert!(matches!(rig.asked_apply()[..], [ApplyRequest::Withdraw { id }] if id == asked));
+}
+
+#[test]
 fn renewals_are_answered_in_the_order_of_the_requests() {
     let mut rig = Rig::new();
     rig.open(1, Method::LeaseKeepAlive);

@@ -889,7 +889,6 @@ impl JournalStage {
     fn interrupted(&mut self, is_outage: bool, now: Instant, router: &dyn Router) {
         if is_outage {
             self.roster.end_outage(now);
-            self.shared.raft_status.set_out_of_touch_at(now);
         }
         let interruptions = &mut self.interruptions;
         interruptions.count += 1;

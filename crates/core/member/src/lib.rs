@@ -74,6 +74,7 @@ mod marks;
 mod measure;
 mod message;
 mod open;
+mod out_of_touch;
 mod password_sources;
 pub mod peer;
 mod raft_stage;

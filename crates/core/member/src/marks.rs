@@ -8,12 +8,13 @@
 //! | heartbeat to a voter | `log_term` is the next term | Followers may replace the leader early if it falls silent. |
 //! | heartbeat to a replica | `log_term` repeats the term | The leader knows that replicas don't vote. |
 //! | heartbeat response | `log_term` is the next term | An early election would fail none of the sender's writes. |
+//! | refused vote in term 1 | `context` has request IDs | These proposals reached their leader too late. |
 //!
 //! The `raft` crate uses further fields of heartbeats and their responses for the early commit, and binds proposals to
 //! their term. Mainstay 1.2 has another mark for early elections, so that neither version follows the other's invitation.
 
 use raft::{Message, MessageKind, Raft};
-use types::LogIndex;
+use types::{LogIndex, MemberId, Term};
 
 const NEVER_RESTORED: LogIndex = LogIndex(1);
 
@@ -47,10 +48,32 @@ pub(crate) fn accepts_early_elections(message: &Message) -> bool {
     message.term.checked_add(1) == Some(message.log_term)
 }
 
+/// A message that returns proposals to the member that has forwarded them. Nobody campaigns in term 1, so etcd and Mainstay
+/// 1.2 ignore it.
+pub(crate) fn return_of(ids: impl IntoIterator<Item = u64>, from: MemberId, to: MemberId) -> Message {
+    let mut message = Message::new(MessageKind::VoteResponse, to, from, Term(1));
+    message.reject = true;
+    message.context = ids.into_iter().flat_map(u64::to_be_bytes).collect();
+    message
+}
+
+/// The request IDs of the proposals that a message returns, if it is a return.
+pub(crate) fn returned(message: &Message) -> Option<impl Iterator<Item = u64>> {
+    let is_return = message.kind == MessageKind::VoteResponse && !message.context.is_empty();
+    is_return.then(|| {
+        message
+            .context
+            .as_chunks()
+            .0
+            .iter()
+            .copied()
+            .map(u64::from_be_bytes)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use raft::{ConfState, Config, HardState, Restored};
-    use types::{MemberId, Term};
 
     use super::*;
 

@@ -5,13 +5,13 @@
 //! The stage also applies backpressure by refusing proposals when a disk is full or too much data is waiting in memory.
 //! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
-mod contact;
 mod election_clock;
 mod fenced;
 mod gathering;
 mod leadership_transfer;
 mod proposal_queue;
 mod replica_gate;
+mod returns;
 mod silence;
 mod unapplied;
 mod uncommitted;
@@ -46,12 +46,12 @@ use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
 use crate::{marks, peer};
 
-use contact::Contact;
 use election_clock::ElectionClock;
 use gathering::{Gathering, LeaderLog};
 use leadership_transfer::{DiskFullTransfer, Removal};
 use proposal_queue::{ProposalQueue, Target};
 use replica_gate::ReplicaGate;
+use returns::Returns;
 use silence::Silence;
 pub(crate) use unapplied::Unapplied;
 use wal_holds::WalHolds;
@@ -102,7 +102,7 @@ pub struct RaftStage {
     tick: Duration,
     election_ticks: u64,
     election_clock: ElectionClock,
-    contact: Contact,
+    returns: Returns,
     /// The number of applied entries to keep in memory for slow followers.
     catchup_entries: u64,
     /// The in-memory log is compacted whenever it holds more than this many applied entries.
@@ -198,7 +198,7 @@ impl RaftStage {
             tick: config.tick,
             election_ticks: u64::from(config.election_ticks),
             election_clock: ElectionClock::new(config.election_ticks),
-            contact: Contact::new(config.election_timeout()),
+            returns: Returns::new(config.election_timeout()),
             catchup_entries: config.snapshot_catchup_entries,
             compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
             committed_bytes,
@@ -279,8 +279,6 @@ impl RaftStage {
                 self.expect_leader_for(self.succession_ticks.saturating_sub(1));
                 self.listen_for_leader(now, router);
                 self.proposals.expire(now, router);
-                let oldest_write = self.proposals.oldest_uncommitted();
-                self.contact.tick(&mut self.raft, oldest_write, now);
                 self.transfer_from_stalled_disk(router);
                 self.transfer_from_unwritable_data_file(router);
                 self.warn(router);
@@ -360,7 +358,12 @@ impl RaftStage {
     /// broken, this member stops.
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
-        self.contact.hear(from, &mut self.raft, now);
+        if let Some(ids) = marks::returned(&message) {
+            return self.proposals.take_return(ids, router);
+        }
+        if let Some(message) = self.returns.receive(&message, &self.raft, now) {
+            return peer::send(message, router);
+        }
         self.hear(from, now);
         if self.raft.id().is_replica() && !self.replica_gate.admits(&message, router) {
             return;
@@ -702,10 +705,10 @@ impl RaftStage {
         failpoint!("raftBeforeLeaderSend" if self.leads());
         let mut waiting = Vec::new();
         self.history.observe(&output);
-        self.contact.note_commit(self.raft.commit_index(), now);
-        let out_of_touch_at = self.contact.out_of_touch_at();
-        self.shared.raft_status.set_out_of_touch_at(out_of_touch_at);
-        self.proposals.report_lost(&output, out_of_touch_at, router);
+        self.proposals.report_lost(&output, self.raft.term(), now, router);
+        for message in self.returns.take_due(&self.raft, now) {
+            peer::send(message, router);
+        }
         let invites = (self.silence.as_ref()).is_some_and(|silence| silence.may_invite(now));
         for raft::Outgoing { mut message, after } in output.messages {
             marks::set(&mut message, &self.raft, invites);

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use api::clock::Instant;
 use types::{LogIndex, MemberId, Term};
 
 /// The state of raft. Only the raft stage writes it.
@@ -16,7 +15,6 @@ pub struct RaftStatus {
     committed_anywhere: AtomicU64,
     follower_ahead: AtomicU64,
     election_timeout_ms: AtomicU64,
-    out_of_touch_ms: AtomicU64,
     expects_leader: AtomicBool,
     read_gate: AtomicBool,
     learner: AtomicBool,
@@ -56,18 +54,6 @@ impl RaftStatus {
     pub(crate) fn set_election_timeout(&self, timeout: Duration) {
         let ms = timeout.as_millis() as u64;
         self.election_timeout_ms.store(ms, Ordering::Release);
-    }
-
-    /// The last time at which this member found that it hadn't heard from a quorum for an election timeout.
-    pub(crate) fn out_of_touch_at(&self) -> Instant {
-        Instant::from_start(Duration::from_millis(
-            self.out_of_touch_ms.load(Ordering::Acquire),
-        ))
-    }
-
-    pub(crate) fn set_out_of_touch_at(&self, at: Instant) {
-        let ms = at.since_start().as_millis() as u64;
-        self.out_of_touch_ms.store(ms, Ordering::Release);
     }
 
     /// The latest term that began with a leadership transfer, as far as this member knows, or 0 if there is none.

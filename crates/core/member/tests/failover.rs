@@ -410,39 +410,43 @@ fn a_lease_outlasts_a_leader_that_cannot_confirm_its_renewals() {
     assert_eq!(trio.renewal(leader, asked), Some(Ok(Some(2))));
 }
 
-/// It can take four seconds to replace a leader that is deaf. etcd's would pass the write on when it hears again.
+/// etcd's former leader would only pass the write on in the first two cases.
 #[test]
-fn a_forwarded_write_is_sent_again_unless_its_member_has_been_cut_off() {
-    for is_cut_off in [false, true] {
+fn after_an_ordinary_election_a_write_is_only_sent_again_if_it_reached_its_leader_late() {
+    for (case, is_late, wait_ms, is_sent_again) in [
+        ("it arrives after the news", true, 0, true),
+        ("it arrives just before the news", false, 700, true),
+        ("it arrived long before the news", false, 1200, false),
+    ] {
         let mut trio = Trio::start(|_| ());
         let old = trio.leader();
-        let [follower, heir] = others(old);
-        trio.cut.insert((follower, old));
-        let id = trio.members[follower].propose(put("k", ""));
-        trio.pass(Duration::from_millis(2800));
-        if is_cut_off {
-            trio.cut.extend([(old, follower), (heir, follower)]);
-        }
-        trio.pass(Duration::from_millis(1200));
-        trio.cut.clear();
-        trio.pass(Duration::from_millis(300));
-        let to = trio.id(heir);
-        (trio.members[old].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
-        trio.pass(Duration::from_secs(1));
-        assert_eq!(is_lost(&trio, follower, id), !is_cut_off);
-    }
-}
-
-#[test]
-fn followers_stay_in_touch_with_each_other_until_they_have_replaced_a_silent_leader() {
-    for seed in 0..24 {
-        let mut trio = Trio::start_with(seed, |_| ());
-        let old = trio.leader();
+        let [follower, _] = others(old);
+        let term = trio.members[old].member.shared.raft_status.term();
+        trio.paused.insert(old);
         trio.cut
             .extend(others(old).into_iter().flat_map(|at| [(at, old), (old, at)]));
-        let writes = others(old).map(|at| (at, trio.members[at].propose(put("k", ""))));
-        trio.pass(Duration::from_secs(6));
-        assert!(writes.iter().all(|(at, id)| is_lost(&trio, *at, *id)), "{seed}");
+        let id = trio.members[follower].propose(put("k", ""));
+        trio.pass(Duration::from_secs(4));
+        assert_ne!(trio.leader(), old);
+        trio.paused.clear();
+        if is_late {
+            trio.cut.clear();
+            trio.pass(Duration::from_millis(300));
+        }
+        assert!(!is_lost(&trio, follower, id), "{case}");
+
+        let mut request = put("k", "");
+        request.header.get_or_insert_default().id = id;
+        let mut late = raft::Message::new(raft::MessageKind::Propose, trio.id(old), trio.id(follower), term);
+        late.entries = vec![raft::Entry {
+            data: request.encode_to_vec().into(),
+            ..raft::Entry::default()
+        }];
+        trio.members[old].queues.to_raft(ToRaft::Peer(Box::new(late)));
+        trio.pass(Duration::from_millis(wait_ms));
+        trio.cut.clear();
+        trio.pass(Duration::from_millis(300));
+        assert_eq!(is_lost(&trio, follower, id), is_sent_again, "{case}");
     }
 }
 

@@ -510,18 +510,8 @@ impl Raft {
 
     /// Whether this member and `other` alone are a quorum.
     pub(crate) fn is_quorum_with(&mut self, other: MemberId) -> bool {
-        self.is_quorum_with_all(|id| id == other)
-    }
-
-    /// Whether this member and the others for which `counts` holds are a quorum.
-    pub fn is_quorum_with_all(&mut self, counts: impl Fn(MemberId) -> bool) -> bool {
-        let own = self.config.id;
-        self.reached(|peer| (peer.id == own || counts(peer.id)).into()) == 1
-    }
-
-    /// Whether `id` is a voter, as far as this member knows.
-    pub fn is_voter(&self, id: MemberId) -> bool {
-        self.peer(id).is_some_and(|peer| !peer.learner)
+        let pair = [self.config.id, other];
+        self.reached(|peer| pair.contains(&peer.id).into()) == 1
     }
 
     /// Picks a new random election timeout between n and 2n - 1 ticks, where n is `config.election_ticks`.

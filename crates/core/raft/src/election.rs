@@ -132,30 +132,6 @@ impl Raft {
         }
     }
 
-    /// Whether this follower has a leader, but hasn't heard from it for about a third of the election timeout.
-    pub fn is_leader_quiet(&self) -> bool {
-        let has_leader = self.role == Role::Follower && self.leader != MemberId::NONE;
-        has_leader && self.election_elapsed >= self.config.election_ticks.div_ceil(3)
-    }
-
-    /// Asks the other voters for a sign of life, unless this member leads or is a learner.
-    ///
-    /// Raft has no message for that, but every implementation refuses a pre-vote for a past term, without any other effect.
-    /// We keep quiet just before our own campaign, in which such a refusal would count against us.
-    pub fn ping_voters(&mut self) {
-        let own = self.config.id;
-        let campaigns_soon = self.election_elapsed + self.config.election_ticks / 3 >= self.election_timeout;
-        if self.role == Role::Leader || !self.is_voter(own) || campaigns_soon {
-            return;
-        }
-        for position in 0..self.peers.len() {
-            let peer = &self.peers[position];
-            if !peer.learner && peer.id != own {
-                self.send(Message::new(MessageKind::PreVote, peer.id, own, Term(1)));
-            }
-        }
-    }
-
     /// Counts this member's own vote, once the vote is durable.
     pub(crate) fn acknowledge_own_vote(&mut self) {
         if self.durable_term == self.term {

@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::clock::Instant;
 use api::error::{self, Code, Status};
@@ -228,11 +229,13 @@ impl Frontend {
         context: Context,
     ) -> Outcome {
         let deadline = self.consensus_deadline(&context);
-        // The voters never change under a new leader, because one that has just died still counts as healthy when we check
-        // that the quorum will hold.
-        let overdue_at =
-            (!self.changes_voters(method, &message)).then(|| self.now + self.config.election_timeout);
-        let read = PreliminaryRead::begin(&self.shared.raft_status, overdue_at);
+        let patience = if self.changes_voters(method, &message) {
+            // A leader that has just died still counts as healthy when we check that the quorum will hold.
+            Duration::ZERO
+        } else {
+            self.config.election_timeout
+        };
+        let read = PreliminaryRead::begin(&self.shared.raft_status, self.now, patience);
         let call = Some((method, context));
         let what = WaitFor::CurrentUsers(Box::new(Postponed { call, message }), read);
         let id = self.wait(token, what, deadline);
@@ -300,7 +303,7 @@ impl Frontend {
                 continue;
             }
             if let Some(WaitFor::CurrentUsers(_, read)) = self.waiting.get(&id).map(|it| &it.what)
-                && let Err(status) = read.check(&self.shared.raft_status)
+                && let Err(status) = read.check(&self.shared.raft_status, self.now)
             {
                 self.finish(id, Err(status));
             }

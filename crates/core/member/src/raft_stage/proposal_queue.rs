@@ -12,10 +12,10 @@ use api::clock::Instant;
 use api::error::{self, Status};
 use bytes::Bytes;
 use raft::{EntryKind, Raft};
-use types::MemberId;
+use types::{MemberId, Term};
 
 use super::refuse;
-use super::uncommitted::Uncommitted;
+use super::uncommitted::{Lost, Uncommitted};
 use crate::error::invariant;
 use crate::inflight_writes::cost;
 use crate::message::{FrontendEvent, ToApply, ToFront};
@@ -53,7 +53,6 @@ pub(super) struct ProposalQueue {
     /// The IDs that were withdrawn since `propose_new` last ran. A closed connection can withdraw thousands at once.
     withdrawn: BTreeSet<u64>,
     uncommitted: Uncommitted,
-    election_timeout: Duration,
 }
 
 impl ProposalQueue {
@@ -65,8 +64,7 @@ impl ProposalQueue {
             bytes: 0,
             has_new: false,
             withdrawn: BTreeSet::new(),
-            uncommitted: Uncommitted::default(),
-            election_timeout,
+            uncommitted: Uncommitted::new(election_timeout),
         }
     }
 
@@ -94,21 +92,27 @@ impl ProposalQueue {
         }
     }
 
-    /// When the oldest proposal arrived that we would report if it were lost.
-    pub(super) fn oldest_uncommitted(&self) -> Option<Instant> {
-        self.uncommitted.oldest()
+    /// Notes that a former leader has [returned](super::returns) proposals, and reports those that are known to be lost.
+    pub(super) fn take_return(&mut self, ids: impl Iterator<Item = u64>, router: &dyn Router) {
+        let lost = self.uncommitted.take_returned(ids);
+        self.report(lost, router);
     }
 
-    /// Reports the proposals that this output of raft proves to be lost. They may be sent again, unless we have been
-    /// [out of touch](super::contact) for the last election timeout before `out_of_touch_at`, while they were waiting.
+    /// Reports the proposals that this output of raft proves to be lost.
     pub(super) fn report_lost(
         &mut self,
         output: &raft::Output,
-        out_of_touch_at: Instant,
+        term: Term,
+        now: Instant,
         router: &dyn Router,
     ) {
-        for (id, since) in self.uncommitted.take_lost(output) {
-            if since + self.election_timeout < out_of_touch_at {
+        let lost = self.uncommitted.take_lost(output, term, now);
+        self.report(lost, router);
+    }
+
+    fn report(&self, lost: Vec<Lost>, router: &dyn Router) {
+        for Lost { id, may_send_again } in lost {
+            if !may_send_again {
                 refuse(&self.shared, id, error::TIMEOUT_DUE_TO_LEADER_FAIL, router);
                 continue;
             }
@@ -168,7 +172,12 @@ impl ProposalQueue {
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
             if let Some(term) = raft.binding_term().filter(|_| proposal.kind == EntryKind::Normal) {
-                self.uncommitted.insert(proposal.id, term, proposal.since);
+                let (leads, until) = (
+                    raft.soft_state().role == raft::Role::Leader,
+                    proposal.since + self.timeout,
+                );
+                self.uncommitted
+                    .insert(proposal.id, term, leads, proposal.since, until);
             }
         }
         accepted > 0
@@ -176,8 +185,8 @@ impl ProposalQueue {
 
     /// Refuses the proposals that have waited too long.
     pub(super) fn expire(&mut self, now: Instant, router: &dyn Router) {
+        self.uncommitted.expire(now);
         let timeout = self.timeout;
-        self.uncommitted.expire(|since| since + timeout <= now);
         self.refuse_where(router, |_, proposal| {
             (proposal.since + timeout <= now).then_some(error::TIMEOUT)
         });

@@ -3,43 +3,89 @@
 //! We only follow proposals that are [bound to a term](raft::Raft::binding_term). The terms in a log never decrease, so once
 //! an entry of a later term is committed, a bound proposal that we haven't seen committed never will be. That is the only
 //! proof that we accept. Whenever we lack it, the proposal is forgotten, and its client waits for the timeout as with etcd.
+//!
+//! A lost write may only be sent again if its client is known to be waiting. So we must have learned of the new term
+//! [in time](crate::out_of_touch), or the former leader must have [returned](super::returns) the proposal.
+
+use std::time::Duration;
 
 use api::clock::Instant;
 use types::Term;
 
 use crate::ids::IdMap;
+use crate::out_of_touch;
 
 /// The bound proposals that raft has accepted, and that we haven't seen committed.
-#[derive(Default)]
 pub(super) struct Uncommitted {
+    election_timeout: Duration,
     proposals: IdMap<u64, Bound>,
+    term: Term,
     committed_term: Term,
 }
 
 struct Bound {
     term: Term,
+    /// Whether we lead in `term`, so that nobody else can return it.
+    is_own: bool,
     /// When it came from its front thread.
     since: Instant,
+    /// When its client stops waiting at the latest.
+    until: Instant,
+    may_send_again: bool,
+}
+
+/// A proposal that can no longer be committed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Lost {
+    pub(super) id: u64,
+    pub(super) may_send_again: bool,
 }
 
 impl Uncommitted {
-    pub(super) fn insert(&mut self, id: u64, term: Term, since: Instant) {
-        self.proposals.insert(id, Bound { term, since });
+    pub(super) fn new(election_timeout: Duration) -> Uncommitted {
+        Uncommitted {
+            election_timeout,
+            proposals: IdMap::default(),
+            term: Term::ZERO,
+            committed_term: Term::ZERO,
+        }
     }
 
-    /// Forgets the proposals for whose time of arrival `has_expired` holds.
-    pub(super) fn expire(&mut self, has_expired: impl Fn(Instant) -> bool) {
-        self.proposals.retain(|_, bound| !has_expired(bound.since));
+    /// Follows a proposal that has come from its front thread at `since`. `leads` says whether we lead in `term`.
+    pub(super) fn insert(&mut self, id: u64, term: Term, leads: bool, since: Instant, until: Instant) {
+        let bound = Bound {
+            term,
+            is_own: leads,
+            since,
+            until,
+            may_send_again: false,
+        };
+        self.proposals.insert(id, bound);
     }
 
-    /// When the oldest proposal arrived.
-    pub(super) fn oldest(&self) -> Option<Instant> {
-        self.proposals.values().map(|bound| bound.since).min()
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.proposals.retain(|_, bound| bound.until > now);
     }
 
-    /// Must see every output of raft. Returns the ID and time of arrival of each proposal that can no longer be committed,
-    /// in the order of their IDs.
-    pub(super) fn take_lost(&mut self, output: &raft::Output) -> Vec<(u64, Instant)> {
+    /// Notes that these proposals have been returned. The result has those that we already know to be lost.
+    pub(super) fn take_returned(&mut self, ids: impl Iterator<Item = u64>) -> Vec<Lost> {
+        for id in ids {
+            self.proposals
+                .entry(id)
+                .and_modify(|bound| bound.may_send_again = true);
+        }
+        self.extract_lost()
+    }
+
+    /// Must see every output of raft, with raft's current `term`. Returns the lost proposals in the order of their IDs.
+    pub(super) fn take_lost(&mut self, output: &raft::Output, term: Term, now: Instant) -> Vec<Lost> {
+        let before = std::mem::replace(&mut self.term, term);
+        if before != term {
+            for bound in self.proposals.values_mut().filter(|bound| bound.term == before) {
+                let patience = out_of_touch::patience(bound.is_own, self.election_timeout);
+                bound.may_send_again |= now <= bound.since + patience;
+            }
+        }
         // A snapshot replaces entries that we will never see, and any of our proposals may be among them.
         if output.snapshot.is_some() {
             self.proposals.clear();
@@ -55,8 +101,18 @@ impl Uncommitted {
             return Vec::new();
         };
         self.committed_term = last.term;
-        let lost = self.proposals.extract_if(|_, bound| bound.term < last.term);
-        let mut lost = Vec::from_iter(lost.map(|(id, bound)| (id, bound.since)));
+        self.extract_lost()
+    }
+
+    /// Removes the lost proposals, except those that may yet be returned.
+    fn extract_lost(&mut self) -> Vec<Lost> {
+        let is_settled =
+            |bound: &Bound| bound.term < self.committed_term && (bound.may_send_again || bound.is_own);
+        let lost = self.proposals.extract_if(|_, bound| is_settled(bound));
+        let mut lost = Vec::from_iter(lost.map(|(id, bound)| Lost {
+            id,
+            may_send_again: bound.may_send_again,
+        }));
         lost.sort_unstable();
         lost
     }
@@ -97,10 +153,49 @@ mod tests {
                 committed: committed.iter().map(entry).collect(),
                 ..raft::Output::default()
             };
-            let mut uncommitted = Uncommitted::default();
-            uncommitted.insert(7, Term(2), Instant::default());
-            let lost = uncommitted.take_lost(&output);
-            assert_eq!(lost == [(7, Instant::default())], is_lost, "{case}");
+            let lost = with_one_proposal(true).take_lost(&output, Term(3), at(0));
+            assert_eq!(lost.iter().map(|lost| lost.id).eq([7]), is_lost, "{case}");
         }
+    }
+
+    #[test]
+    fn a_proposal_is_only_sent_again_after_a_quick_failover_or_a_return() {
+        // Each row says whether we led, when we learn of the next term, and whether the proposal is returned before or
+        // after that term's first commit. `None` means that we go on waiting.
+        for (leads, new_term_ms, returns, may_send_again) in [
+            (true, 900, [false, false], Some(true)),
+            (true, 1100, [false, false], Some(false)),
+            (false, 400, [false, false], Some(true)),
+            (false, 600, [false, false], None),
+            (false, 3000, [true, false], Some(true)),
+            (false, 3000, [false, true], Some(true)),
+        ] {
+            let mut uncommitted = with_one_proposal(leads);
+            let mut output = raft::Output::default();
+            assert_eq!(uncommitted.take_lost(&output, Term(3), at(new_term_ms)), []);
+            assert_eq!(uncommitted.take_returned(returns[0].then_some(7).into_iter()), []);
+            output.committed.push(raft::Entry {
+                term: Term(3),
+                ..raft::Entry::default()
+            });
+            let mut lost = uncommitted.take_lost(&output, Term(3), at(4000));
+            lost.extend(uncommitted.take_returned(returns[1].then_some(7).into_iter()));
+            let expected = may_send_again.map(|may_send_again| Lost {
+                id: 7,
+                may_send_again,
+            });
+            assert_eq!(lost, Vec::from_iter(expected), "{new_term_ms} ms, {returns:?}");
+        }
+    }
+
+    fn with_one_proposal(leads: bool) -> Uncommitted {
+        let mut uncommitted = Uncommitted::new(Duration::from_secs(1));
+        uncommitted.take_lost(&raft::Output::default(), Term(2), at(0));
+        uncommitted.insert(7, Term(2), leads, at(0), at(7000));
+        uncommitted
+    }
+
+    fn at(millis: u64) -> Instant {
+        Instant::from_start(Duration::from_millis(millis))
     }
 }

@@ -1209,7 +1209,7 @@ fn a_signed_token_is_bound_to_its_cluster_and_its_password() {
 #[test]
 fn a_privileged_request_does_not_wait_out_the_loss_of_its_leader() {
     let removal = pb::MemberRemoveRequest { id: 99 }.encode_to_vec();
-    // Each row has the time for which the request waits out of touch, and the term after that. It began in term 2.
+    // Each row has the time for which the request waits, and the term after that. It began in term 2.
     for (method, message, millis, term, has_failed) in [
         (Method::UserDelete, &[][..], 900, 3, false),
         (Method::UserDelete, &[], 1100, 3, true),
@@ -1226,7 +1226,6 @@ fn a_privileged_request_does_not_wait_out_the_loss_of_its_leader() {
             panic!("{method:?} was proposed without a read index");
         };
         rig.now = rig.now + std::time::Duration::from_millis(millis);
-        rig.shared.raft_status.set_out_of_touch_at(rig.now);
         (rig.shared.raft_status).set_leader(types::Term(term), types::MemberId(term));
         let index = rig.index;
         rig.front.handle(FrontendEvent::ReadIndex { id, index }, rig.now);

@@ -15,7 +15,7 @@ const LINES_MAX: usize = 4000;
 
 #[derive(Default)]
 pub struct Trace {
-    lines: VecDeque<String>,
+    lines: VecDeque<(Instant, String)>,
     digest: u64,
     pub counts: BTreeMap<Counter, u64>,
 }
@@ -32,9 +32,7 @@ impl Trace {
         if self.lines.len() >= LINES_MAX {
             self.lines.pop_front();
         }
-        let gutter = gutter(text);
-        let line = format!("{:>10.4} {gutter} {text}", now.since_start().as_secs_f64());
-        self.lines.push_back(line);
+        self.lines.push_back((now, text.to_owned()));
     }
 
     /// Adds the timeline of a scenario that has kept its own.
@@ -102,7 +100,10 @@ impl Trace {
     }
 
     pub fn lines(&self) -> Vec<String> {
-        self.lines.iter().cloned().collect()
+        let format = |(at, text): &(Instant, String)| {
+            format!("{:>10.4} {} {text}", at.since_start().as_secs_f64(), gutter(text))
+        };
+        self.lines.iter().map(format).collect()
     }
 }
 

@@ -38,6 +38,9 @@ pub trait Router: Log {
     fn fatal(&self, fatal: Fatal);
     /// Reports that the data file has a damaged page, which no request has needed so far.
     fn damaged(&self) {}
+    /// Reports that the member has been removed from its cluster. It refuses requests from now on, so the driver should
+    /// send its clients elsewhere. A leader may need another election timeout or two until it has [stopped](Router::stopped).
+    fn removed(&self) {}
     /// Reports that a graceful shutdown is complete and everything is on disk.
     fn stopped(&self);
     /// Reports that a stage has begun or finished a piece of work. The driver timestamps the report for the metrics.

@@ -160,6 +160,7 @@ fn serve(server: &Server, progress: &Progress, log: &Log) -> Result<(), String> 
             Event::Readable => server.accept_clients(),
             Event::Signal(_) => return server.stop(DRAIN_MAX).map_err(failed),
             Event::Fatal(fatal) => return Err(failed(fatal)),
+            Event::Removed => server.dismiss_clients(),
             Event::Stopped => return Ok(()),
             Event::Drained | Event::Damaged | Event::MayRepair => {}
         }

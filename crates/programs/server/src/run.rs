@@ -397,6 +397,7 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
                 drop(server.stop(stop_timeout));
                 return restart(Restart::Damaged(damage), log);
             }
+            Event::Removed => server.dismiss_clients(),
             Event::Stopped if is_listed() => return restart(Restart::Removed, log),
             Event::Stopped => {
                 log.info("the member has left the cluster; exiting").emit();

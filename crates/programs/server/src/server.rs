@@ -194,13 +194,18 @@ impl Server {
         reason.to_owned()
     }
 
+    /// Closes the client ports, and each connection once its requests have been answered.
+    pub fn dismiss_clients(&self) {
+        for front in self.fronts.iter() {
+            let _ = front.send(FrontCommand::Stop);
+        }
+    }
+
     /// Shuts down gracefully. The server stops accepting clients, gives in-flight requests up to `timeout` to finish,
     /// and lets the member write its queues to disk. The rest of the log archive and the remaining traces are sent
     /// last.
     pub fn stop(&self, timeout: Duration) -> Result<(), Fatal> {
-        for front in self.fronts.iter() {
-            let _ = front.send(FrontCommand::Stop);
-        }
+        self.dismiss_clients();
         let deadline = Instant::now() + timeout;
         if drain(&self.events, self.fronts.len(), deadline)? == Drained::Fronts {
             self.driver.stop();
@@ -219,9 +224,7 @@ impl Server {
     /// Tells all threads to exit, even after a failure. This is for an embedded server, whose process keeps running.
     /// The returned reference lets the caller wait: the driver is freed once the stage and front threads have ended.
     pub fn close(self) -> Weak<Driver> {
-        for front in self.fronts.iter() {
-            let _ = front.send(FrontCommand::Stop);
-        }
+        self.dismiss_clients();
         self.driver.shared().raft_status.set_stopped();
         self.driver.close();
         Arc::downgrade(&self.driver)

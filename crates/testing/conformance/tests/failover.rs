@@ -73,3 +73,21 @@ fn a_lock_that_waits_for_a_leader_is_not_written_after_its_client_has_left() {
 fn is_proposing(cluster: &Cluster<'_>, at: usize) -> bool {
     cluster.members[at].metric("etcd_server_proposals_pending") > 0
 }
+
+/// The others drop a removed leader's connections, so it can't always hand over. With etcd, its clients move on at once.
+#[test]
+fn a_removed_leader_closes_its_client_port_without_waiting_for_a_successor() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "removed-leader", 3);
+    cluster.start_all();
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &["--election-timeout=50000"]);
+    cluster.wait(0);
+    cluster.make_leader(0);
+    cluster.ctl_until_success(1, &["member", "remove", &cluster.id(0)]);
+    let address = ("127.0.0.1", cluster.members[0].client_port());
+    eventually("the port is closed", || TcpStream::connect(address).err());
+    let log = cluster.server(0).log();
+    assert!(!log.contains("skipped leadership transfer"), "{log}");
+    cluster.put(1, "afterwards");
+}

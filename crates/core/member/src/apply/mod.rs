@@ -471,6 +471,7 @@ impl ApplyStage {
                 router.log(LogLine::info(
                     "the local member has been removed from the cluster",
                 ));
+                router.removed();
                 router.to_raft(ToRaft::Stop);
             }
             Effect::ClusterVersionLowered { from, to } => {

@@ -67,6 +67,8 @@ pub const LONG_THREADS: usize = 3;
 pub enum Event {
     /// The process received this signal.
     Signal(i32),
+    /// The member has been removed from its cluster, and has begun to stop.
+    Removed,
     /// The member has stopped, and has finished writing its files.
     Stopped,
     /// The member failed and cannot continue.
@@ -269,6 +271,7 @@ impl Driver {
 
     /// Stops a member that was removed from its cluster.
     pub fn leave(&self) {
+        member::Router::removed(self);
         self.stop();
         // A graceful shutdown waits for the disks, but a hung disk may be the very reason why this member was removed.
         // Its files are no longer needed, so after a timeout we report it as stopped anyway. If this thread can't be

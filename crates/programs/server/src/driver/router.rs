@@ -168,6 +168,10 @@ impl Router for Driver {
         let _ = self.options.events.send(Event::Damaged);
     }
 
+    fn removed(&self) {
+        let _ = self.options.events.send(Event::Removed);
+    }
+
     fn stopped(&self) {
         let _ = self.options.events.send(Event::Stopped);
     }

@@ -400,6 +400,39 @@ fn a_read_error_of_the_data_file_does_not_panic() {
 }
 
 #[test]
+fn a_compaction_reports_an_unreadable_page_and_resumes_if_the_disk_recovers() {
+    let disk = MemDisk::new();
+    let uncached = Config {
+        page_cache_bytes_max: 0,
+        ..config()
+    };
+    let (mut driver, path) = (ready(&disk, &uncached), uncached.db_path());
+    for n in 0..20 {
+        driver
+            .call(put_sized(&format!("key{n:02}"), 3000))
+            .unwrap()
+            .unwrap();
+    }
+    driver.advance(Duration::from_secs(5));
+    let mut bytes = vec![0; 1 << 20];
+    disk.open(&path, Open::Read)
+        .unwrap()
+        .read_at(&mut bytes, 0)
+        .unwrap();
+    for at in (0..bytes.len()).filter(|&at| bytes[at..].starts_with(b"key10")) {
+        disk.fail_reads(&path, at as u64..at as u64 + 1).unwrap();
+    }
+    driver.call(compaction(21, false)).unwrap().unwrap();
+    for is_readable in [false, true] {
+        driver.advance(Duration::from_secs(61));
+        let has = |text: &str| driver.log_texts().iter().any(|line| line.contains(text));
+        assert!(has("the data file is damaged"));
+        assert_eq!(has("finished scheduled compaction"), is_readable);
+        disk.heal_reads();
+    }
+}
+
+#[test]
 fn a_read_of_a_damaged_page_ends_the_member_and_names_the_data_file() {
     read_a_damaged_row(true, "its checksum is wrong");
     read_a_damaged_row(false, "its row is missing");

@@ -225,7 +225,7 @@ impl Cursor {
         }
         let high_water = self.snapshot.pin.state.meta.high_water;
         if links.len() > 1 {
-            self.ahead.pages = pager.pages_from_file(&links, high_water)?;
+            self.ahead.pages = pager.pages_from_file(&links, high_water);
         }
         let page = match self.ahead.pages.pop() {
             Some((_, page)) => page,

@@ -360,15 +360,15 @@ impl Db {
     ///
     /// # Errors
     /// Returns [`Error::Displaced`] if the file is gone or its content has changed. An I/O error during the check
-    /// proves nothing either way and is ignored. An invalid meta page only counts as [`Db::damage`].
+    /// proves nothing either way. An invalid or unreadable meta page only counts as [`Db::damage`].
     pub fn check_in_place(&self, path: &Path) -> Result<(), Error> {
         let (file, own) = (&*self.inner.pager.file, lock(&self.inner.current).state.meta);
         let page_bytes = self.inner.pager.page_size as u64;
         // An I/O error counts as finding what we expect.
         let [first, second] = [0, page_bytes].map(|at| {
             let mut bytes = [0; META_BYTES];
-            file.read_at(&mut bytes, at)
-                .map_or(Some(own), |len| Meta::decode(&bytes[..len]).ok())
+            let read = self.inner.pager.read(&mut bytes, at, Wait::Block);
+            read.map_or(Some(own), |()| Meta::decode(&bytes).ok())
         });
         let is_own = |found: Meta| (found.txid, found.root.id) == (own.txid, own.root.id);
         let how = if matches!(file.is_at(path), Ok(false)) {

@@ -33,7 +33,7 @@ pub enum Error {
         /// What happened to it.
         how: &'static str,
     },
-    /// The content of a page violates the format.
+    /// A page violates the format, fails its checksum, or has a sector that the disk can't read.
     #[error("{}: page {page} is damaged: {what}", file.display())]
     Corrupt {
         /// The data file.

@@ -57,11 +57,14 @@ impl Walk<'_> {
                 to += 1;
             }
             window.resize(((links[to - 1].id - links[from].id + 1) * page_bytes) as usize, 0);
-            self.pager
-                .read(&mut window, links[from].id * page_bytes, Wait::Block)?;
+            let is_read = self.pager.try_read(&mut window, links[from].id * page_bytes);
             for link in &links[from..to] {
                 let offset = ((link.id - links[from].id) * page_bytes) as usize;
-                self.page(*link, &window[offset..offset + self.pager.page_size])?;
+                let first = &mut window[offset..offset + self.pager.page_size];
+                if !is_read {
+                    self.pager.read(first, link.id * page_bytes, Wait::Block)?;
+                }
+                self.page(*link, first)?;
             }
             from = to;
         }

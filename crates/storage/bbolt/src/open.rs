@@ -174,12 +174,20 @@ fn initialise_if_new(disk: &dyn Disk, file: &dyn File, path: &Path, page_size: u
 fn choose_meta(file: &dyn File, path: &Path, file_bytes: u64) -> Result<(u64, Meta), Error> {
     let read = |offset: u64| -> Result<Vec<u8>, Error> {
         let mut bytes = [0; SEALED_BYTES];
-        let n = file.read_at(&mut bytes, offset).map_err(|source| Error::Io {
-            file: path.to_path_buf(),
-            action: "read it",
-            source,
-        })?;
-        Ok(bytes[..n].to_vec())
+        match file.read_at(&mut bytes, offset) {
+            Ok(n) => Ok(bytes[..n].to_vec()),
+            // We don't fall back to the other meta page, because this one may be newer and become readable again.
+            Err(source) if disk::is_bad_sector(&source) => Err(Error::Corrupt {
+                file: path.to_path_buf(),
+                page: offset.min(1),
+                what: crate::pager::UNREADABLE,
+            }),
+            Err(source) => Err(Error::Io {
+                file: path.to_path_buf(),
+                action: "read it",
+                source,
+            }),
+        }
     };
     let decode = |bytes: &[u8]| match Meta::decode(bytes)? {
         meta if page_size_is_valid(meta.page_size) => Ok(meta),

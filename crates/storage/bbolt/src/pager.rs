@@ -17,6 +17,9 @@ use crate::{Error, Wait};
 /// The maximum number of bytes in a write that combines adjacent pages.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
+/// What is wrong with a page that has a bad sector.
+pub(crate) const UNREADABLE: &str = "the disk can't read it";
+
 /// Reads and writes the pages of an open file, and caches them.
 pub(crate) struct Pager {
     pub(crate) file: Arc<dyn File>,
@@ -105,12 +108,8 @@ impl Pager {
     /// Like `page_from_file`, but also bypasses the kernel's cache.
     pub(crate) fn page_from_device(&self, link: Link, high_water: u64) -> Result<Page, Error> {
         let run = self.run_from(link.id, high_water, |buf, offset| {
-            match self.file.read_from_device(buf, offset) {
-                Err(error) if disk::is_bad_sector(&error) => {
-                    Err(self.corrupt(link.id, "the disk can't read it"))
-                }
-                read => self.filled(read.map(Some), buf.len(), offset),
-            }
+            let read = self.file.read_from_device(buf, offset);
+            self.filled(read.map(Some), buf.len(), offset)
         });
         self.parse(run?, link, high_water)
     }
@@ -131,13 +130,15 @@ impl Pager {
     ///
     /// Stops without an error at the first page that is damaged or extends beyond the bytes read. Any damage is
     /// reported when the caller goes on to read that page by itself.
-    pub(crate) fn pages_from_file(&self, links: &[Link], high_water: u64) -> Result<Vec<(u64, Page)>, Error> {
+    pub(crate) fn pages_from_file(&self, links: &[Link], high_water: u64) -> Vec<(u64, Page)> {
         let (Some(Link { id: first, .. }), Some(Link { id: last, .. })) = (links.first(), links.last())
         else {
-            return Ok(Vec::new());
+            return Vec::new();
         };
         let mut window = vec![0; (last - first + 1) as usize * self.page_size];
-        self.read(&mut window, first * self.page_size as u64, Wait::Block)?;
+        if !self.try_read(&mut window, first * self.page_size as u64) {
+            return Vec::new();
+        }
         let window = Bytes::from(window);
         let mut pages = Vec::with_capacity(links.len());
         for Link { id, seal } in links {
@@ -152,7 +153,7 @@ impl Pager {
             }
         }
         pages.reverse();
-        Ok(pages)
+        pages
     }
 
     /// Reads a page with its overflow pages, without validation.
@@ -190,7 +191,13 @@ impl Pager {
         }
     }
 
-    /// Fills `buf` from the file.
+    /// Fills `buf` from a part of the file that may include free pages, and returns whether that has worked. A failure
+    /// doesn't count as damage, because nobody needs the content of a free page.
+    pub(crate) fn try_read(&self, buf: &mut [u8], offset: u64) -> bool {
+        (self.file.read_at(buf, offset)).is_ok_and(|read| read == buf.len())
+    }
+
+    /// Fills `buf` from the file. A bad sector counts as damage.
     pub(crate) fn read(&self, buf: &mut [u8], offset: u64, wait: Wait) -> Result<(), Error> {
         let read = match wait {
             Wait::Block => self.file.read_at(buf, offset).map(Some),
@@ -201,7 +208,15 @@ impl Pager {
 
     /// Fails unless `read` has returned all of the `wanted` bytes.
     fn filled(&self, read: io::Result<Option<usize>>, wanted: usize, offset: u64) -> Result<(), Error> {
-        match read.map_err(|source| self.io("read it", source))? {
+        let failed = |source| {
+            let page = offset / self.page_size as u64;
+            match disk::is_bad_sector(&source) {
+                true if wanted <= self.page_size => self.corrupt(page, UNREADABLE),
+                true => self.corrupt(page, "the disk can't read it, or one of the next pages"),
+                false => self.io("read it", source),
+            }
+        };
+        match read.map_err(failed)? {
             None => Err(Error::WouldBlock),
             Some(n) if n < wanted => Err(Error::Truncated {
                 file: self.path.clone(),

@@ -156,7 +156,7 @@ impl Shrink {
         let mut free = (from..writer.file_bytes / page_bytes).filter(|id| writer.space.is_reusable(*id));
         let (zeros, mut content) = (vec![0; pager.page_size], vec![0; pager.page_size]);
         for id in free.by_ref().take(pages_max.max(1) as usize) {
-            if pager.read(&mut content, id * page_bytes, Wait::Block).is_err() || content != zeros {
+            if !pager.try_read(&mut content, id * page_bytes) || content != zeros {
                 let written = pager.file.write_at(&zeros, id * page_bytes);
                 written.map_err(|source| pager.io("erase a free page", source))?;
             }

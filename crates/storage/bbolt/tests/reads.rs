@@ -143,9 +143,9 @@ fn read_errors_and_a_truncated_file_are_reported() {
     disk.fail_reads(path, 2048..u64::MAX).unwrap();
     assert!(matches!(
         snapshot.get(b"key", b"x", Wait::Block),
-        Err(Error::Io { .. })
+        Err(Error::Corrupt { .. })
     ));
-    assert!(matches!(db.find_free_pages(), Err(Error::Io { .. })));
+    assert!(matches!(db.find_free_pages(), Err(Error::Corrupt { .. })));
     assert!(!db.check().is_empty());
     disk.heal_reads();
     db.find_free_pages().unwrap();
@@ -157,6 +157,36 @@ fn read_errors_and_a_truncated_file_are_reported() {
     let mut stream = snapshot.stream();
     let end = std::iter::from_fn(|| stream.next_chunk().transpose()).find_map(Result::err);
     assert!(matches!(end, Some(Error::Truncated { .. })));
+}
+
+#[test]
+fn a_bad_sector_is_damage_unless_its_page_is_free() {
+    let (disk, path) = (MemDisk::new(), Path::new(PATH));
+    let db = filled(&disk, 600, options());
+    let mut batch = Batch::new();
+    batch.put(b"key", Bytes::from(common::key(400)), Bytes::new());
+    db.commit(&batch).unwrap();
+    let pages = db.snapshot().size() / 1024;
+    drop(db);
+    let db = Db::open(&disk.shared(), path, options()).unwrap();
+    let used = db.size_in_use() / 1024;
+    drop(db);
+
+    let is_damage = |bad: &u64| {
+        disk.heal_reads();
+        disk.fail_reads(path, bad * 1024..bad * 1024 + 512).unwrap();
+        let read = Db::open(&disk.shared(), path, options()).and_then(|db| {
+            common::try_dump(&db.snapshot())?;
+            db.damage().map_or(Ok(()), Err)
+        });
+        match read {
+            Ok(()) => false,
+            Err(Error::Corrupt { page, .. }) if page == *bad => true,
+            Err(error) => panic!("page {bad}: {error}"),
+        }
+    };
+    assert!(used < pages);
+    assert_eq!((0..pages).filter(is_damage).count() as u64, used);
 }
 
 #[test]
@@ -201,7 +231,7 @@ fn invalid_sizes_buckets_and_options_are_refused() {
     };
     assert!(matches!(
         Db::open(&disk.shared(), Path::new("/x"), read_only),
-        Err(Error::Io { .. })
+        Err(Error::Corrupt { .. })
     ));
 }
 

@@ -237,6 +237,12 @@ pub(crate) fn end_failures(sim: &mut Simulation, node_index: usize) {
     if node.is_up() && matches!(node.health, DiskHealth::Failing(_)) {
         node.health = DiskHealth::Healthy;
     }
+    // A server restarts for its repair once a background job has met an unreadable page.
+    let knows_damage = |running: &crate::node::Running| running.member.views.peek().db.damage().is_some();
+    if node.health.is_healthy() && node.running.as_ref().is_some_and(knows_damage) {
+        let incarnation = node.incarnation;
+        sim.send_to_raft(node_index, incarnation, member::ToRaft::Stop);
+    }
 }
 
 /// Updates the disk's health just before the node's process is killed. If `mode` is `Some`, the whole machine crashes

@@ -20,6 +20,8 @@ use crate::router::{Job, JobKind, Router};
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// Scans wait for a running commit once this many rows are pending, so that their deletions can't pile up.
 const PENDING_ROWS_MAX: usize = 5_000;
+/// When to try a damaged page again. A disk that couldn't read it may have recovered.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// The progress of the current compaction.
 pub(super) struct Compaction {
@@ -27,8 +29,6 @@ pub(super) struct Compaction {
     next: Option<Instant>,
     /// Whether a background job is scanning rows.
     scanning: bool,
-    /// Whether a scan has met a damaged page. The compaction then waits for the repair.
-    is_blocked: bool,
     /// The last compaction that has finished, as long as its deletions aren't in the data file.
     uncommitted: Option<Revision>,
     started: Instant,
@@ -41,7 +41,6 @@ impl Compaction {
         Compaction {
             next: Some(now),
             scanning: false,
-            is_blocked: false,
             uncommitted: None,
             started: now,
             scan_started: now,
@@ -51,7 +50,7 @@ impl Compaction {
     /// When the next compaction step is due. Returns `None` during a scan, so a newly requested compaction waits until
     /// the scan has ended.
     pub(super) fn next_wake(&self) -> Option<Instant> {
-        self.next.filter(|_| !self.scanning && !self.is_blocked)
+        self.next.filter(|_| !self.scanning)
     }
 
     pub(super) fn is_scanning(&self) -> bool {
@@ -121,14 +120,14 @@ impl ApplyStage {
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
         self.replica.compaction.scanning = false;
-        if result.as_ref().is_err_and(mvcc::Error::is_damaged_page) {
+        let is_blocked = result.as_ref().is_err_and(mvcc::Error::is_damaged_page);
+        if is_blocked {
             router.log(LogLine::warn(
                 "compactions have to wait for the repair, so the data file will grow",
             ));
-            self.replica.compaction.is_blocked = true;
-            return Ok(());
+        } else {
+            result?;
         }
-        result?;
         if let Some(done) = self.replica.machine.store().compaction_scanned(scan)? {
             let took = self.now - self.replica.compaction.started;
             router.measure(Measure::Compacted { took });
@@ -159,6 +158,7 @@ impl ApplyStage {
             self.commits.wait(Waiting::Compacted(done.revision));
         }
         let pause = match self.config.compaction_sleep_interval {
+            _ if is_blocked => RETRY_AFTER,
             Duration::ZERO => PAUSE_MAX.min((self.now - self.replica.compaction.scan_started) / 3),
             pause => pause,
         };

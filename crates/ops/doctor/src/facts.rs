@@ -78,6 +78,9 @@ pub struct Cluster {
     /// The keys whose current values differ between two members with different hashes. The search stops when it has
     /// more than [`DIFFERING_KEYS_MAX`]. `None` if there was no search.
     pub differing_keys: Option<Vec<Vec<u8>>>,
+    /// Two linearizable reads, one after the other, of which the second has returned a lower revision. Each has the member
+    /// that answered it. `None` if we have seen no such pair.
+    pub revision_drop: Option<[(MemberId, Revision); 2]>,
     /// The number of leases. `None` if it is not known.
     pub leases: Option<usize>,
     /// The names of checks whose findings the caller wants to ignore on all members.

@@ -1,11 +1,11 @@
-//! Compares the members' keys: first their hashes, and if those differ, the keys themselves.
+//! Compares the members' data: their revisions, their hashes, and if those differ, the keys themselves.
 
 use std::collections::BTreeSet;
 
 use api::etcdserverpb as pb;
 use bytes::Bytes;
 use doctor::{Cluster, DIFFERING_KEYS_MAX, Hash};
-use types::Revision;
+use types::{MemberId, Revision};
 
 use crate::Options;
 use crate::contact::Contact;
@@ -15,6 +15,25 @@ const PAGE_KEYS: i64 = 200;
 
 /// Makes an outvoted member show its keys.
 const COMPARE: (&str, &str) = ("mainstay-compare", "true");
+
+/// Reads from the members in turn, and returns two reads between which the revision has gone down.
+///
+/// A linearizable read sees all that an earlier one has seen, so that never happens in a healthy cluster, however busy it is.
+/// A hash can't replace this test, because a member that has skipped the latest writes still agrees on the earlier ones.
+pub(crate) async fn find_revision_drop(contacts: &[&Contact]) -> Option<[(MemberId, Revision); 2]> {
+    let mut previous: Option<(MemberId, Revision)> = None;
+    // With two rounds, every member is asked after every other.
+    for contact in contacts.iter().chain(contacts) {
+        let Ok(header) = contact.read_linearizably().await else {
+            continue;
+        };
+        let read = (MemberId(header.member_id), Revision(header.revision));
+        if let Some(higher) = previous.replace(read).filter(|(_, revision)| *revision > read.1) {
+            return Some([higher, read]);
+        }
+    }
+    None
+}
 
 /// Asks each member for a hash at the newest revision that all voters have. Ordinary learners refuse the request.
 pub(crate) async fn compare_data(options: &Options, contacts: &mut [Contact], cluster: &mut Cluster) {

@@ -331,6 +331,17 @@ impl Contact {
         page.ok_or_else(|| Error::Failed("the response is not that of a member".to_owned()))
     }
 
+    /// Makes the cheapest linearizable read, and returns the header of the response.
+    pub(crate) async fn read_linearizably(&self) -> Result<pb::ResponseHeader, Error> {
+        let request = pb::RangeRequest {
+            key: vec![0].into(),
+            count_only: true,
+            ..pb::RangeRequest::default()
+        };
+        let response: pb::RangeResponse = self.ask("KV/Range", &request, true).await?;
+        (response.header).ok_or_else(|| Error::Failed("the answer has no header".to_owned()))
+    }
+
     /// Sends a request of etcd's API. With `needs_leader`, it fails at once if the member knows no leader.
     pub(crate) async fn ask<M: prost::Message + Default>(
         &self,

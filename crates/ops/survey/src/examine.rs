@@ -9,7 +9,7 @@ use futures_util::future::{join, join_all};
 use tokio::time::{Instant, sleep_until, timeout};
 use types::MemberId;
 
-use crate::comparison::compare_data;
+use crate::comparison::{compare_data, find_revision_drop};
 use crate::contact::{self, Contact};
 use crate::error::{Error, within};
 use crate::sweep::Sweep;
@@ -118,6 +118,17 @@ async fn examine(
         if compares_data {
             compare_data(options, &mut contacts, cluster).await;
         }
+        let readable = contacts
+            .iter()
+            .zip(&observations)
+            .filter(|(_, seen)| seen.can_read);
+        let readable = Vec::from_iter(readable.map(|(contact, _)| contact));
+        let limit = if compares_data {
+            options.timeout
+        } else {
+            limited(patience)
+        };
+        cluster.revision_drop = timeout(limit, find_revision_drop(&readable)).await.ok().flatten();
     }
     if cluster.alarms.is_none() {
         cluster.alarms = contacts.iter().find_map(Contact::alarms_in_status);
@@ -217,13 +228,8 @@ async fn observe(
             .flatten();
     }
     sleep_until(end).await;
-    let request = pb::RangeRequest {
-        key: vec![0].into(),
-        count_only: true,
-        ..pb::RangeRequest::default()
-    };
     let read = async {
-        match contact.ask::<pb::RangeResponse>("KV/Range", &request, true).await {
+        match contact.read_linearizably().await {
             Ok(_) => true,
             // The gRPC read can fail because the URL serves only HTTP or requires a login. The `/health` page works in
             // both cases, so check the quorum there.

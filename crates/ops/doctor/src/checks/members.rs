@@ -265,15 +265,34 @@ pub(super) const CHOOSE_DATA: &str = "The majority can be wrong, for example if 
     you replace a member, save a snapshot from each side and check which has your keys. See \
     docs/runbooks/corruption.md.";
 
-/// The name of the check that compares the members' key hashes. The hashes are only collected on request, because a
-/// member that runs etcd accepts no writes while it computes its hash.
+/// The name of the check that compares the members' revisions and key hashes. The hashes are only collected on request,
+/// because a member that runs etcd accepts no writes while it computes its hash.
 pub const DATA_DIFFERS_NAME: &str = "data-differs";
 
 pub(super) const DATA_DIFFERS: Check = Check {
     name: DATA_DIFFERS_NAME,
-    about: "Compares a hash of all keys at the same revision across the members, and lists the keys that differ. \
-            Only runs with --compare-data.",
+    about: "Reports an error if the same writes have led the members to different revisions. With --compare-data, it also \
+            compares a hash of all keys, and lists the keys that differ.",
     run: |cluster| {
+        let keys = cluster.differing_keys.as_deref().map_or(String::new(), name_keys);
+        if let Some(reads) = cluster.revision_drop {
+            let [high, low] = reads.map(|(id, revision)| {
+                let member = cluster.members.iter().find(|member| member.id == id);
+                let name = member.map_or_else(|| format!("{id:x}"), |member| member.label());
+                format!("{name} at revision {revision}")
+            });
+            let text = format!(
+                "The same writes have left {high} and {low}, so one of them has skipped or repeated some. A client's \
+                 answer depends on which member it asks.{keys}"
+            );
+            let finding = Finding::new(Severity::Error, "", text)
+                .causes(Impact::Risk, "The members have different data.")
+                .run(
+                    "etcdctl endpoint status --cluster -w json",
+                    "to see each member's revision",
+                );
+            return Some(vec![finding.advise(CHOOSE_DATA)]);
+        }
         let hashed = || {
             cluster
                 .members
@@ -293,9 +312,8 @@ pub(super) const DATA_DIFFERS: Check = Check {
         let findings = differing.map(|hashes| {
             let sides: Vec<String> = hashes.values().map(|members| members.join(" and ")).collect();
             let text = format!(
-                "The members have different data ({}), so a client's answer depends on which member it asks.{}",
+                "The members have different data ({}), so a client's answer depends on which member it asks.{keys}",
                 sides.join(" versus "),
-                cluster.differing_keys.as_deref().map_or(String::new(), name_keys)
             );
             Finding::new(Severity::Error, "", text)
                 .run(
@@ -315,7 +333,7 @@ fn name_keys(keys: &[Vec<u8>]) -> String {
         .map(|key| key.escape_ascii().to_string());
     let names = Vec::from_iter(names).join(", ");
     match keys.len() {
-        0 => " The current values are the same, so only old revisions differ.".to_owned(),
+        0 => " Only old versions of the keys were found to differ.".to_owned(),
         1..=DIFFERING_KEYS_MAX => format!(" These keys differ: {names}"),
         _ => format!(" Many keys differ, beginning with these: {names}"),
     }

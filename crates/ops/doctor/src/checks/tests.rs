@@ -712,6 +712,9 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members[2].hash.as_mut().unwrap().hash = 1;
         c.differing_keys = Some(vec![b"a".into(), b"\x1b".into()]);
     }),
+    ("data-differs", Severity::Error, "and m3 at revision 7", |c| {
+        c.revision_drop = Some([(MemberId(2), Revision(9)), (MemberId(3), Revision(7))]);
+    }),
     ("data-damaged", Severity::Error, "damaged WAL segment", |c| {
         c.members[1].metrics = window("mainstay_wal_damaged 1");
     }),

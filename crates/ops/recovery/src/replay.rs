@@ -3,6 +3,7 @@
 //! A log doesn't always give the same result twice. Releases of etcd disagree on a few kinds of request, `--max-learners`
 //! may have changed, and `--force-new-cluster` can raise the revision without an entry. So we replay the WAL before we
 //! touch the damaged file, instead of leaving that to the next start, and compare the result with all that is left of it.
+//! A copy that needs no replay is compared too, because the member that it comes from may have skipped writes.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -46,6 +47,16 @@ impl Expected {
             applied: Some(applied),
             revision: aside::revision_of(rows).ok().map(|found| found.max(Revision(1))),
             accepted: members.map(|(now, removed)| now.iter().map(|it| it.id).chain(removed).collect()),
+        }
+    }
+
+    /// Checks the revision of a copy, which may only be higher if the copy has applied more entries.
+    fn check_revision(&self, revision: Revision, is_ahead: bool) -> Result<(), Error> {
+        match self.revision {
+            Some(wanted) if revision < wanted || revision > wanted && !is_ahead => Err(failed(format!(
+                "it leads to revision {revision}, but the damaged file has {wanted}"
+            ))),
+            _ => Ok(()),
         }
     }
 
@@ -100,7 +111,7 @@ impl Log {
 /// Returns an entry that may have had another outcome in the cluster, if the damaged file can't tell.
 ///
 /// # Errors
-/// [`Error::Replay`] if the WAL lacks an entry, or gives another result than `damaged`. Discard the copy after any error.
+/// [`Error::Replay`] if the WAL lacks an entry, or if the result contradicts `damaged`. Discard the copy after any error.
 pub(crate) fn catch_up(
     dirs: &Directories,
     log: &Log,
@@ -112,9 +123,17 @@ pub(crate) fn catch_up(
     let expected = damaged.map(Expected::of).unwrap_or_default();
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
     if end >= last.0 && end > LogIndex::ZERO {
+        if let Some(damaged) = damaged.filter(|_| expected.applied.is_some_and(|applied| applied <= end))
+            && let Some(copy) = crate::local::open(dirs, path)?
+        {
+            let (copy, is_ahead) = (copy.snapshot(), expected.applied < Some(end));
+            expected.check_revision(aside::revision_of(&copy)?.max(Revision(1)), is_ahead)?;
+            if damaged.is_protected() {
+                compare(&copy, damaged, is_ahead)?;
+            }
+        }
         return Ok(None);
     }
-    let failed = |text: String| Error::Replay(backup::Error::Replay(text));
     let rules = |learners_max| Rules {
         learners_max,
         ..Rules::default()
@@ -152,27 +171,20 @@ pub(crate) fn catch_up(
     }
     if let Some(damaged) = damaged.filter(|_| expected.applied == Some(last.0)) {
         let (_, _, revision) = replayer.position();
-        if let Some(wanted) = expected.revision.filter(|wanted| *wanted != revision) {
-            let text = format!("it leads to revision {revision}, but the damaged file has {wanted}");
-            return Err(failed(text));
-        }
+        expected.check_revision(revision, false)?;
         // Without checksums, a row that differs is more likely to be damaged itself.
         if damaged.is_protected() || !doubts.is_empty() {
             let replayed = replayer.flush().map_err(Error::Replay)?;
-            let mut buckets = [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE].into_iter();
-            if let Some(bucket) = buckets.find(|bucket| {
-                names(damaged, bucket).is_some_and(|theirs| names(&replayed, bucket) != Some(theirs))
-            }) {
-                return Err(failed(format!(
-                    "it differs from the damaged file in the bucket {bucket}"
-                )));
-            }
-            let unreadable = compare(&replayed, damaged)?;
+            let unreadable = compare(&replayed, damaged, false)?;
             doubts.retain(|revision, _| unreadable.iter().any(|range| range.contains(revision)));
         }
     }
     replayer.finish().map_err(Error::Replay)?;
     Ok(doubts.into_values().next().or(doubtful_member))
+}
+
+fn failed(text: String) -> Error {
+    Error::Replay(backup::Error::Replay(text))
 }
 
 /// The names of a bucket's rows, if they can be read. Releases differ in how they encode the values.
@@ -186,14 +198,29 @@ fn names(rows: &Snapshot, bucket: &str) -> Option<Vec<Vec<u8>>> {
     Some(names)
 }
 
-/// Checks that the replayed keys equal those that can still be read in the damaged file. Returns the revisions for which
-/// that file doesn't show which write came next.
-fn compare(replayed: &Snapshot, damaged: &Snapshot) -> Result<Vec<Range<Revision>>, Error> {
+/// Checks a copy against all that can still be read in the damaged file. A copy that `is_ahead` has applied more entries, so
+/// only the history of its keys can be compared. Returns the revisions for which the damaged file doesn't show which write
+/// came next.
+fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Range<Revision>>, Error> {
+    for bucket in [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE] {
+        if !is_ahead && names(damaged, bucket).is_some_and(|theirs| names(copy, bucket) != Some(theirs)) {
+            return Err(failed(format!(
+                "it differs from the damaged file in the bucket {bucket}"
+            )));
+        }
+    }
     let cursor = |rows: &Snapshot| rows.cursor(schema::KEY.as_bytes(), Wait::Block);
-    let compactions = schema::compactions(damaged)?;
-    let is_compacting = compactions.finished < compactions.scheduled;
-    let is_compacted = |key: RevKey| Some(key.rev.main) <= compactions.scheduled;
-    let (mut ours, mut theirs) = (cursor(replayed)?, cursor(damaged).ok());
+    let (in_copy, in_damaged) = (schema::compactions(copy)?, schema::compactions(damaged)?);
+    // Only a compaction explains why a row is in just one of the files: either that file hasn't finished it, or the row is a
+    // tombstone, which some releases keep.
+    let is_left_over = |key: RevKey, is_in_copy: bool| {
+        let (finished, scheduled) = match is_in_copy {
+            true => (in_copy.finished, in_damaged.scheduled),
+            false => (in_damaged.finished, in_damaged.scheduled.max(in_copy.scheduled)),
+        };
+        Some(key.rev.main) <= scheduled && (key.tombstone || finished < scheduled)
+    };
+    let (mut ours, mut theirs) = (cursor(copy)?, cursor(damaged).ok());
     let (mut row, mut from) = (ours.first()?, Vec::new());
     let (mut unreadable, mut confirmed, mut has_skipped) = (Vec::new(), Revision::ZERO, false);
     loop {
@@ -208,21 +235,20 @@ fn compare(replayed: &Snapshot, damaged: &Snapshot) -> Result<Vec<Range<Revision
             }
             continue;
         };
-        let Some((name, _)) = row.iter().chain(&found).min().cloned() else {
+        let next = row.iter().chain(&found).min().cloned();
+        let Some((name, _)) = next.filter(|_| found.is_some() || !is_ahead) else {
             break;
         };
-        let (key, is_ours) = (
-            RevKey::decode(&name)?,
-            row.as_ref().is_some_and(|(key, _)| *key == name),
-        );
-        // Releases differ in which tombstones a compaction keeps.
-        let is_left_over = is_compacted(key) && (key.tombstone || is_compacting && !is_ours);
+        let key = RevKey::decode(&name)?;
+        let [is_ours, is_theirs] = [&row, &found].map(|it| it.as_ref().is_some_and(|(key, _)| *key == name));
         if row == found {
             unreadable.extend(std::mem::take(&mut has_skipped).then_some(confirmed..key.rev.main));
             confirmed = key.rev.main;
-        } else if !is_left_over {
-            let text = format!("it differs from the damaged file at revision {}", key.rev.main);
-            return Err(Error::Replay(backup::Error::Replay(text)));
+        } else if is_ours && is_theirs || !is_left_over(key, is_ours) {
+            return Err(failed(format!(
+                "it differs from the damaged file at revision {}",
+                key.rev.main
+            )));
         }
         from = [&name[..], &[0]].concat();
         if is_ours {
@@ -241,7 +267,7 @@ mod tests {
     use super::*;
 
     /// Writes a WAL and its data file. A capital letter is a put of a value that fills a page, and a small one is the same
-    /// put in a transaction that reads a future revision.
+    /// put in a transaction that reads a future revision. A digit compacts up to that revision.
     fn member(disk: &MemDisk, writes: &str) -> Directories {
         let dirs = Directories {
             disk: disk.shared(),
@@ -262,6 +288,8 @@ mod tests {
             let mut request = pb::InternalRaftRequest::default();
             if letter.is_ascii_uppercase() {
                 request.put = Some(put);
+            } else if letter.is_ascii_digit() {
+                request.compaction.get_or_insert_default().revision = (letter - b'0').into();
             } else {
                 let ops = [Request::RequestPut(put), Request::RequestRange(read)];
                 request.txn.get_or_insert_default().success =
@@ -281,6 +309,43 @@ mod tests {
         replayer.apply(&entries).unwrap();
         replayer.finish().unwrap();
         dirs
+    }
+
+    fn damaged_file(writes: &str, damaged: u8) -> Snapshot {
+        let dirs = member(&MemDisk::new(), writes);
+        let file = dirs.disk.open(&dirs.data_file(), disk::Open::Write).unwrap();
+        let mut bytes = vec![0; file.len().unwrap() as usize];
+        file.read_at(&mut bytes, 0).unwrap();
+        let at = bytes.windows(100).position(|it| it == [damaged; 100]).unwrap();
+        file.write_at(b"?", at as u64).unwrap();
+        let db = crate::local::open(&dirs, &dirs.data_file());
+        db.unwrap().unwrap().snapshot()
+    }
+
+    #[test]
+    fn a_copy_that_needs_no_replay_must_agree_too() {
+        // Each row has the writes in the damaged file, the damaged one, the writes in the copy, and the outcome.
+        for (stored, damaged, copied, expected) in [
+            ("ABCDEFGHIJKL", b'F', "ABCDEFGHIJKL", "Ok(None)"),
+            ("ABCDEFGHIJKL", b'F', "ABCDEFGHIJKLMN", "Ok(None)"),
+            ("ABCDEFGHIJKL", b'L', "ABCDEFGHIJKLMN", "Ok(None)"),
+            ("ABCDEFGHIJKL", b'F', "ABCDEFGHIJKL9M", "Ok(None)"),
+            ("ABCD3EFGHIJKL", b'H', "ABCD3EFGHIJKL6", "Ok(None)"),
+            ("ABCDEFGHIJKL", b'F', "ABCDEFGHIJkl", "leads to revision 11"),
+            ("ABCDEFGHIJKL", b'F', "ABCDEFGHIJklM", "leads to revision 12"),
+            ("ABCDEFGHIJKl", b'F', "ABCDEFGHIJKL", "leads to revision 13"),
+            ("ABCDEFGHIJKL", b'F', "ABCDEFGHIJklMNO", "at revision 12"),
+            ("ABCDEFGHIJKL", b'L', "AbCDEFGHIJKLM5", "at revision 5"),
+            ("ABCDEFGHIJKL", b'L', "AXCDEFGHIJKL", "at revision 3"),
+        ] {
+            let (dirs, rows) = (member(&MemDisk::new(), copied), damaged_file(stored, damaged));
+            let (log, end) = (Log::read(&dirs).unwrap(), LogIndex(copied.len() as u64));
+            let outcome = catch_up(&dirs, &log, Some(&rows), &dirs.data_file(), end, 1);
+            assert!(
+                format!("{outcome:?}").contains(expected),
+                "{stored} {copied}: {outcome:?}"
+            );
+        }
     }
 
     #[test]
@@ -312,16 +377,7 @@ mod tests {
             ("ABCDEfGHIJKL", "ABCDEFgHIJKL", b'F', "Ok(Some(6))"),
             ("ABCDEFGHIJKl", "ABCDEFGHIJKL", b'L', "Ok(Some(12))"),
         ] {
-            let (dirs, other) = (member(&MemDisk::new(), logged), member(&MemDisk::new(), stored));
-            let file = other.disk.open(&other.data_file(), disk::Open::Write).unwrap();
-            let mut bytes = vec![0; file.len().unwrap() as usize];
-            file.read_at(&mut bytes, 0).unwrap();
-            let at = bytes.windows(100).position(|it| it == [damaged; 100]).unwrap();
-            file.write_at(b"?", at as u64).unwrap();
-            let rows = crate::local::open(&other, &other.data_file())
-                .unwrap()
-                .unwrap()
-                .snapshot();
+            let (dirs, rows) = (member(&MemDisk::new(), logged), damaged_file(stored, damaged));
             let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
             let outcome = format!(
                 "{:?}",

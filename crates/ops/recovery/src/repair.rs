@@ -3,7 +3,7 @@
 //! The member keeps its WAL, and with it its ID, its vote and every entry that it has acknowledged. All it needs is a
 //! good copy of any state that this WAL continues, or else of a later state, which it treats like a snapshot from the
 //! leader. A copy from somebody else only counts if a *witness*, an entry that both sides have committed, proves that it
-//! has our history. An older copy must lead to what is left of the damaged file. That file is then set aside.
+//! has our history. It must also agree with what is left of the damaged file, which is then set aside.
 //!
 //! [`Repair`] has no sockets and no clock. The server and the simulator supply the other members and the backups as
 //! [`Sources`]. docs/decisions/damage.md explains the design.
@@ -16,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use backup::age::Identity;
 use backup::{Archive, Inventory, Moment, OnProgress, Restorer};
-use bbolt::Db;
+use bbolt::{Db, Scrub};
 use disk::Disk;
 use mvcc::schema;
 use serde::{Deserialize, Serialize};
@@ -156,6 +156,13 @@ pub fn find_damage(dirs: &Directories) -> Option<String> {
         Err(Error::Pages(error)) if error.is_damage() => Some(error.to_string()),
         Err(_) => None,
     }
+}
+
+/// Whether the device returns every page of a stopped member's data file intact. Storage that has been away for a moment
+/// fails its reads just as a bad sector does, and may do so for all members at once.
+pub fn is_intact(dirs: &Directories) -> bool {
+    let scrub = |db: Db| Scrub::default().step(&db.snapshot(), u64::MAX).is_ok();
+    local::open(dirs, &dirs.data_file()).is_ok_and(|db| db.is_some_and(scrub)) && find_damage(dirs).is_none()
 }
 
 /// How often the member has repaired itself in the day before `unix_ms`, judging by the files that it has kept.

@@ -21,7 +21,8 @@ use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
 use recovery::repair::{
-    Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit, newest_backup, restore_backup,
+    Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit, is_intact, newest_backup,
+    restore_backup,
 };
 use state_machine::Member;
 use types::{LogIndex, MemberId};
@@ -102,6 +103,11 @@ impl Stopped<'_> {
                         .span("took", began.elapsed())
                         .emit();
                     break;
+                }
+                Err(_) if is_intact(self.dirs) => {
+                    log.warn("the data file can be read again; check this machine's disk")
+                        .emit();
+                    return Ok(false);
                 }
                 Err(Obstacle::Lasting(reason)) => {
                     log.error("this member can't repair itself")

@@ -169,6 +169,71 @@ fn members_that_disagree_are_no_source() {
     assert_eq!(kept_files(&cluster, 2), 0);
 }
 
+/// The best-known corruption in etcd 3.5 had this form: a member had recorded entries as applied without their effects.
+#[test]
+fn a_member_that_has_skipped_writes_is_reported_and_never_copied() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-skipped", 3, true);
+    let (data, odd) = (cluster.members[1].data(), cluster.members[1].dir.join("odd"));
+    let [older, newer] =
+        ["snapshot", "newer"].map(|name| cluster.members[0].dir.join(name).display().to_string());
+    cluster.put(0, "skipped");
+    cluster.ctl(0, &["snapshot", "save", &newer]);
+    cluster.restore(&older);
+    conformance::copy(&data, &odd);
+    cluster.start_all();
+    cluster.restore(&newer);
+    fs::remove_dir_all(&data).expect("removed");
+    conformance::copy(&odd, &data);
+    cluster.start_all();
+    for command in [&["doctor", "--window=0s"][..], &["migrate", "check"]] {
+        let endpoint = cluster.endpoint(0);
+        let args = [command, &["-w=json", "--endpoints", &endpoint]].concat();
+        eventually("the difference is reported", || {
+            let (has_passed, text) = run(&harness.mainstay, &args);
+            (!has_passed && text.contains("at revision 4 and m1 at revision 3")).then_some(())
+        });
+    }
+    for at in [2, 0] {
+        cluster.stop(at, Stop::Term);
+    }
+    damage(&cluster, 2);
+    cluster.spawn(2, &[]);
+    wait_for_log(
+        &mut cluster,
+        2,
+        "it leads to revision 3, but the damaged file has 4",
+    );
+    cluster.spawn(0, &[]);
+    assert!(
+        cluster
+            .ctl_until_success(2, &["get", "skipped"])
+            .contains("skipped")
+    );
+}
+
+/// Shared storage can fail the reads of all members for a moment, and none of them is then a source for the others.
+#[test]
+fn members_stop_waiting_for_a_source_once_their_own_files_are_intact_again() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-passing", 2, true);
+    let intact = [0, 1].map(|at| {
+        cluster.stop(at, Stop::Term);
+        fs::read(cluster.members[at].db()).expect("a data file")
+    });
+    for at in [0, 1] {
+        damage(&cluster, at);
+        cluster.spawn(at, &[]);
+        wait_for_log(&mut cluster, at, "waiting for a good copy");
+    }
+    for (member, bytes) in cluster.members.iter().zip(intact) {
+        let file = fs::File::options().write(true).open(member.db());
+        file.and_then(|file| file.write_all_at(&bytes, 0))
+            .expect("written");
+    }
+    (0..2).for_each(|at| assert_serves_the_value(&cluster, at));
+}
+
 /// Restarts a lone member with a backup target, waits for a backup, and writes the key "late". Returns the target's flag.
 fn start_backups(cluster: &mut Cluster, more: &[&str]) -> String {
     let target = cluster.members[0].dir.join("target");

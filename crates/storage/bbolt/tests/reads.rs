@@ -231,7 +231,7 @@ fn invalid_sizes_buckets_and_options_are_refused() {
     };
     assert!(matches!(
         Db::open(&disk.shared(), Path::new("/x"), read_only),
-        Err(Error::Corrupt { .. })
+        Err(Error::Io { .. })
     ));
 }
 

@@ -53,6 +53,9 @@ pub enum Error {
     /// The entries of the WAL can't be applied to the copy of the data.
     #[error(transparent)]
     Replay(backup::Error),
+    /// A copy contradicts the damaged data file that it should replace. The text is a clause about the copy.
+    #[error("{0}")]
+    Contradiction(String),
     /// The swap has begun, and has to be finished before the member can start.
     #[error(transparent)]
     Finish(Box<Error>),

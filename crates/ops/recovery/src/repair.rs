@@ -49,7 +49,9 @@ impl From<Error> for Obstacle {
     fn from(error: Error) -> Obstacle {
         match &error {
             Error::Wal(wal) if wal.is_damage() => Obstacle::Lasting(format!("the WAL is damaged too: {wal}")),
-            Error::Replay(backup::Error::Replay(_)) => Obstacle::Lasting(error.to_string()),
+            Error::Replay(backup::Error::Replay(_)) | Error::Contradiction(_) => {
+                Obstacle::Lasting(error.to_string())
+            }
             _ => Obstacle::Passing(error.to_string()),
         }
     }

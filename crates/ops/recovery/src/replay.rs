@@ -53,9 +53,9 @@ impl Expected {
     /// Checks the revision of a copy, which may only be higher if the copy has applied more entries.
     fn check_revision(&self, revision: Revision, is_ahead: bool) -> Result<(), Error> {
         match self.revision {
-            Some(wanted) if revision < wanted || revision > wanted && !is_ahead => Err(failed(format!(
-                "it leads to revision {revision}, but the damaged file has {wanted}"
-            ))),
+            Some(wanted) if revision < wanted || revision > wanted && !is_ahead => Err(Error::Contradiction(
+                format!("it leads to revision {revision}, but the damaged file has {wanted}"),
+            )),
             _ => Ok(()),
         }
     }
@@ -111,7 +111,8 @@ impl Log {
 /// Returns an entry that may have had another outcome in the cluster, if the damaged file can't tell.
 ///
 /// # Errors
-/// [`Error::Replay`] if the WAL lacks an entry, or if the result contradicts `damaged`. Discard the copy after any error.
+/// [`Error::Replay`] if the WAL lacks an entry, and [`Error::Contradiction`] if the result differs from `damaged`.
+/// Discard the copy after any error.
 pub(crate) fn catch_up(
     dirs: &Directories,
     log: &Log,
@@ -143,7 +144,11 @@ pub(crate) fn catch_up(
         true => CommittedReader::new(dirs.disk.clone(), dirs.wal_dir()).read(end + 1, last)?,
         false => return replayer.finish().map(|()| None).map_err(Error::Replay),
     };
-    let entries = entries.ok_or_else(|| failed(format!("the WAL doesn't continue after entry {end}")))?;
+    let entries = entries.ok_or_else(|| {
+        Error::Replay(backup::Error::Replay(format!(
+            "the WAL doesn't continue after entry {end}"
+        )))
+    })?;
     let (mut batch, mut bytes) = (Vec::new(), 0);
     let mut doubtful_member = None;
     let mut doubts = replayer.collect_doubts().requests;
@@ -183,10 +188,6 @@ pub(crate) fn catch_up(
     Ok(doubts.into_values().next().or(doubtful_member))
 }
 
-fn failed(text: String) -> Error {
-    Error::Replay(backup::Error::Replay(text))
-}
-
 /// The names of a bucket's rows, if they can be read. Releases differ in how they encode the values.
 fn names(rows: &Snapshot, bucket: &str) -> Option<Vec<Vec<u8>>> {
     let mut cursor = rows.cursor(bucket.as_bytes(), Wait::Block).ok()?;
@@ -204,7 +205,7 @@ fn names(rows: &Snapshot, bucket: &str) -> Option<Vec<Vec<u8>>> {
 fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Range<Revision>>, Error> {
     for bucket in [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE] {
         if !is_ahead && names(damaged, bucket).is_some_and(|theirs| names(copy, bucket) != Some(theirs)) {
-            return Err(failed(format!(
+            return Err(Error::Contradiction(format!(
                 "it differs from the damaged file in the bucket {bucket}"
             )));
         }
@@ -245,7 +246,7 @@ fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Ra
             unreadable.extend(std::mem::take(&mut has_skipped).then_some(confirmed..key.rev.main));
             confirmed = key.rev.main;
         } else if is_ours && is_theirs || !is_left_over(key, is_ours) {
-            return Err(failed(format!(
+            return Err(Error::Contradiction(format!(
                 "it differs from the damaged file at revision {}",
                 key.rev.main
             )));

@@ -50,7 +50,7 @@ impl Recovery<'_> {
         match error {
             Error::Refused(refusal) => self.after_refusal(refusal),
             Error::OptionalTarget(cause) => self.offer_no_backup(&self.advice(cause)),
-            Error::Replay(_) => self.other_sources(),
+            Error::Replay(_) | Error::Contradiction(_) => self.other_sources(),
             Error::Backup(backup::Error::Unreachable(_)) if may_be_older => OTHER_CLUSTER.to_owned(),
             Error::Backup(backup::Error::NoKey(_)) if self.options.key_file.is_some() => {
                 "this is no sign of damage: the backup was encrypted for another key. The file may hold several keys, such \

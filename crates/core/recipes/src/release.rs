@@ -6,6 +6,7 @@
 //!
 //! The read doesn't ask the leader, so that the deletion is on its way at once, as it would be in etcd. Otherwise a call that
 //! timed out during a short stall would leave the lock held. If the read was stale, the deletion fails and returns the key.
+//! `Unlock` then tries once more. If that fails too, a `Lock` call has won the key since this call began, and must keep it.
 
 use api::error;
 use api::etcdserverpb::request_op::Request as Op;
@@ -21,30 +22,31 @@ use crate::step::{Cluster, Input, Next, Recipe, Step, decode};
 
 pub(crate) struct Release {
     key: Bytes,
-    is_lock: bool,
-    /// The create revision of the key to delete. An `Unlock` request doesn't include it, so we use the revision found
-    /// by the first deletion that fails.
+    /// The create revision of the key to delete, or `None` for `Unlock`, whose request doesn't include it.
     created: Option<Revision>,
-    is_deleting: bool,
+    /// How many deletions this call has sent.
+    deletions: u64,
 }
 
 impl Release {
     pub(crate) fn unlock(key: Bytes) -> Release {
         Release {
             key,
-            is_lock: true,
             created: None,
-            is_deleting: false,
+            deletions: 0,
         }
     }
 
     pub(crate) fn resign(leader: LeaderKey) -> Release {
         Release {
             key: leader.key,
-            is_lock: false,
             created: Some(Revision(leader.rev)),
-            is_deleting: false,
+            deletions: 0,
         }
+    }
+
+    fn is_lock(&self) -> bool {
+        self.created.is_none()
     }
 
     fn read(&self) -> Vec<Op> {
@@ -52,7 +54,7 @@ impl Release {
     }
 
     fn delete(&mut self, written: Option<Revision>) -> Step {
-        self.is_deleting = true;
+        self.deletions += 1;
         let request = match written {
             Some(written) => txn(
                 Some(written_at(&self.key, written)),
@@ -65,7 +67,7 @@ impl Release {
     }
 
     fn released(&self, header: Option<ResponseHeader>) -> Step {
-        match self.is_lock {
+        match self.is_lock() {
             true => Step::success(&UnlockResponse { header }),
             false => Step::success(&ResignResponse { header }),
         }
@@ -89,20 +91,18 @@ impl Recipe for Release {
             Ok(response) => response,
             // etcd's `Unlock` only needs write permission, so if the caller may not read the key, delete it
             // unconditionally.
-            Err(status) if status == error::PERMISSION_DENIED && self.is_lock && !self.is_deleting => {
+            Err(status) if status == error::PERMISSION_DENIED && self.is_lock() && self.deletions == 0 => {
                 return self.delete(None);
             }
             Err(status) => return Step::failure(status),
         };
-        let kv = found(&response).next().flatten();
-        let created = Revision(kv.as_ref().map_or(0, |kv| kv.create_revision));
-        if self.is_deleting {
-            self.created.get_or_insert(created);
-        }
-        let is_wanted = self.created.is_none_or(|wanted| wanted == created);
-        match kv.filter(|_| is_wanted) {
+        let wanted = found(&response).next().flatten().filter(|kv| match self.created {
+            Some(created) => created == Revision(kv.create_revision),
+            None => self.deletions < 2,
+        });
+        match wanted {
             Some(kv) => self.delete(Some(Revision(kv.mod_revision))),
-            None if self.is_deleting => self.released(response.header),
+            None if self.deletions > 0 => self.released(response.header),
             // There seems to be no key to release. A deletion whose condition can't match any key confirms that, and gives
             // a caller without write permission an error, as etcd would.
             None => self.delete(Some(Revision::ZERO)),

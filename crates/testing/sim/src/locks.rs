@@ -612,18 +612,43 @@ mod tests {
         }
     }
 
+    fn drive(store: &mut Store, call: &mut Call, mut input: Input) -> Next {
+        loop {
+            match call.step(input, Cluster::Uniform).next {
+                Next::Request(request) => input = Input::Response(store.apply(&request).0),
+                next => return next,
+            }
+        }
+    }
+
+    #[test]
+    fn an_unlock_whose_answer_comes_late_spares_the_next_acquisition() {
+        let (mut store, mut stale) = (Store::new(), Store::new());
+        let (name, lease) = (Bytes::from(NAME), store.grant());
+        let lock = || {
+            Call::lock(LockRequest {
+                name: name.clone(),
+                lease,
+            })
+        };
+        drive(&mut store, &mut lock(), Input::Start);
+        let (mut unlock, mut input) = (Call::unlock(UnlockRequest { key: key_of(lease) }), Input::Start);
+        // The read misses the key, so the first deletion fails.
+        for store in [&mut stale, &mut store] {
+            let Next::Request(request) = unlock.step(input, Cluster::Uniform).next else {
+                panic!("the call sends nothing");
+            };
+            input = Input::Response(store.apply(&request).0);
+        }
+        drive(&mut store, &mut lock(), Input::Start);
+        drive(&mut store, &mut unlock, input);
+        assert!(store.oldest().is_some());
+    }
+
     /// A delayed write from an abandoned campaign must not overwrite the value of the client's successful retry. We
     /// script this by hand, because random runs produce this order of events too rarely.
     #[test]
     fn a_late_campaign_keeps_the_value_of_the_leader() {
-        fn drive(store: &mut Store, call: &mut Call, mut input: Input) -> Next {
-            loop {
-                match call.step(input, Cluster::Uniform).next {
-                    Next::Request(request) => input = Input::Response(store.apply(&request).0),
-                    next => return next,
-                }
-            }
-        }
         let mut store = Store::new();
         let (first, second) = (store.grant(), store.grant());
         let [mut rival, mut winner, mut late] =

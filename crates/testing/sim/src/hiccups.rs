@@ -3,12 +3,13 @@
 //!
 //! These runs have no other faults, since those could fail a write for good reasons.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use api::clock::Instant;
 use member::Config;
-use types::Term;
+use types::{LogIndex, Term};
 
 use crate::actor::Actor;
 use crate::client::PendingRequest;
@@ -20,8 +21,8 @@ use crate::simulation::{Event, Simulation};
 const INTERVAL: Duration = Duration::from_secs(9);
 /// A write must succeed if its client waits for at least this long.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// This long after a hiccup has begun, the disks are fast again and the members keep no extra entries.
-const OVER_AFTER: Duration = Duration::from_secs(3);
+/// This long after a hiccup has begun, the disks are fast again.
+const OVER_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Hiccups {
@@ -29,6 +30,10 @@ pub(crate) struct Hiccups {
     latest: Option<(Instant, Term)>,
     /// How many snapshots had been installed when that hiccup began. `None` unless a follower was already far behind.
     snapshots_before: Option<u64>,
+    /// The highest commit index at the time when that hiccup was over.
+    goal: Option<LogIndex>,
+    /// When each member had reached that index, and so had recovered from the hiccup.
+    recovered_at: BTreeMap<usize, Instant>,
     /// Simulated members keep so few entries that a burst of writes can cause a snapshot without any hiccup. The receiver's
     /// writes then time out, as they do with etcd. This lists each receiver, and the calm period that has led up to its snapshot.
     unrelated_snapshots: Vec<(usize, RangeInclusive<Instant>)>,
@@ -36,9 +41,12 @@ pub(crate) struct Hiccups {
 
 impl Hiccups {
     pub(crate) fn note_snapshot(&mut self, to: usize, sent_at: Instant) {
-        let calm_since = self.latest.map(|(began, _)| began + OVER_AFTER);
+        let calm_since = match self.latest {
+            Some(_) => self.recovered_at.get(&to).copied(),
+            None => Some(Instant::default()),
+        };
         self.unrelated_snapshots
-            .push((to, calm_since.unwrap_or_default()..=sent_at));
+            .extend(calm_since.map(|since| (to, since..=sent_at)));
     }
 }
 
@@ -66,6 +74,7 @@ impl Simulation {
         if (self.hiccups.latest.replace((self.now, term))).is_some_and(|(_, before)| term > before + 1) {
             return self.fail("a hiccup of the leader has caused several elections".to_owned());
         }
+        (self.hiccups.goal, self.hiccups.recovered_at) = Default::default();
         self.hiccups.snapshots_before =
             (self.has_straggler()).then(|| self.trace.counted(Counter::SnapshotsInstalled));
         let Some(leader) = faults::leader(self) else {
@@ -74,7 +83,7 @@ impl Simulation {
         if self.rng.bool() {
             for node_index in 0..self.nodes.len() {
                 self.nodes[node_index].sync_time = Duration::from_millis(200);
-                self.after(Duration::from_secs(2), Event::EndFault(Fault::Slow(node_index)));
+                self.after(OVER_AFTER, Event::EndFault(Fault::Slow(node_index)));
             }
         }
         let span = Duration::from_millis(self.rng.u64(300..750));
@@ -89,6 +98,23 @@ impl Simulation {
         } else {
             let links = (0..self.nodes.len()).flat_map(|other| [(leader, other), (other, leader)]);
             self.connections.hanging.extend(links.map(|link| (link, until)));
+        }
+    }
+
+    /// Notes which members have caught up since the latest hiccup.
+    pub(crate) fn note_recoveries(&mut self) {
+        let hiccups = &mut self.hiccups;
+        if hiccups
+            .latest
+            .is_none_or(|(began, _)| self.now < began + OVER_AFTER)
+        {
+            return;
+        }
+        let commits = (self.nodes.iter())
+            .map(|node| Some(node.running.as_ref()?.member.shared.raft_status.committed()));
+        hiccups.goal = hiccups.goal.or_else(|| commits.clone().flatten().max());
+        for (node_index, _) in commits.enumerate().filter(|(_, commit)| *commit >= hiccups.goal) {
+            hiccups.recovered_at.entry(node_index).or_insert(self.now);
         }
     }
 

@@ -818,6 +818,7 @@ impl Simulation {
             self.send_to_raft(node_index, incarnation, ToRaft::Stop);
         }
         self.report_connections(node_index);
+        self.note_recoveries();
         self.send_to_raft(node_index, incarnation, ToRaft::Tick);
         // A paused process does not catch up on its ticks.
         let next = (now + span).max(until);

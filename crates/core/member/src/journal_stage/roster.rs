@@ -77,12 +77,20 @@ impl Roster {
         let others = rows.iter().filter(|row| row.id != own).map(|row| {
             let before = self.members.get(&row.id);
             let still = before.filter(|seen| seen.heartbeat == row.heartbeat);
+            let is_namesake = |other: &MemberRow| {
+                let (ours, theirs) = (&row.profile, &other.profile);
+                other.id != row.id && ours.name == theirs.name && ours.client_urls == theirs.client_urls
+            };
             let succeeds = |new: &&MemberRow| {
-                let (ours, theirs) = (&row.profile, &new.profile);
                 // Of two members that we see for the first time, only the one that we are is known to be the later one.
                 let is_later = before.is_some() || new.id == own;
-                is_later && ours.name == theirs.name && ours.client_urls == theirs.client_urls
+                is_later && is_namesake(new)
             };
+            // A process that has been restarted will never come back, and its clients use the new one.
+            let is_replaced = rows.iter().filter(|other| is_namesake(other)).any(|other| {
+                other.id == own
+                    || (self.members.get(&other.id)).is_some_and(|seen| seen.heartbeat != other.heartbeat)
+            });
             // Each resume raises both numbers, and a report only the heartbeat.
             let has_no_round = |seen: &&Seen| {
                 row.heartbeat.saturating_sub(seen.heartbeat) <= row.epoch.saturating_sub(seen.epoch)
@@ -99,7 +107,9 @@ impl Roster {
                     true => Some((resumes.map_or(now, |(first, _)| first), now)),
                     false => resumes,
                 },
-                awaited_until: before.map_or(now, |seen| seen.awaited_until),
+                awaited_until: before
+                    .filter(|_| !is_replaced)
+                    .map_or(now, |seen| seen.awaited_until),
                 has_successor: still.is_some_and(|seen| seen.has_successor) || arrivals.iter().any(succeeds),
                 heartbeat: row.heartbeat,
                 silence: still.map_or(Duration::ZERO, |seen| seen.silence + watched),

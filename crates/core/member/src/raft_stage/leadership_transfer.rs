@@ -134,8 +134,9 @@ impl RaftStage {
     /// electing a leader with a working disk (etcd issue 13527).
     ///
     /// A transfer needs a quorum of votes within an election timeout, and if they come later, the cluster has no leader. So we
-    /// only begin one if the voters that keep up are a quorum without us, or if there is little to lose: we refuse writes
-    /// while the others could commit them, or our disk has hung for a whole request timeout.
+    /// only begin one if the voters that keep up are a quorum without us. Once our disk has hung for a whole request timeout,
+    /// we also count on the voters that we can't hear, because the successor may reach them. And if our clients' writes fail
+    /// anyway, it is enough that the others commit without us, however slowly.
     pub(super) fn transfer_from_stalled_disk(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Running
             || !self.leads()
@@ -145,11 +146,16 @@ impl RaftStage {
             return;
         }
         let (durable, status) = (self.raft.durable_index(), self.raft.status());
-        let keeps_up = |id: MemberId| id != status.id && self.raft.keeps_up(id);
-        let voters = status.peers.iter().filter(|peer| !peer.learner);
-        let is_safe = 2 * voters.clone().filter(|peer| keeps_up(peer.id)).count() > voters.count();
         let is_stuck = !self.wal_full && self.inflight_writes.is_stalled(self.request_ticks);
-        let is_due = is_stuck || status.hard_state.commit > durable && (is_safe || self.refusal().is_some());
+        let may_vote = |peer: &&raft::PeerStatus| {
+            peer.id != status.id && (self.raft.keeps_up(peer.id) || is_stuck && !peer.recent_active)
+        };
+        let voters = status.peers.iter().filter(|peer| !peer.learner);
+        let has_votes = 2 * voters.clone().filter(may_vote).count() > voters.count();
+        let is_due = match status.hard_state.commit > durable {
+            true => has_votes || is_stuck || self.refusal().is_some(),
+            false => has_votes && is_stuck,
+        };
         let transferee = pick_transferee(&status, |peer| peer.recent_active && peer.matched > durable);
         let Some(transferee) = transferee.filter(|_| is_due) else {
             return;
@@ -226,7 +232,9 @@ impl RaftStage {
         // Unlike the transfers above, this one can't be put off until the next tick.
         let is_alive =
             |peer: &raft::PeerStatus| peer.recent_active || peer.state == raft::PeerState::Replicate;
-        match pick_transferee(&status, is_alive) {
+        // A successor that hasn't taken over may be frozen, so the next attempt goes to another one.
+        let another = pick_transferee(&status, |peer| is_alive(peer) && Some(peer.id) != asked);
+        match another.or_else(|| pick_transferee(&status, is_alive)) {
             Some(transferee) if status.soft_state.role == raft::Role::Leader && now < until => {
                 let is_removed = !self.raft.conf_state().voters.contains(&status.id);
                 let mut chosen = asked;

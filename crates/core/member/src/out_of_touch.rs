@@ -6,11 +6,14 @@
 
 use std::time::Duration;
 
-/// Returns the time within which a member must learn of the new term, for a write that has arrived while this member was the
-/// leader, or while it wasn't.
-///
-/// Both are too short for an ordinary election. A follower's is shorter, since the leader may have been silent for a while
-/// when the write arrived, and a follower that takes part in the election learns of it at once.
-pub(crate) fn patience(leads: bool, election_timeout: Duration) -> Duration {
-    election_timeout / if leads { 1 } else { 2 }
+use crate::config::Config;
+
+/// The time after a write's arrival within which its member must learn of the new term.
+pub(crate) fn patience(config: &Config) -> Duration {
+    match config.notices_silence {
+        // A false alarm must not fail the writes that etcd would complete by sitting out the silence.
+        true => config.election_timeout(),
+        // This is enough for a killed leader, a handover, and a leader that wakes up to find itself replaced.
+        false => 2 * config.tick,
+    }
 }

@@ -187,7 +187,7 @@ impl RaftStage {
             proposals: ProposalQueue::new(
                 shared.clone(),
                 config.request_timeout(),
-                config.election_timeout(),
+                crate::out_of_touch::patience(config),
             ),
             shared,
             wal_holds: WalHolds::default(),
@@ -198,7 +198,7 @@ impl RaftStage {
             tick: config.tick,
             election_ticks: u64::from(config.election_ticks),
             election_clock: ElectionClock::new(config.election_ticks),
-            returns: Returns::new(config.election_timeout()),
+            returns: Returns::new(crate::out_of_touch::patience(config)),
             catchup_entries: config.snapshot_catchup_entries,
             compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
             committed_bytes,

@@ -136,6 +136,46 @@ fn a_stopping_leader_hands_over_even_before_its_followers_have_responded() {
     }
 }
 
+#[test]
+fn a_stopping_leader_turns_to_another_successor_if_the_first_is_frozen() {
+    for frozen in 0..2 {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        let (frozen, healthy) = (others(old)[frozen], others(old)[1 - frozen]);
+        trio.paused.insert(frozen);
+        trio.members[old].queues.to_raft(ToRaft::Stop);
+        trio.pass(Duration::from_millis(1500));
+        assert_eq!(trio.leader_of(healthy), Some(healthy));
+    }
+}
+
+/// A client may give up within the election timeout, and its hang-up may be lost with the leader.
+#[test]
+fn an_ordinary_election_only_revives_the_writes_of_its_last_moment() {
+    for is_own in [false, true] {
+        let mut trio = Trio::start(|_| ());
+        let (old, tick) = (trio.leader(), trio.configs[0].tick);
+        let [follower, _] = others(old);
+        let at = if is_own { old } else { follower };
+        trio.pass(tick * 2);
+        trio.cut
+            .extend(others(old).into_iter().flat_map(|at| [(at, old), (old, at)]));
+        let mut ids = Vec::new();
+        while trio.leader_of(follower).is_none_or(|leader| leader == old) {
+            ids.push(trio.members[at].propose(put("k", "")));
+            trio.settle();
+            trio.pass(tick);
+        }
+        trio.cut.clear();
+        trio.pass(Duration::from_secs(1));
+        let mut older = ids.iter().rev().skip(2);
+        assert!(
+            older.len() > 5 && !older.any(|id| is_lost(&trio, at, *id)),
+            "{is_own}"
+        );
+    }
+}
+
 /// The old leader either hears of its successor first, or steps down by itself because it has no quorum.
 #[test]
 fn a_former_leader_learns_which_of_its_own_writes_are_lost() {
@@ -415,8 +455,8 @@ fn a_lease_outlasts_a_leader_that_cannot_confirm_its_renewals() {
 fn after_an_ordinary_election_a_write_is_only_sent_again_if_it_reached_its_leader_late() {
     for (case, is_late, wait_ms, is_sent_again) in [
         ("it arrives after the news", true, 0, true),
-        ("it arrives just before the news", false, 700, true),
-        ("it arrived long before the news", false, 1200, false),
+        ("it arrives just before the news", false, 0, true),
+        ("it arrived well before the news", false, 300, false),
     ] {
         let mut trio = Trio::start(|_| ());
         let old = trio.leader();
@@ -443,6 +483,7 @@ fn after_an_ordinary_election_a_write_is_only_sent_again_if_it_reached_its_leade
             ..raft::Entry::default()
         }];
         trio.members[old].queues.to_raft(ToRaft::Peer(Box::new(late)));
+        trio.settle();
         trio.pass(Duration::from_millis(wait_ms));
         trio.cut.clear();
         trio.pass(Duration::from_millis(300));
@@ -484,6 +525,18 @@ fn a_leader_with_a_stuck_disk_hands_over_although_it_reaches_only_one_follower()
     trio.members[leader].propose(put("k", ""));
     trio.pass(Duration::from_secs(8));
     assert_eq!(trio.leader_of(far), Some(near));
+}
+
+#[test]
+fn a_leader_with_a_stuck_disk_stays_if_a_successor_would_need_a_stuck_disks_vote() {
+    let mut trio = Trio::start(|_| ());
+    let leader = trio.leader();
+    for at in [leader, others(leader)[0]] {
+        trio.members[at].wal_is_frozen = true;
+    }
+    trio.members[leader].propose(put("k", ""));
+    trio.pass(Duration::from_secs(12));
+    assert_eq!(trio.leader_of(leader), Some(leader));
 }
 
 #[test]

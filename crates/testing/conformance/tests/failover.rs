@@ -13,8 +13,8 @@ use serde_json::json;
 fn a_write_that_was_lost_with_the_leader_completes_exactly_once() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "lost-writes", 3);
-    // A write is only sent again within half an election timeout, and the machine may be busy.
-    let timers = ["--heartbeat-interval=400", "--election-timeout=4000"];
+    // A write is only sent again within two heartbeat intervals, and the machine may be busy.
+    let timers = ["--heartbeat-interval=1000", "--election-timeout=5000"];
     cluster.flags.extend(timers.map(str::to_owned));
     cluster.start_all();
     let old = cluster.leader();

@@ -56,7 +56,8 @@ pub(super) struct ProposalQueue {
 }
 
 impl ProposalQueue {
-    pub(super) fn new(shared: Arc<Shared>, timeout: Duration, election_timeout: Duration) -> ProposalQueue {
+    /// `patience` comes from [`crate::out_of_touch`].
+    pub(super) fn new(shared: Arc<Shared>, timeout: Duration, patience: Duration) -> ProposalQueue {
         ProposalQueue {
             shared,
             timeout,
@@ -64,7 +65,7 @@ impl ProposalQueue {
             bytes: 0,
             has_new: false,
             withdrawn: BTreeSet::new(),
-            uncommitted: Uncommitted::new(election_timeout),
+            uncommitted: Uncommitted::new(patience),
         }
     }
 

@@ -5,7 +5,7 @@
 //! return doesn't prove that the first copy is dead, so the follower still waits for that proof.
 //!
 //! A leader that has been paused or cut off often gets the proposals just before the news of its successor. etcd's may see
-//! them in either order, so we also return those that arrived within an election timeout before that news.
+//! them in either order, so we also return those that arrived [shortly](crate::out_of_touch) before that news.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use api::clock::Instant;
 use raft::{Message, MessageKind, Raft, Role};
 use types::{MemberId, Term};
 
-use crate::{marks, out_of_touch};
+use crate::marks;
 
 pub(super) struct Returns {
     patience: Duration,
@@ -24,9 +24,9 @@ pub(super) struct Returns {
 }
 
 impl Returns {
-    pub(super) fn new(election_timeout: Duration) -> Returns {
+    pub(super) fn new(patience: Duration) -> Returns {
         Returns {
-            patience: out_of_touch::patience(true, election_timeout),
+            patience,
             recent: VecDeque::new(),
             term: Term::ZERO,
         }

@@ -13,11 +13,10 @@ use api::clock::Instant;
 use types::Term;
 
 use crate::ids::IdMap;
-use crate::out_of_touch;
 
 /// The bound proposals that raft has accepted, and that we haven't seen committed.
 pub(super) struct Uncommitted {
-    election_timeout: Duration,
+    patience: Duration,
     proposals: IdMap<u64, Bound>,
     term: Term,
     committed_term: Term,
@@ -42,9 +41,9 @@ pub(super) struct Lost {
 }
 
 impl Uncommitted {
-    pub(super) fn new(election_timeout: Duration) -> Uncommitted {
+    pub(super) fn new(patience: Duration) -> Uncommitted {
         Uncommitted {
-            election_timeout,
+            patience,
             proposals: IdMap::default(),
             term: Term::ZERO,
             committed_term: Term::ZERO,
@@ -82,8 +81,7 @@ impl Uncommitted {
         let before = std::mem::replace(&mut self.term, term);
         if before != term {
             for bound in self.proposals.values_mut().filter(|bound| bound.term == before) {
-                let patience = out_of_touch::patience(bound.is_own, self.election_timeout);
-                bound.may_send_again |= now <= bound.since + patience;
+                bound.may_send_again |= now <= bound.since + self.patience;
             }
         }
         // A snapshot replaces entries that we will never see, and any of our proposals may be among them.
@@ -165,8 +163,8 @@ mod tests {
         for (leads, new_term_ms, returns, may_send_again) in [
             (true, 900, [false, false], Some(true)),
             (true, 1100, [false, false], Some(false)),
-            (false, 400, [false, false], Some(true)),
-            (false, 600, [false, false], None),
+            (false, 900, [false, false], Some(true)),
+            (false, 1100, [false, false], None),
             (false, 3000, [true, false], Some(true)),
             (false, 3000, [false, true], Some(true)),
         ] {

@@ -108,12 +108,18 @@ async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, event
         acceptor.abort();
     }
     front.stop();
+    let draining = front.clone();
     spawn_local(async move {
-        front.wait_until_empty().await;
+        draining.wait_until_empty().await;
         let _ = events.send(Event::Drained);
     });
     // Keep the runtime alive until the server is dropped: the member may still deliver messages.
-    while queue.recv().await.is_some() {}
+    while let Some(command) = queue.recv().await {
+        // A leader stays in office until its own clients have finished, and has to renew the others' leases meanwhile.
+        if let FrontCommand::PeerRequest(request, responder) = command {
+            spawn_local(peer_endpoints::respond(front.clone(), request, responder));
+        }
+    }
 }
 
 /// Accepts connections and hands them to the front threads in turn.

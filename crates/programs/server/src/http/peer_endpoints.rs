@@ -5,7 +5,6 @@
 //! server/etcdserver/corrupt.go.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use api::error;
 use api::etcdserverpb::{
@@ -23,9 +22,6 @@ use super::info::version_text;
 use crate::front_thread::{Front, call};
 use crate::peer_codec;
 
-/// How long a forwarded lease request waits for the leader to apply the entries that were already committed when it
-/// arrived (etcd: lease/leasehttp/http.go, applyTimeout).
-const LEASE_MAX: Duration = Duration::from_secs(1);
 /// The size limit for a forwarded lease request (etcd: leasehttp/http.go, maxLeaseHTTPRequestSize).
 const LEASE_BYTES_MAX: usize = 64 << 10;
 
@@ -120,13 +116,6 @@ fn only(method: &str, request: &HttpRequest, respond: impl FnOnce() -> HttpRespo
     }
 }
 
-fn within(front: &Front, span: Duration) -> Context {
-    Context {
-        deadline: Some(front.now() + span),
-        ..Context::default()
-    }
-}
-
 async fn hash(front: &Front, request: &HttpRequest) -> HttpResponse {
     if request.method != "GET" {
         return wrong_method("GET");
@@ -212,12 +201,9 @@ async fn lease(front: &Front, request: &HttpRequest) -> Option<HttpResponse> {
             keys: query.keys,
         }
     };
-    let found = call::peer(
-        front,
-        PeerRequest::Leader(leader_request),
-        within(front, LEASE_MAX),
-    )
-    .await;
+    // etcd gives up after a second (leasehttp/http.go, applyTimeout). We allow the usual request timeout, because we also wait
+    // for a quorum.
+    let found = call::peer(front, PeerRequest::Leader(leader_request), Context::default()).await;
     Some(match found {
         Ok(bytes) if is_renewal => typed(PROTOBUF, bytes),
         Ok(bytes) => {

@@ -418,3 +418,34 @@ fn a_lock_that_is_taken_is_given_up_after_the_wait_timeout() {
     );
     server.stop(Stop::Term);
 }
+
+#[test]
+fn a_stopping_leader_serves_its_followers_and_lets_its_lock_calls_finish_or_clean_up() {
+    let harness = Harness::find();
+    let mut cluster = conformance::cluster::Cluster::own(&harness, "draining-leader", 3);
+    cluster.flags.push("--election-timeout=4000".to_owned());
+    cluster.start_all();
+    let leader = cluster.leader();
+    let [stopping, other] = [leader, (leader + 1) % 3].map(|at| cluster.members[at].client_port());
+    let calls = [1, 2, 3].map(|lease| {
+        grant(other, lease, 600);
+        let call = wait_for(
+            stopping,
+            "lock/lock",
+            json!({ "name": bytes("l"), "lease": lease }),
+        );
+        wait_for_queue(other, "l", lease as usize);
+        call
+    });
+    cluster.server(leader).signal("TERM");
+    eventually("the port is closed", || {
+        TcpStream::connect(("127.0.0.1", stopping)).err()
+    });
+    // If the leader left this to its successor, the lock would be released too late.
+    assert_eq!(post(other, "lease/timetolive", &json!({ "ID": 1 }))[1], "200");
+    post(other, "lock/unlock", &json!({ "key": bytes("l/1") }));
+    let statuses = calls.map(|call| call.join().expect("a response")[1].take());
+    assert_eq!(statuses, ["200", "200", "503"]);
+    cluster.server(leader).wait();
+    wait_for_queue(other, "l", 1);
+}

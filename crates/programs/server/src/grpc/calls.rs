@@ -770,11 +770,10 @@ impl Calls {
         let streams: Vec<usize> = self
             .slots
             .iter()
-            .filter(|(_, call)| {
-                matches!(
-                    call.state,
-                    CallState::Streaming(_) | CallState::Watching(..) | CallState::Recipe(..)
-                )
+            .filter(|(_, call)| match call.state {
+                CallState::Streaming(_) | CallState::Watching(..) => true,
+                CallState::Recipe(_) => call.route.shape() != Shape::Unary,
+                _ => false,
             })
             .map(|(slot, _)| slot)
             .collect();

@@ -259,9 +259,7 @@ impl Exchange {
 
     async fn recipe(&self, recipe: Recipe, message: Bytes) -> Result<Bytes, Status> {
         let mut recipe = RunningRecipe::start(&self.front, recipe, message, self.context.clone());
-        let mut stopped = std::pin::pin!(self.front.stopped());
         poll_fn(|cx| match recipe.poll_next(cx) {
-            Poll::Pending if stopped.as_mut().poll(cx).is_ready() => Poll::Ready(Err(error::STOPPED)),
             Poll::Pending => Poll::Pending,
             Poll::Ready(None) => Poll::Ready(Err(error::CANCELED)),
             Poll::Ready(Some(polled)) => Poll::Ready(match (polled.frames.into_iter().next(), polled.end) {

@@ -7,10 +7,11 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use api::error::{self, Code, Status, undecodable};
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
@@ -28,6 +29,10 @@ use crate::front_thread::{Front, call};
 /// The approximate number of bytes that a call uses, not counting the copies of its request.
 const CALL_BYTES: usize = 2 << 10;
 
+/// How long a call may go on waiting for its lock while the server stops. The server waits two election timeouts longer, which
+/// leaves the call time to delete its key.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
 /// The responses of a running call. Dropping this cancels the call, which then deletes its key in the background.
@@ -36,7 +41,8 @@ pub struct RunningRecipe {
     runner: Option<Box<Runner>>,
     /// The error to return if the call couldn't be started.
     refusal: Option<Status>,
-    deadline: Option<Boxed<()>>,
+    /// Resolves to the error with which the call ends once its deadline or [`STOP_GRACE`] has passed.
+    cutoff: Boxed<Status>,
 }
 
 impl RunningRecipe {
@@ -47,9 +53,7 @@ impl RunningRecipe {
         message: Bytes,
         context: frontend::Context,
     ) -> RunningRecipe {
-        let deadline = context
-            .deadline
-            .map(|at| -> Boxed<()> { Box::pin(call::until(front, at)) });
+        let cutoff = Box::pin(cutoff(front.clone(), context.deadline));
         let bytes = CALL_BYTES + 8 * message.len();
         let runner = call_of(recipe, message).map(|call| Runner {
             front: front.clone(),
@@ -68,7 +72,7 @@ impl RunningRecipe {
         RunningRecipe {
             refusal: runner.as_ref().err().cloned(),
             runner: runner.ok().map(Box::new),
-            deadline,
+            cutoff,
         }
     }
 
@@ -81,13 +85,9 @@ impl RunningRecipe {
         let Some(runner) = &mut self.runner else {
             return Poll::Ready(self.refusal.take().map(failure));
         };
-        if self
-            .deadline
-            .as_mut()
-            .is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready())
-        {
+        if let Poll::Ready(status) = self.cutoff.as_mut().poll(cx) {
             self.cancel();
-            return Poll::Ready(Some(failure(DEADLINE_EXCEEDED)));
+            return Poll::Ready(Some(failure(status)));
         }
         let polled = ready!(runner.poll(cx));
         if let Some(runner) = self.runner.take_if(|_| polled.end.is_some()) {
@@ -108,6 +108,21 @@ impl Drop for RunningRecipe {
     fn drop(&mut self) {
         self.cancel();
     }
+}
+
+async fn cutoff(front: Rc<Front>, deadline: Option<api::clock::Instant>) -> Status {
+    let mut deadline = pin!(deadline.map(|at| call::until(&front, at)));
+    let mut grace = pin!(async {
+        front.stopped().await;
+        call::pause(STOP_GRACE).await;
+    });
+    poll_fn(
+        |cx| match deadline.as_mut().as_pin_mut().map(|deadline| deadline.poll(cx)) {
+            Some(Poll::Ready(())) => Poll::Ready(DEADLINE_EXCEEDED),
+            _ => grace.as_mut().poll(cx).map(|()| error::STOPPED),
+        },
+    )
+    .await
 }
 
 fn call_of(recipe: Recipe, message: Bytes) -> Result<Call, Status> {
@@ -257,9 +272,11 @@ impl Runner {
         // is exhausted, we skip the cleanup, and the lock or election key stays until its lease expires.
         let root = &self.front.common.shared.memory;
         if let Ok(reservation) = root.try_reserve(Purpose::Requests, self.bytes) {
+            // A stopping server waits for its connections, and so for this cleanup too.
+            let connection = self.front.open_connection();
             call::detach(async move {
                 poll_fn(|cx| self.poll(cx)).await;
-                drop(reservation);
+                drop((reservation, connection));
             });
         }
     }

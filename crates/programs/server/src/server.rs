@@ -51,6 +51,8 @@ const LOCK_WARNING: Duration = Duration::from_secs(10);
 const JOURNAL_TICK: Duration = Duration::from_millis(100);
 /// How long the stages may take to write their queues to disk when the server stops.
 const STOP_MAX: Duration = Duration::from_secs(60);
+/// How long clients get to read the end of their streams. A frozen client must not delay a restart.
+const CLOSE_MAX: Duration = Duration::from_millis(500);
 /// How long we wait for the remaining traces to be exported when the server stops.
 const LAST_TRACES_MAX: Duration = Duration::from_secs(2);
 
@@ -194,10 +196,15 @@ impl Server {
         reason.to_owned()
     }
 
-    /// Closes the client ports, and each connection once its requests have been answered.
+    /// Closes the client ports, ends all streams, and closes each connection once its requests have been answered.
     pub fn dismiss_clients(&self) {
+        self.tell_fronts(|| FrontCommand::Stop);
+        self.tell_fronts(|| FrontCommand::Close);
+    }
+
+    fn tell_fronts(&self, command: fn() -> FrontCommand) {
         for front in self.fronts.iter() {
-            let _ = front.send(FrontCommand::Stop);
+            let _ = front.send(command());
         }
     }
 
@@ -205,9 +212,14 @@ impl Server {
     /// and lets the member write its queues to disk. The rest of the log archive and the remaining traces are sent
     /// last.
     pub fn stop(&self, timeout: Duration) -> Result<(), Fatal> {
-        self.dismiss_clients();
-        let deadline = Instant::now() + timeout;
-        if drain(&self.events, self.fronts.len(), deadline)? == Drained::Fronts {
+        let drain_after = |command: fn() -> FrontCommand, limit| {
+            self.tell_fronts(command);
+            drain(&self.events, self.fronts.len(), Instant::now() + limit)
+        };
+        // Streams end last, because a client that knows no other member can't renew its lease until we have restarted.
+        if drain_after(|| FrontCommand::Stop, timeout)? == Drained::Fronts
+            && drain_after(|| FrontCommand::Close, timeout.min(CLOSE_MAX))? == Drained::Fronts
+        {
             self.driver.stop();
             until_stopped(&self.events, Instant::now() + STOP_MAX)?;
         }

@@ -427,16 +427,7 @@ fn a_stopping_leader_serves_its_followers_and_lets_its_lock_calls_finish_or_clea
     cluster.start_all();
     let leader = cluster.leader();
     let [stopping, other] = [leader, (leader + 1) % 3].map(|at| cluster.members[at].client_port());
-    let calls = [1, 2, 3].map(|lease| {
-        grant(other, lease, 600);
-        let call = wait_for(
-            stopping,
-            "lock/lock",
-            json!({ "name": bytes("l"), "lease": lease }),
-        );
-        wait_for_queue(other, "l", lease as usize);
-        call
-    });
+    let calls = [1, 2, 3].map(|lease| join_queue(stopping, lease));
     cluster.server(leader).signal("TERM");
     eventually("the port is closed", || {
         TcpStream::connect(("127.0.0.1", stopping)).err()
@@ -448,4 +439,52 @@ fn a_stopping_leader_serves_its_followers_and_lets_its_lock_calls_finish_or_clea
     assert_eq!(statuses, ["200", "200", "503"]);
     cluster.server(leader).wait();
     wait_for_queue(other, "l", 1);
+}
+
+/// Lease renewals share this rule, and a client with one endpoint would otherwise lose its lock in a slow restart.
+#[test]
+fn a_stopping_member_serves_its_streams_until_its_requests_have_finished() {
+    let harness = Harness::find();
+    let mut cluster = conformance::cluster::Cluster::own(&harness, "draining-streams", 3);
+    cluster.start_all();
+    let [stopping, other] = [0, 1].map(|at| cluster.members[at].client_port());
+    cluster.put(1, "key-before");
+    let events = cluster.members[0].dir.join("events");
+    let mut watch = Command::new(&harness.mainstay)
+        .args([
+            "ctl",
+            "watch",
+            "--prefix",
+            "key",
+            "--rev=1",
+            "--endpoints",
+            &cluster.endpoint(0),
+        ])
+        .stdout(std::fs::File::create(&events).expect("created"))
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("it starts");
+    let wait_for_event = |key| {
+        eventually(key, || {
+            std::fs::read_to_string(&events).ok()?.contains(key).then_some(())
+        })
+    };
+    wait_for_event("key-before");
+    let calls = [1, 2].map(|lease| join_queue(stopping, lease));
+    cluster.server(0).signal("TERM");
+    eventually("the port is closed", || {
+        TcpStream::connect(("127.0.0.1", stopping)).err()
+    });
+    post(other, "kv/put", &json!({ "key": bytes("key-meanwhile") }));
+    wait_for_event("key-meanwhile");
+    watch.kill().and_then(|()| watch.wait()).expect("it ends");
+    drop(calls.map(JoinHandle::join));
+}
+
+/// Starts a call for the lock "l" with a new lease, whose ID is also its place in the queue.
+fn join_queue(port: u16, lease: i64) -> JoinHandle<Value> {
+    grant(port, lease, 600);
+    let call = wait_for(port, "lock/lock", json!({ "name": bytes("l"), "lease": lease }));
+    wait_for_queue(port, "l", lease as usize);
+    call
 }

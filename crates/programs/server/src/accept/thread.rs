@@ -44,8 +44,10 @@ pub enum FrontCommand {
     EnableAuth(RootPassword),
     /// Make a request on behalf of this process, and send back whether it succeeded.
     OwnRequest(PeerRequest, Sender<Result<(), Status>>),
-    /// Finish in-flight requests and end.
+    /// Accept no more requests, finish those in flight, and then send [`Event::Drained`].
     Stop,
+    /// After `Stop`, end the remaining streams, and send [`Event::Drained`] again once their connections are closed.
+    Close,
 }
 
 /// The command channel of a front thread.
@@ -78,6 +80,12 @@ async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, event
     let mut acceptors = Vec::new();
     while let Some(command) = queue.recv().await {
         match command {
+            // We go on answering our peers, because a stopping leader stays in office until its own clients have finished.
+            FrontCommand::Serve(..)
+            | FrontCommand::Accept(..)
+            | FrontCommand::EnableAuth(_)
+            | FrontCommand::OwnRequest(..)
+                if front.is_stopping() => {}
             FrontCommand::Serve(incoming, kind, listener_tls) => {
                 if let Ok(plain) = incoming.register() {
                     spawn_local(serve(front.clone(), plain, kind, listener_tls));
@@ -101,25 +109,22 @@ async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, event
                     let _ = result.send(call::peer(&front, request, Context::default()).await.map(drop));
                 });
             }
-            FrontCommand::Stop => break,
+            FrontCommand::Stop => {
+                acceptors.drain(..).for_each(|acceptor| acceptor.abort());
+                front.stop();
+                spawn_local(report_drained(front.clone(), events.clone()));
+            }
+            FrontCommand::Close => {
+                front.close();
+                spawn_local(report_drained(front.clone(), events.clone()));
+            }
         }
     }
-    for acceptor in acceptors {
-        acceptor.abort();
-    }
-    front.stop();
-    let draining = front.clone();
-    spawn_local(async move {
-        draining.wait_until_empty().await;
-        let _ = events.send(Event::Drained);
-    });
-    // Keep the runtime alive until the server is dropped: the member may still deliver messages.
-    while let Some(command) = queue.recv().await {
-        // A leader stays in office until its own clients have finished, and has to renew the others' leases meanwhile.
-        if let FrontCommand::PeerRequest(request, responder) = command {
-            spawn_local(peer_endpoints::respond(front.clone(), request, responder));
-        }
-    }
+}
+
+async fn report_drained(front: Rc<Front>, events: Sender<Event>) {
+    front.wait_until_empty().await;
+    let _ = events.send(Event::Drained);
 }
 
 /// Accepts connections and hands them to the front threads in turn.

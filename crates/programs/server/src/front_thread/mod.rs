@@ -183,7 +183,12 @@ pub struct Front {
     busy_turn: tokio::sync::Mutex<()>,
     /// The server is stopping: connections finish their in-flight requests and end.
     stopping: Cell<bool>,
+    /// The requests have finished on all front threads, so the endless streams end too.
+    closing: Cell<bool>,
+    close_notify: tokio::sync::Notify,
     connections: Cell<usize>,
+    /// How many of those connections are [`Lingering`].
+    lingering: Cell<usize>,
     last_connection_number: Cell<u64>,
     /// When we last logged closing a connection to free its memory, in seconds since the clock started.
     eviction_logged_at: Cell<Option<u64>>,
@@ -196,12 +201,25 @@ pub struct OpenConnection(Rc<Front>);
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {
-        let left = self.0.connections.get() - 1;
-        self.0.connections.set(left);
-        if left == 0 {
-            self.0.empty_notify.notify_one();
-        }
+        self.0.connections.update(|count| count - 1);
+        self.0.empty_notify.notify_waiters();
     }
+}
+
+/// Marks a connection of a stopping server that has only [endless](is_endless) streams left, and so doesn't hold up the stop.
+pub struct Lingering(Rc<Front>);
+
+impl Drop for Lingering {
+    fn drop(&mut self) {
+        self.0.lingering.update(|count| count - 1);
+    }
+}
+
+/// Whether a call goes on until somebody ends it, as a watch does, so that a stopping server can't wait for it.
+pub fn is_endless(route: listener::route::Route) -> bool {
+    use listener::route::Route::Member;
+    route.shape() != api::method::Shape::Unary
+        && !matches!(route, Member(Method::Snapshot | Method::RangeStream))
 }
 
 impl Front {
@@ -219,7 +237,10 @@ impl Front {
             metrics_turn: tokio::sync::Mutex::default(),
             busy_turn: tokio::sync::Mutex::default(),
             stopping: Cell::new(false),
+            closing: Cell::new(false),
+            close_notify: tokio::sync::Notify::new(),
             connections: Cell::new(0),
+            lingering: Cell::new(0),
             last_connection_number: Cell::new(0),
             eviction_logged_at: Cell::new(None),
             stop_notify: tokio::sync::Notify::new(),
@@ -253,9 +274,21 @@ impl Front {
         poll_sockets().await;
     }
 
-    /// Waits until all connections have ended.
+    pub fn linger(self: &Rc<Front>) -> Lingering {
+        self.lingering.update(|count| count + 1);
+        self.empty_notify.notify_waiters();
+        Lingering(self.clone())
+    }
+
+    /// Waits until all connections have ended. Before [`Front::close`], those that are [`Lingering`] don't count.
     pub async fn wait_until_empty(&self) {
-        while self.connections.get() > 0 {
+        while self.connections.get()
+            > if self.is_closing() {
+                0
+            } else {
+                self.lingering.get()
+            }
+        {
             self.empty_notify.notified().await;
         }
     }
@@ -484,6 +517,21 @@ impl Front {
     pub fn stop(&self) {
         self.stopping.set(true);
         self.stop_notify.notify_waiters();
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.closing.get()
+    }
+
+    /// Completes when [`Front::close`] is next called.
+    pub async fn closed(&self) {
+        self.close_notify.notified().await;
+    }
+
+    /// Tells the connections that are left after [`Front::stop`] to end their streams.
+    pub fn close(&self) {
+        self.closing.set(true);
+        self.close_notify.notify_waiters();
     }
 }
 

@@ -31,7 +31,7 @@ use super::ready_calls::ReadyCalls;
 use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, pieces, stats};
-use crate::front_thread::{Front, Owner, Started, counting};
+use crate::front_thread::{Front, Owner, Started, counting, is_endless};
 use crate::http::{HttpRoutes, SharedConnection};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
@@ -765,15 +765,20 @@ impl Calls {
         self.is_turn_over()
     }
 
+    pub(super) fn has_only_endless_streams(&self) -> bool {
+        !self.slots.is_empty() && self.slots.iter().all(|(_, call)| is_endless(call.route))
+    }
+
     /// Ends all streams because the server stops, as grpc-go does after its graceful stop has timed out.
     pub(super) fn end_streams(&mut self) {
         let streams: Vec<usize> = self
             .slots
             .iter()
-            .filter(|(_, call)| match call.state {
-                CallState::Streaming(_) | CallState::Watching(..) => true,
-                CallState::Recipe(_) => call.route.shape() != Shape::Unary,
-                _ => false,
+            .filter(|(_, call)| {
+                matches!(
+                    call.state,
+                    CallState::Streaming(_) | CallState::Watching(..) | CallState::Recipe(..)
+                )
             })
             .map(|(slot, _)| slot)
             .collect();

@@ -34,13 +34,15 @@ where
     };
     let mut buffers = memory.reserve(Purpose::Connections, 0);
     let mut task = Task::new(socket, Calls::new(front.clone(), policy, memory), settings);
-    let mut stopped = pin!(front.stopped());
-    let mut is_stopping = false;
-    // Poll `stopped` once to register our waker, so that this task is woken when the server stops.
-    let _ = poll_fn(|cx| Poll::Ready(stopped.as_mut().poll(cx))).await;
+    let (mut stopped, mut closed) = (pin!(front.stopped()), pin!(front.closed()));
+    let (mut is_stopping, mut lingering) = (false, None);
+    // Poll both once to register our waker, so that this task is woken at each step of a stop.
+    let _ = poll_fn(|cx| Poll::Ready([stopped.as_mut().poll(cx), closed.as_mut().poll(cx)])).await;
     let mut poll_turn = |cx: &mut Context<'_>| {
         if front.is_stopping() && !std::mem::replace(&mut is_stopping, true) {
             task.shut_down();
+        }
+        if front.is_closing() {
             task.handler.end_streams();
         }
         let turn = task.poll_turn(cx);
@@ -49,6 +51,8 @@ where
             .open_streams()
             .saturating_sub(task.handler.len());
         buffers.set(task.connection().buffered_bytes() + ended * ENDED_STREAM_BYTES);
+        let lingers = is_stopping && ended == 0 && task.handler.has_only_endless_streams();
+        lingering = lingers.then(|| lingering.take().unwrap_or_else(|| front.linger()));
         turn
     };
     // An error means that the client has disconnected, so it simply ends the loop.

@@ -296,7 +296,12 @@ impl Exchange {
         };
         let stopped = {
             let front = self.front.clone();
-            Box::pin(async move { front.stopped().await })
+            Box::pin(async move {
+                match crate::front_thread::is_endless(route) {
+                    true => front.stopped().await,
+                    false => front.closed().await,
+                }
+            })
         };
         let mut lines = Lines {
             duplex: route.shape() == Shape::Duplex,

@@ -50,6 +50,17 @@ pub enum FrontCommand {
     Close,
 }
 
+impl FrontCommand {
+    /// Whether a stopping thread still carries this out. A leader stays in office until its own clients have finished, so it
+    /// has to go on renewing leases. Other peers get no answer, or they would count on a member that is about to leave.
+    fn is_part_of_stop(&self) -> bool {
+        match self {
+            FrontCommand::PeerRequest(request, _) => request.path.starts_with("/leases"),
+            command => matches!(command, FrontCommand::Stop | FrontCommand::Close),
+        }
+    }
+}
+
 /// The command channel of a front thread.
 pub type CommandSender = UnboundedSender<FrontCommand>;
 
@@ -80,12 +91,7 @@ async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, event
     let mut acceptors = Vec::new();
     while let Some(command) = queue.recv().await {
         match command {
-            // We go on answering our peers, because a stopping leader stays in office until its own clients have finished.
-            FrontCommand::Serve(..)
-            | FrontCommand::Accept(..)
-            | FrontCommand::EnableAuth(_)
-            | FrontCommand::OwnRequest(..)
-                if front.is_stopping() => {}
+            command if front.is_stopping() && !command.is_part_of_stop() => {}
             FrontCommand::Serve(incoming, kind, listener_tls) => {
                 if let Ok(plain) = incoming.register() {
                     spawn_local(serve(front.clone(), plain, kind, listener_tls));

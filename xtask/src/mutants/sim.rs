@@ -209,8 +209,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "the apply stage wakes up all the time while a compaction scans",
         "crates/core/member/src/apply/compaction.rs",
-        "!self.scanning && !self.is_blocked",
-        "!self.is_blocked",
+        "self.next.filter(|_| !self.scanning)",
+        "self.next",
     ),
     mutant(
         "--force-new-cluster keeps only entries up to the commit index in the WAL",

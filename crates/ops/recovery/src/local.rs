@@ -388,11 +388,7 @@ pub(crate) fn open(dirs: &Directories, path: &Path) -> Result<Option<Db>, Error>
     {
         return Ok(None);
     }
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    Ok(Some(Db::open(&dirs.disk, path, options)?))
+    Ok(Some(dirs.open_read_only(path)?))
 }
 
 /// Returns the consistent index and its term.

@@ -176,13 +176,18 @@ impl Directories {
         Ok(None)
     }
 
-    /// The index and term of the last entry in a data file, or `None` if the file has any damaged page.
-    pub fn end_if_intact(&self, path: &Path) -> Option<(LogIndex, Term)> {
+    /// Opens a data file, or a copy of one, for reading.
+    pub(crate) fn open_read_only(&self, path: &Path) -> Result<Db, bbolt::Error> {
         let options = bbolt::Options {
             read_only: true,
             ..bbolt::Options::default()
         };
-        let db = Db::open(&self.disk, path, options).ok()?;
+        Db::open(&self.disk, path, options)
+    }
+
+    /// The index and term of the last entry in a data file, or `None` if the file has any damaged page.
+    pub fn end_if_intact(&self, path: &Path) -> Option<(LogIndex, Term)> {
+        let db = self.open_read_only(path).ok()?;
         let end = schema::consistent_index(&db.snapshot()).ok()?;
         db.check().is_empty().then_some(end)
     }

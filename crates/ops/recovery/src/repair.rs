@@ -588,11 +588,7 @@ pub fn receive(
     mut wal: Wal,
     mut state: wal::HardState,
 ) -> Result<(), Error> {
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    let db = Db::open(&dirs.disk, copy, options)?;
+    let db = dirs.open_read_only(copy)?;
     let (rows, snap_dir) = (db.snapshot(), disk::parent(&dirs.data_file()));
     let (index, term) = schema::consistent_index(&rows)?;
     let members = schema::members(&rows)?.into_iter().map(Member::from_row);

@@ -124,10 +124,11 @@ pub(crate) fn catch_up(
     let expected = damaged.map(Expected::of).unwrap_or_default();
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
     if end >= last.0 && end > LogIndex::ZERO {
-        if let Some(damaged) = damaged.filter(|_| expected.applied.is_some_and(|applied| applied <= end))
-            && let Some(copy) = crate::local::open(dirs, path)?
-        {
-            let (copy, is_ahead) = (copy.snapshot(), expected.applied < Some(end));
+        if let Some(damaged) = damaged.filter(|_| expected.applied.is_some_and(|applied| applied <= end)) {
+            let (copy, is_ahead) = (
+                dirs.open_read_only(path)?.snapshot(),
+                expected.applied < Some(end),
+            );
             expected.check_revision(aside::revision_of(&copy)?.max(Revision(1)), is_ahead)?;
             if damaged.is_protected() {
                 compare(&copy, damaged, is_ahead)?;
@@ -319,8 +320,7 @@ mod tests {
         file.read_at(&mut bytes, 0).unwrap();
         let at = bytes.windows(100).position(|it| it == [damaged; 100]).unwrap();
         file.write_at(b"?", at as u64).unwrap();
-        let db = crate::local::open(&dirs, &dirs.data_file());
-        db.unwrap().unwrap().snapshot()
+        dirs.open_read_only(&dirs.data_file()).unwrap().snapshot()
     }
 
     #[test]

@@ -346,9 +346,11 @@ impl Frontend {
                 self.granted.push(id);
                 continue;
             }
-            if let Err(status) = self.identify_again(id, view) {
-                self.finish(id, Err(status));
-            } else if let Served::Done(result) = self.serve(id, view, None) {
+            let served = match self.identify_again(id, view) {
+                Ok(newer) => self.serve(id, newer.as_ref().unwrap_or(view), None),
+                Err(status) => Served::Done(Err(status)),
+            };
+            if let Served::Done(result) = served {
                 self.finish(id, result);
             }
         }
@@ -356,7 +358,9 @@ impl Frontend {
 
     /// Identifies the user of a read once more if users or roles have changed while it was waiting. etcd only does so after
     /// the wait, so such a change doesn't fail the read.
-    fn identify_again(&mut self, id: u64, view: &View) -> Result<(), Status> {
+    ///
+    /// The read must then use the view that this returns. It is the newest, because we keep no older versions of the tokens.
+    fn identify_again(&mut self, id: u64, view: &View) -> Result<Option<Arc<View>>, Status> {
         let credentials = match self.waiting.get(&id).map(|waiting| &waiting.what) {
             Some(WaitFor::Read(PendingRead {
                 read: Read::Range(_) | Read::Txn(..),
@@ -364,15 +368,16 @@ impl Frontend {
                 credentials: Some(credentials),
                 ..
             })) if caller.revision != auth_of(view)?.revision() => credentials.clone(),
-            _ => return Ok(()),
+            _ => return Ok(None),
         };
-        if let Identity::Known(known) = self.identify_in(view, Some(&credentials), true)?
+        let newest = self.views.load();
+        if let Identity::Known(known) = self.identify_in(&newest, Some(&credentials), true)?
             && let Some(WaitFor::Read(PendingRead { caller, .. })) =
                 self.waiting.get_mut(&id).map(|waiting| &mut waiting.what)
         {
             *caller = known;
         }
-        Ok(())
+        Ok(Some(newest))
     }
 
     /// Serves a pending read. If [`Frontend::inline`] has already found that the read needs a job, `job` is the kind of

@@ -137,16 +137,19 @@ fn a_stopping_leader_hands_over_even_before_its_followers_have_responded() {
 }
 
 #[test]
-fn a_stopping_leader_turns_to_another_successor_if_the_first_is_frozen() {
-    for frozen in 0..2 {
+fn a_stopping_leader_turns_to_another_successor_if_the_first_does_not_react() {
+    let [first_choice, second_choice] = [None, Some(raft::MessageKind::TimeoutNow)].map(|lost| {
         let mut trio = Trio::start(|_| ());
         let old = trio.leader();
-        let (frozen, healthy) = (others(old)[frozen], others(old)[1 - frozen]);
-        trio.paused.insert(frozen);
+        trio.lost = lost;
         trio.members[old].queues.to_raft(ToRaft::Stop);
-        trio.pass(Duration::from_millis(1500));
-        assert_eq!(trio.leader_of(healthy), Some(healthy));
-    }
+        trio.pass(Duration::from_millis(500));
+        trio.lost = None;
+        trio.pass(Duration::from_secs(1));
+        let successor = trio.leader_of(others(old)[0]).filter(|leader| *leader != old);
+        successor.expect("it has handed over")
+    });
+    assert_ne!(first_choice, second_choice);
 }
 
 /// A client may give up within the election timeout, and its hang-up may be lost with the leader.

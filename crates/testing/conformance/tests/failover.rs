@@ -88,6 +88,6 @@ fn a_removed_leader_closes_its_client_port_without_waiting_for_a_successor() {
     let address = ("127.0.0.1", cluster.members[0].client_port());
     eventually("the port is closed", || TcpStream::connect(address).err());
     let log = cluster.server(0).log();
-    assert!(!log.contains("skipped leadership transfer"), "{log}");
+    assert!(!log.contains("leadership transfer failed"), "{log}");
     cluster.put(1, "afterwards");
 }

@@ -22,6 +22,7 @@ use signal_hook::low_level::emulate_default_handler;
 use crate::auto_cluster::{self, Restart};
 use crate::bootstrap::StartError;
 use crate::driver::Event;
+use crate::front_thread::stopping::STOP_GRACE;
 use crate::repair;
 use crate::server::{Server, texts};
 
@@ -248,7 +249,7 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
     let list_may_change = auto_settings
         .as_ref()
         .is_some_and(|settings| !settings.file.is_empty());
-    let stop_timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_ms);
+    let stop_timeout = STOP_GRACE + 2 * Duration::from_millis(config.election_ms);
     let (sender, events) = channel();
     let signals = Signals::default();
     if let Err(error) = watch_signals(sender.clone(), &signals, log) {

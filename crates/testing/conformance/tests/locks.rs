@@ -1,7 +1,7 @@
 //! Tests locks and elections through the JSON gateway while clients wait or disconnect, leases expire, and the member
 //! restarts. The scenarios run against both etcd and Mainstay, and the results must match.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::thread::{JoinHandle, spawn};
@@ -470,6 +470,8 @@ fn a_stopping_member_serves_its_streams_until_its_requests_have_finished() {
         })
     };
     wait_for_event("key-before");
+    let mut json_watch = watch_through_gateway(stopping, "key-meanwhile");
+    assert!(json_watch.any(|line| line.contains("created")));
     let calls = [1, 2].map(|lease| join_queue(stopping, lease));
     cluster.server(0).signal("TERM");
     eventually("the port is closed", || {
@@ -477,8 +479,19 @@ fn a_stopping_member_serves_its_streams_until_its_requests_have_finished() {
     });
     post(other, "kv/put", &json!({ "key": bytes("key-meanwhile") }));
     wait_for_event("key-meanwhile");
+    assert!(json_watch.any(|line| line.contains("events")));
     watch.kill().and_then(|()| watch.wait()).expect("it ends");
     drop(calls.map(JoinHandle::join));
+}
+
+/// Watches `key` over HTTP/1.1, and returns the lines of the response.
+fn watch_through_gateway(port: u16, key: &str) -> impl Iterator<Item = String> {
+    let body = json!({ "create_request": { "key": bytes(key) } });
+    let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("it connects");
+    socket
+        .write_all(request("watch", &body).as_bytes())
+        .expect("it sends");
+    BufReader::new(socket).lines().map_while(Result::ok)
 }
 
 /// Starts a call for the lock "l" with a new lease, whose ID is also its place in the queue.

@@ -6,13 +6,14 @@
 //! The protocol code starts a call through [`Front`]. If the frontend can't answer at once, the call gets a token, and
 //! its [`Owner`] is called back later by `rounds`, the task that exchanges messages with the stages. `call` wraps this
 //! callback interface in futures, and `large_responses` streams big reads. `measure` and `counting` record metrics and
-//! usage statistics.
+//! usage statistics, and `stopping` dismisses the clients.
 
 pub mod call;
 pub mod counting;
 pub mod large_responses;
 mod measure;
 mod rounds;
+pub mod stopping;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -181,45 +182,10 @@ pub struct Front {
     pub metrics_turn: tokio::sync::Mutex<()>,
     /// Makes connections that have a backlog of work take turns. See [`Front::next_busy_turn`].
     busy_turn: tokio::sync::Mutex<()>,
-    /// The server is stopping: connections finish their in-flight requests and end.
-    stopping: Cell<bool>,
-    /// The requests have finished on all front threads, so the endless streams end too.
-    closing: Cell<bool>,
-    close_notify: tokio::sync::Notify,
-    connections: Cell<usize>,
-    /// How many of those connections are [`Lingering`].
-    lingering: Cell<usize>,
+    stop: stopping::Stop,
     last_connection_number: Cell<u64>,
     /// When we last logged closing a connection to free its memory, in seconds since the clock started.
     eviction_logged_at: Cell<Option<u64>>,
-    stop_notify: tokio::sync::Notify,
-    empty_notify: tokio::sync::Notify,
-}
-
-/// Counts as an open connection until it is dropped.
-pub struct OpenConnection(Rc<Front>);
-
-impl Drop for OpenConnection {
-    fn drop(&mut self) {
-        self.0.connections.update(|count| count - 1);
-        self.0.empty_notify.notify_waiters();
-    }
-}
-
-/// Marks a connection of a stopping server that has only [endless](is_endless) streams left, and so doesn't hold up the stop.
-pub struct Lingering(Rc<Front>);
-
-impl Drop for Lingering {
-    fn drop(&mut self) {
-        self.0.lingering.update(|count| count - 1);
-    }
-}
-
-/// Whether a call goes on until somebody ends it, as a watch does, so that a stopping server can't wait for it.
-pub fn is_endless(route: listener::route::Route) -> bool {
-    use listener::route::Route::Member;
-    route.shape() != api::method::Shape::Unary
-        && !matches!(route, Member(Method::Snapshot | Method::RangeStream))
 }
 
 impl Front {
@@ -236,22 +202,10 @@ impl Front {
             mailbox,
             metrics_turn: tokio::sync::Mutex::default(),
             busy_turn: tokio::sync::Mutex::default(),
-            stopping: Cell::new(false),
-            closing: Cell::new(false),
-            close_notify: tokio::sync::Notify::new(),
-            connections: Cell::new(0),
-            lingering: Cell::new(0),
+            stop: stopping::Stop::default(),
             last_connection_number: Cell::new(0),
             eviction_logged_at: Cell::new(None),
-            stop_notify: tokio::sync::Notify::new(),
-            empty_notify: tokio::sync::Notify::new(),
         })
-    }
-
-    /// Registers an open connection, which is counted until the returned guard is dropped.
-    pub fn open_connection(self: &Rc<Front>) -> OpenConnection {
-        self.connections.set(self.connections.get() + 1);
-        OpenConnection(self.clone())
     }
 
     /// A new value for [`Context::connection`].
@@ -272,25 +226,6 @@ impl Front {
             std::thread::yield_now();
         }
         poll_sockets().await;
-    }
-
-    pub fn linger(self: &Rc<Front>) -> Lingering {
-        self.lingering.update(|count| count + 1);
-        self.empty_notify.notify_waiters();
-        Lingering(self.clone())
-    }
-
-    /// Waits until all connections have ended. Before [`Front::close`], those that are [`Lingering`] don't count.
-    pub async fn wait_until_empty(&self) {
-        while self.connections.get()
-            > if self.is_closing() {
-                0
-            } else {
-                self.lingering.get()
-            }
-        {
-            self.empty_notify.notified().await;
-        }
     }
 
     pub fn now(&self) -> api::clock::Instant {
@@ -499,39 +434,6 @@ impl Front {
     pub fn fail(&self, error: &mvcc::Error) {
         self.frontend.borrow_mut().fail(error);
         self.mailbox.notify();
-    }
-
-    pub fn is_stopping(&self) -> bool {
-        self.stopping.get()
-    }
-
-    /// Waits until the server begins to stop.
-    pub async fn stopped(&self) {
-        let notified = self.stop_notify.notified();
-        if !self.is_stopping() {
-            notified.await;
-        }
-    }
-
-    /// Tells all connections to finish.
-    pub fn stop(&self) {
-        self.stopping.set(true);
-        self.stop_notify.notify_waiters();
-    }
-
-    pub fn is_closing(&self) -> bool {
-        self.closing.get()
-    }
-
-    /// Completes when [`Front::close`] is next called.
-    pub async fn closed(&self) {
-        self.close_notify.notified().await;
-    }
-
-    /// Tells the connections that are left after [`Front::stop`] to end their streams.
-    pub fn close(&self) {
-        self.closing.set(true);
-        self.close_notify.notify_waiters();
     }
 }
 

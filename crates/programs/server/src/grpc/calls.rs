@@ -31,7 +31,8 @@ use super::ready_calls::ReadyCalls;
 use super::sender::Sender;
 use super::trace::CallTrace;
 use super::{http_calls, pieces, stats};
-use crate::front_thread::{Front, Owner, Started, counting, is_endless};
+use crate::front_thread::stopping::is_endless;
+use crate::front_thread::{Front, Owner, Started, counting};
 use crate::http::{HttpRoutes, SharedConnection};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::health;
@@ -159,6 +160,8 @@ pub(super) struct Calls {
     version: (Option<String>, usize),
     message_bytes_max: usize,
     slots: Slab<Call>,
+    /// How many endless streams the JSON gateway serves on this connection.
+    endless_http_calls: Rc<Cell<usize>>,
     pub(super) memory: Budget,
     /// How much of [`TURN_COST_MAX`] the current turn has used.
     turn_cost: usize,
@@ -177,6 +180,7 @@ impl Calls {
             front,
             policy,
             slots: Slab::new(),
+            endless_http_calls: Rc::default(),
             memory,
             turn_cost: 0,
             left_over: VecDeque::new(),
@@ -305,8 +309,12 @@ impl Calls {
             number: self.connection_number,
             memory: self.memory.clone(),
         };
+        let endless_calls = self.endless_http_calls.clone();
+        let endless = usize::from(head.get(":path").is_some_and(crate::http::is_endless_call));
         tokio::task::spawn_local(async move {
+            endless_calls.update(|count| count + endless);
             http_calls::exchange(front, head, stream, routes, connection).await;
+            endless_calls.update(|count| count - endless);
             drop(reservation);
         });
     }
@@ -765,8 +773,9 @@ impl Calls {
         self.is_turn_over()
     }
 
-    pub(super) fn has_only_endless_streams(&self) -> bool {
-        !self.slots.is_empty() && self.slots.iter().all(|(_, call)| is_endless(call.route))
+    pub(super) fn endless_streams(&self) -> usize {
+        let grpc_calls = self.slots.iter().filter(|(_, call)| is_endless(call.route));
+        grpc_calls.count() + self.endless_http_calls.get()
     }
 
     /// Ends all streams because the server stops, as grpc-go does after its graceful stop has timed out.

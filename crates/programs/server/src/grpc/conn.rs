@@ -46,12 +46,10 @@ where
             task.handler.end_streams();
         }
         let turn = task.poll_turn(cx);
-        let ended = task
-            .connection()
-            .open_streams()
-            .saturating_sub(task.handler.len());
+        let open = task.connection().open_streams();
+        let ended = open.saturating_sub(task.handler.len());
         buffers.set(task.connection().buffered_bytes() + ended * ENDED_STREAM_BYTES);
-        let lingers = is_stopping && ended == 0 && task.handler.has_only_endless_streams();
+        let lingers = is_stopping && open > 0 && open <= task.handler.endless_streams();
         lingering = lingers.then(|| lingering.take().unwrap_or_else(|| front.linger()));
         turn
     };

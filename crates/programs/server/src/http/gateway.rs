@@ -22,6 +22,7 @@ use tokio::sync::SemaphorePermit;
 use super::body::{Body, Inbound};
 use super::protojson::{self, Requests};
 use super::{ClientAddress, ClientName, SharedConnection, json_pieces, json_response, routes, text_response};
+use crate::front_thread::stopping::is_endless;
 use crate::front_thread::{Common, Front, call};
 use crate::metrics::UNKNOWN_VERSION;
 use crate::services::auth::Bearer;
@@ -87,6 +88,12 @@ fn routed(path: &str, verb: &http::Method) -> Result<Route, Code> {
         true => Ok(route),
         false => Err(Code::Unimplemented),
     }
+}
+
+/// Whether a request for this path, such as `/v3/watch`, opens an [endless](is_endless) stream.
+pub fn is_endless_call(path: &str) -> bool {
+    let method = path.splitn(3, '/').nth(2);
+    method.and_then(routes::route).is_some_and(is_endless)
 }
 
 /// The response for an unknown path or a wrong HTTP method. etcd 3.5 uses grpc-gateway v1, which answers in plain text.
@@ -294,15 +301,14 @@ impl Exchange {
             (Route::Member(method), message) => self.open(method, message).unwrap_or_else(Source::Refused),
             (Route::Health(_), _) => return Err(Status::new(Code::NotFound, "Not Found")),
         };
-        let stopped = {
-            let front = self.front.clone();
-            Box::pin(async move {
-                match crate::front_thread::is_endless(route) {
-                    true => front.stopped().await,
-                    false => front.closed().await,
-                }
-            })
-        };
+        let front = self.front.clone();
+        // An HTTP/2 connection may carry other calls too, so it decides for itself whether it lingers.
+        let lingers = is_endless(route) && !matches!(self.body, Inbound::Http2(_));
+        let lingering = lingers.then(|| front.linger());
+        let stopped = Box::pin(async move {
+            front.closed().await;
+            drop(lingering);
+        });
         let mut lines = Lines {
             duplex: route.shape() == Shape::Duplex,
             deadline: self.context.deadline.map(|at| {

@@ -37,6 +37,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+pub use self::gateway::is_endless_call;
 use self::metered::{MessageEnd, Metered};
 use crate::front_thread::Front;
 pub use body::{Body, Inbound};

@@ -11,7 +11,6 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
 
 use api::error::{self, Code, Status, undecodable};
 use api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
@@ -24,14 +23,11 @@ use member::frontend::{self, Credentials, Frame, StreamPoll, Token};
 use prost::Message;
 use recipes::{Call, Input, Next};
 
+use crate::front_thread::stopping::STOP_GRACE;
 use crate::front_thread::{Front, call};
 
 /// The approximate number of bytes that a call uses, not counting the copies of its request.
 const CALL_BYTES: usize = 2 << 10;
-
-/// How long a call may go on waiting for its lock while the server stops. The server waits two election timeouts longer, which
-/// leaves the call time to delete its key.
-const STOP_GRACE: Duration = Duration::from_secs(5);
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 

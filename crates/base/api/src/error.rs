@@ -426,11 +426,29 @@ pub const NOT_CAUGHT_UP: Status = Status::new(
     "mainstay: no leader has brought this member up to date since it started, so its users and roles may be outdated. \
      Use another member, or restart it with --serve-before-ready to read its data anyway",
 );
-/// The member's keys differ from those of most voters.
+/// The request needs a damaged page. The code makes clients send a read to another member.
+pub const DAMAGED: Status = Status::new(
+    Code::Unavailable,
+    "mainstay: this member's data file is damaged in a page that the request needs. Use another member, and run mainstay \
+     doctor",
+);
+/// Like [`DAMAGED`] for a write, which must not be repeated.
+pub const RESPONSE_DAMAGED: Status = Status::new(
+    Code::Internal,
+    "mainstay: the request was carried out, but this member's data file is damaged in a page that the response needs. \
+     Run mainstay doctor",
+);
+/// The member needs a damaged page in order to apply the log.
+pub const SIDELINED: Status = Status::new(
+    Code::Unavailable,
+    "mainstay: this member's data file is damaged, so it serves no data until it is repaired. Use another member, and \
+     run mainstay doctor",
+);
+/// The member's data differs from that of most voters.
 pub const OUTVOTED: Status = Status::new(
     Code::Unavailable,
-    "mainstay: this member has other keys than most of its cluster, so it serves no data. Use another member, and run \
-     mainstay doctor",
+    "mainstay: this member has other keys, leases, users or members than most of its cluster, so it serves no data. Use \
+     another member, and run mainstay doctor",
 );
 /// Returned instead of [`NOT_CAUGHT_UP`] for writes. etcd's client sends a write to another member only if it has failed
 /// with these very words, which tell it that nothing was done (etcd: client/v3/retry.go, isSafeRetryMutableRPC).

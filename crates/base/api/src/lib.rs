@@ -5,12 +5,14 @@
 //!
 //! - `error` has the API's errors, `method` lists its gRPC methods, and `keys` computes key ranges.
 //! - `url` and `version` parse member URLs and version numbers by etcd's rules.
+//! - `comparison` has our own messages for comparing the members' data.
 //! - `clock` and `auth` let callers supply time and cryptography, so that the core logic stays deterministic.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod auth;
 pub mod clock;
+pub mod comparison;
 pub mod error;
 pub mod keys;
 pub mod method;

@@ -119,7 +119,7 @@ pub struct Config {
     /// `--compact-hash-check-time`, if the feature gate `CompactHashCheck` is on: the interval at which the leader
     /// compares the hashes of compactions; 0 means never.
     pub compact_hash_check_time: Duration,
-    /// `--data-check-interval`: how often the member scrubs its data file and compares its keys; 0 means never.
+    /// `--data-check-interval`: how often the member scrubs its data file and compares its data; 0 means never.
     pub data_check_interval: Duration,
     /// `--downgrade-check-time`.
     pub downgrade_check_time: Duration,
@@ -176,16 +176,10 @@ impl Config {
         }
     }
 
-    /// How long after its start the member first scrubs its data file. That is ten minutes by default, so that a member
-    /// is checked even if it never runs for a whole day.
+    /// How long after its start the member first scrubs and compares its data file. That is ten minutes by default, so that
+    /// a member is checked even if it never runs for a whole day.
     pub(crate) fn first_data_check(&self) -> Option<Duration> {
         Some(self.data_check_interval / 144).filter(|after| !after.is_zero())
-    }
-
-    /// The same for comparing its keys, which is left to etcd's checks if the operator has turned them on.
-    pub(crate) fn first_self_check(&self) -> Option<Duration> {
-        let is_ours = self.corrupt_check_time.is_zero() && self.compact_hash_check_time.is_zero();
-        self.first_data_check().filter(|_| is_ours)
     }
 
     /// The file that exists while the member with this ID is outvoted.

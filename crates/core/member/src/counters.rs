@@ -59,9 +59,9 @@ pub struct StageCounters {
     pub wal_repairs: Counter,
     /// How much of the data file the current pass has added checksums for, in bytes.
     pub protected_bytes: Counter,
-    /// 1 if the last comparison has found a voter with other keys, unless most voters agree with this member.
+    /// 1 if the last comparison has found a voter with other data, unless most voters agree with this member.
     pub data_differs: Counter,
-    /// Finished attempts to compare this member's keys with the others.
+    /// Finished attempts to compare this member's data with the others.
     pub comparisons: Counter,
     /// Granted leases.
     pub leases_granted: Counter,

@@ -231,7 +231,7 @@ pub(crate) fn compare_compaction(leader: MemberId, own: KeyValueHash, hashes: &P
     finding
 }
 
-/// How a member's keys compare with those of the voters.
+/// How a member's data compares with that of the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     /// Most voters have the same.
@@ -244,14 +244,13 @@ pub(crate) enum Standing {
     Unknown,
 }
 
-/// Judges a member by its own hash and those of all other voters. Learners and read replicas have no say, because any
-/// number of them can have copied the same damage from one leader.
-pub(crate) fn standing(own: KeyValueHash, is_voter: bool, voters: &PeerHashes) -> Standing {
-    let mut hashes = comparable(own, voters).chain(is_voter.then_some(own.hash));
-    match majority(hashes.clone(), voters.len() + usize::from(is_voter)) {
-        Some(hash) if hash == own.hash => Standing::Agrees,
+/// Judges a member's own answer by the `votes` of some of its cluster's `voters`, of which it may be one. Learners and read
+/// replicas have no say, because any number of them can have copied the same damage from one leader.
+pub(crate) fn standing<T: Copy + PartialEq>(own: T, votes: &[T], voters: usize) -> Standing {
+    match majority(votes.iter().copied(), voters) {
+        Some(vote) if vote == own => Standing::Agrees,
         Some(_) => Standing::Outvoted,
-        None if hashes.any(|hash| hash != own.hash) => Standing::Differs,
+        None if votes.iter().any(|vote| *vote != own) => Standing::Differs,
         None => Standing::Unknown,
     }
 }
@@ -313,22 +312,19 @@ mod tests {
 
     #[test]
     fn only_a_majority_of_all_voters_can_outvote_a_member() {
-        let (good, bad, compacted) = (peer(7, 10, 20), peer(8, 10, 20), peer(8, 11, 20));
-        let table: [(bool, &[Option<PeerHash>], Standing); 10] = [
-            (true, &[good, bad], Standing::Agrees),
-            (true, &[good, None], Standing::Agrees),
-            (true, &[bad, bad], Standing::Outvoted),
-            (true, &[bad, None], Standing::Differs),
-            (true, &[bad], Standing::Differs),
-            (true, &[bad, peer(9, 10, 20)], Standing::Differs),
-            (true, &[compacted, compacted], Standing::Unknown),
-            (true, &[bad, bad, good, None], Standing::Differs),
-            (false, &[bad], Standing::Outvoted),
-            (false, &[good, None, None], Standing::Unknown),
-        ];
-        for (is_voter, hashes, expected) in table {
-            let voters = (2..).map(MemberId).zip(hashes.iter().copied()).collect();
-            assert_eq!(standing(OWN, is_voter, &voters), expected, "{hashes:?}");
+        // Our own answer is "a". A learner's isn't among the votes.
+        for (votes, voters, expected) in [
+            ("aab", 3, Standing::Agrees),
+            ("aa", 3, Standing::Agrees),
+            ("abb", 3, Standing::Outvoted),
+            ("ab", 3, Standing::Differs),
+            ("ab", 2, Standing::Differs),
+            ("abc", 3, Standing::Differs),
+            ("a", 3, Standing::Unknown),
+            ("abba", 5, Standing::Differs),
+            ("b", 1, Standing::Outvoted),
+        ] {
+            assert_eq!(standing(b'a', votes.as_bytes(), voters), expected, "{votes}");
         }
     }
 

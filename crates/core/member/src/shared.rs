@@ -445,7 +445,7 @@ impl Shared {
         self.fenced.load(Ordering::SeqCst)
     }
 
-    /// Whether most voters agree on other keys than this member has. It then withholds its data.
+    /// Whether most voters agree on other data than this member has. It then withholds its data.
     pub fn is_outvoted(&self) -> bool {
         self.outvoted.load(Ordering::SeqCst)
     }

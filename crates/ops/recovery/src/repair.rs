@@ -537,9 +537,9 @@ impl<'a> Repair<'a> {
 
     /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is removed.
     fn prepare(&self, copy: &Path, needs_checksums: bool) -> Result<PathBuf, Obstacle> {
-        let is_protected =
-            local::open(self.dirs, copy).is_ok_and(|db| db.is_some_and(|db| db.snapshot().is_protected()));
-        let Some((end, _)) = (self.dirs.end_if_intact(copy)).filter(|_| is_protected || !needs_checksums)
+        let has_checksums =
+            local::open(self.dirs, copy).is_ok_and(|db| db.is_some_and(|db| db.snapshot().has_checksums()));
+        let Some((end, _)) = (self.dirs.end_if_intact(copy)).filter(|_| has_checksums || !needs_checksums)
         else {
             drop(self.dirs.disk.remove_file(copy));
             return Err(Obstacle::Lasting("the copy is damaged too".to_owned()));

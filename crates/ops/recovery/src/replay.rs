@@ -130,7 +130,7 @@ pub(crate) fn catch_up(
                 expected.applied < Some(end),
             );
             expected.check_revision(aside::revision_of(&copy)?.max(Revision(1)), is_ahead)?;
-            if damaged.is_protected() {
+            if damaged.has_checksums() {
                 compare(&copy, damaged, is_ahead)?;
             }
         }
@@ -179,7 +179,7 @@ pub(crate) fn catch_up(
         let (_, _, revision) = replayer.position();
         expected.check_revision(revision, false)?;
         // Without checksums, a row that differs is more likely to be damaged itself.
-        if damaged.is_protected() || !doubts.is_empty() {
+        if damaged.has_checksums() || !doubts.is_empty() {
             let replayed = replayer.flush().map_err(Error::Replay)?;
             let unreadable = compare(&replayed, damaged, false)?;
             doubts.retain(|revision, _| unreadable.iter().any(|range| range.contains(revision)));

@@ -117,7 +117,7 @@ impl<'a> Checker<'a> {
 
     /// Checks that one of the two meta pages in the file matches the metadata that we have in memory.
     fn stored_meta(&mut self) {
-        let mut bytes = [0; crate::meta::SEALED_BYTES];
+        let mut bytes = [0; crate::meta::USED_BYTES];
         let mut stored = Vec::new();
         for slot in 0..2 {
             let offset = slot * self.pager.page_size as u64;

@@ -13,7 +13,10 @@ const BYTES_MAX: usize = 16 << 20;
 /// the copy are nearly full. Fails if `src` has nested buckets, which etcd never creates. For each commit except the
 /// last, calls `progress` with that commit's size in bytes.
 pub fn compact(src: &Snapshot, dst: &Db, progress: &mut dyn FnMut(u64)) -> Result<(), Error> {
-    dst.inner.writer()?.may_vouch &= src.is_protected();
+    dst.inner.writer()?.may_vouch &= src.has_checksums();
+    dst.inner
+        .confirms
+        .fetch_and(src.is_protected(), std::sync::atomic::Ordering::SeqCst);
     let mut batch = Batch::new();
     let mut bytes = 0;
     for name in src.buckets(Wait::Block)? {

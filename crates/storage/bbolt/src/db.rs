@@ -105,6 +105,8 @@ pub(crate) struct Inner {
     stamp: AtomicU64,
     /// The stamp for the following commits, or 0.
     next_stamp: AtomicU64,
+    /// Whether the next commit records that the content is [confirmed](Db::confirm).
+    pub(crate) confirms: AtomicBool,
 }
 
 /// Tracks the newest committed state of the file, and which states readers are still using.
@@ -135,7 +137,7 @@ pub(crate) struct Writer {
     /// The meta page that we found when opening the file, if a full disk has so far kept us from making it durable.
     /// This becomes `None` once the page is known to be durable.
     unsettled: Option<FoundMeta>,
-    /// Whether a commit may declare an unprotected file protected. Merely having rewritten all its pages isn't enough,
+    /// Whether a commit may declare the file's checksums complete. Merely having rewritten all its pages isn't enough,
     /// because their content may have been damaged before.
     pub(crate) may_vouch: bool,
 }
@@ -180,6 +182,7 @@ impl Db {
                     may_vouch: is_new,
                 }),
                 poisoned: AtomicBool::new(false),
+                confirms: AtomicBool::new(is_new),
                 settled: AtomicBool::new(settled),
                 stamp: AtomicU64::new(opened.stamp.map_or(0, NonZeroU64::get)),
                 next_stamp: AtomicU64::new(0),
@@ -276,6 +279,12 @@ impl Db {
             ..before
         };
         Ok(Stream::with_unwritten(snapshot, meta, unwritten.into()))
+    }
+
+    /// Makes the next commit record that the content is known to be right, as that of a new file is. The record lasts
+    /// until another program commits, which includes Mainstay 1.2.0.
+    pub fn confirm(&self) {
+        self.inner.confirms.store(true, Ordering::SeqCst);
     }
 
     /// Searches the file for free pages, if it was opened with `find_free_pages_later`. Commits continue
@@ -519,6 +528,7 @@ impl Inner {
             freelist: None,
             high_water: writer.space.high_water(),
             txid: before.txid + 1,
+            is_confirmed: before.is_confirmed || self.confirms.load(Ordering::SeqCst),
             ..*before
         };
         Ok((meta, dirty))

@@ -12,6 +12,7 @@
 //! 72  FNV-1a 64 over bytes 16..72, u64            (all little-endian)
 //! 80  stamp u64 | stamp XOR checksum u64          (ours; bbolt writes zeros here, and never reads them)
 //! 96  the root's seal, 5 bytes | CRC-32C over bytes 16..80 and that seal, u32        (likewise)
+//! 105 bytes 72..76 again, if the content is confirmed                                (likewise)
 //! ```
 //! Source: bbolt internal/common/meta.go.
 
@@ -25,7 +26,9 @@ pub(crate) const META_BYTES: usize = 80;
 /// Like [`META_BYTES`], but including the stamp. See [`crate::Db::set_stamp`].
 pub(crate) const STAMPED_BYTES: usize = 96;
 /// Like [`STAMPED_BYTES`], but including the root's seal.
-pub(crate) const SEALED_BYTES: usize = STAMPED_BYTES + SEAL_BYTES + 4;
+const SEALED_BYTES: usize = STAMPED_BYTES + SEAL_BYTES + 4;
+/// The size of the part of a meta page that we use.
+pub(crate) const USED_BYTES: usize = SEALED_BYTES + 4;
 /// The number of pages in a new file: two meta pages, an empty freelist and an empty leaf.
 pub(crate) const FRESH_PAGES: u64 = 4;
 
@@ -45,6 +48,8 @@ pub(crate) struct Meta {
     /// The high-water mark: the first page that was never allocated.
     pub(crate) high_water: u64,
     pub(crate) txid: u64,
+    /// See [`crate::Db::confirm`]. It only counts if the root has a seal.
+    pub(crate) is_confirmed: bool,
 }
 
 /// Whether `start`, the first 20 or more bytes of a file, has bbolt's magic number. The rest of the page may still be
@@ -54,7 +59,7 @@ pub fn is_meta_page(start: &[u8]) -> bool {
 }
 
 impl Meta {
-    /// Decodes a meta page, or its first [`SEALED_BYTES`]. The error says what is wrong with it.
+    /// Decodes a meta page, or its first [`USED_BYTES`]. The error says what is wrong with it.
     pub(crate) fn decode(page: &[u8]) -> Result<Meta, &'static str> {
         if page.len() < META_BYTES {
             return Err("shorter than a meta page");
@@ -68,17 +73,18 @@ impl Meta {
         if read_u64(page, 72) != fnv1a(&page[HEADER_BYTES..72]) {
             return Err("wrong checksum");
         }
-        let freelist = read_u64(page, 48);
+        let (freelist, seal) = (read_u64(page, 48), read_seal(page));
         Ok(Meta {
             page_size: read_u32(page, 24),
             root: Link {
                 id: read_u64(page, 32),
-                seal: read_seal(page),
+                seal,
             },
             sequence: read_u64(page, 40),
             freelist: (freelist != NO_FREELIST).then_some(freelist),
             high_water: read_u64(page, 56),
             txid: read_u64(page, 64),
+            is_confirmed: seal != Seal::None && page.get(SEALED_BYTES..USED_BYTES) == Some(&page[72..76]),
         })
     }
 
@@ -100,6 +106,9 @@ impl Meta {
             self.root.seal.encode(&mut page[STAMPED_BYTES..]);
             let tie = seal_tie(&page);
             page[SEALED_BYTES - 4..SEALED_BYTES].copy_from_slice(&tie.to_le_bytes());
+            if self.is_confirmed {
+                page.copy_within(72..76, SEALED_BYTES);
+            }
         }
         page
     }
@@ -154,6 +163,7 @@ pub(crate) fn fresh_file(page_size: u32) -> Vec<u8> {
             freelist: Some(2),
             high_water: FRESH_PAGES,
             txid,
+            is_confirmed: false,
         };
         file.extend(meta.encode(txid));
     }
@@ -194,6 +204,7 @@ mod tests {
             freelist: None,
             high_water: 12,
             txid: 5,
+            is_confirmed: true,
         };
         let page = meta.encode(1);
         assert_eq!(Meta::decode(&page), Ok(meta));

@@ -13,7 +13,7 @@ use disk::{Disk, File, Lock, Open};
 use crate::buffers::PageBuffers;
 use crate::cache::Cache;
 use crate::error::is_out_of_space;
-use crate::meta::{FRESH_PAGES, META_BYTES, Meta, SEALED_BYTES, fresh_file, page_size_is_valid};
+use crate::meta::{FRESH_PAGES, META_BYTES, Meta, USED_BYTES, fresh_file, page_size_is_valid};
 use crate::page::{FREELIST, HEADER_BYTES, read_u16, read_u64};
 use crate::pager::Pager;
 use crate::space::{PageSet, Run};
@@ -173,7 +173,7 @@ fn initialise_if_new(disk: &dyn Disk, file: &dyn File, path: &Path, page_size: u
 /// we try every possible page size (bbolt: db.go getPageSize).
 fn choose_meta(file: &dyn File, path: &Path, file_bytes: u64) -> Result<(u64, Meta), Error> {
     let read = |offset: u64| -> Result<Vec<u8>, Error> {
-        let mut bytes = [0; SEALED_BYTES];
+        let mut bytes = [0; USED_BYTES];
         match file.read_at(&mut bytes, offset) {
             Ok(n) => Ok(bytes[..n].to_vec()),
             // We don't fall back to the other meta page, because this one may be newer and become readable again.

@@ -27,7 +27,7 @@ impl Protect {
         Protect {
             db: db.clone(),
             read_bytes: 0,
-            is_done: db.snapshot().is_protected(),
+            is_done: db.snapshot().has_checksums(),
         }
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use disk::{Disk, File, Open};
 
 use crate::free_pages;
-use crate::meta::{META_BYTES, Meta, SEALED_BYTES, STAMPED_BYTES, fnv1a, page_size_is_valid};
+use crate::meta::{META_BYTES, Meta, STAMPED_BYTES, USED_BYTES, fnv1a, page_size_is_valid};
 use crate::open::open;
 use crate::page::{
     BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, FREELIST, HEADER_BYTES, LEAF, META, read_u16, read_u32,
@@ -435,7 +435,7 @@ impl RawFile {
     pub fn drop_checksums(&self) -> Result<(), PageError> {
         for id in 0..self.pages.min(2) {
             let offset = id * self.page_size + STAMPED_BYTES as u64;
-            self.file.write_at(&[0; SEALED_BYTES - STAMPED_BYTES], offset)?;
+            self.file.write_at(&[0; USED_BYTES - STAMPED_BYTES], offset)?;
         }
         Ok(self.file.sync_all()?)
     }

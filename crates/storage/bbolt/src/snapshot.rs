@@ -156,11 +156,16 @@ impl Snapshot {
         self.pin.state.meta.txid
     }
 
-    /// Whether every page has a checksum, and the content has either always had one or been vouched for. If not,
-    /// see [`crate::Protect`].
+    /// Whether every page has a checksum, because it has always had one or because [`crate::Protect`] has added it.
+    #[must_use]
+    pub fn has_checksums(&self) -> bool {
+        self.pin.state.meta.root.seal.covers_tree()
+    }
+
+    /// Whether the file has its checksums, and its content is [confirmed](crate::Db::confirm).
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        self.pin.state.meta.root.seal.covers_tree()
+        self.has_checksums() && self.pin.state.meta.is_confirmed
     }
 
     /// See [`Db::damage`](crate::Db::damage).

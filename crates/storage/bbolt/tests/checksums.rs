@@ -68,7 +68,7 @@ fn sample(rng: &mut fastrand::Rng) -> (Vec<u8>, Model, Vec<u8>) {
     (0..4).for_each(|_| change(&db, rng));
     let before = stream(&db.snapshot());
     change(&db, rng);
-    assert!(db.snapshot().is_protected());
+    assert!(db.snapshot().has_checksums());
     (stream(&db.snapshot()), dump(&db.snapshot()), before)
 }
 
@@ -133,7 +133,7 @@ fn a_flipped_bit_in_the_meta_page_does_not_turn_the_checksums_off() {
         let mut damaged = file.clone();
         (0..2).for_each(|meta| damaged[meta * PAGE + bit / 8] ^= 1 << (bit % 8));
         assert!(
-            open(&disk_with(&damaged)).unwrap().snapshot().is_protected(),
+            open(&disk_with(&damaged)).unwrap().snapshot().has_checksums(),
             "{bit}"
         );
     }
@@ -188,12 +188,12 @@ fn a_file_becomes_protected_between_commits_restarts_and_shrinking() {
         let disk = unprotected(&sample(&mut rng).0);
         let mut steps = 0;
         while let db = open(&disk).unwrap()
-            && !db.snapshot().is_protected()
+            && !db.snapshot().has_checksums()
         {
             let (model, mut protect) = (dump(&db.snapshot()), Protect::new(&db));
             protect.step(3).unwrap();
             assert!(dump(&db.snapshot()) == model);
-            assert!(db.snapshot().is_protected() || !protect.is_done());
+            assert!(db.snapshot().has_checksums() || !protect.is_done());
             match rng.u8(..16) {
                 0 => change(&db, &mut rng),
                 1 => Shrink::new(&db).step(4).unwrap(),
@@ -240,7 +240,7 @@ fn old_trailers_are_ignored_once_another_program_has_written() {
     while !protect.is_done() {
         protect.step(10).unwrap();
     }
-    assert!(db.snapshot().is_protected() && dump(&db.snapshot()) != model);
+    assert!(db.snapshot().has_checksums() && dump(&db.snapshot()) != model);
     assert_sound(&db, "edited");
 }
 
@@ -255,7 +255,7 @@ fn a_branch_without_room_for_its_trailer_stays_readable() {
     db.commit(&batch).unwrap();
     let mut protect = Protect::new(&db);
     let steps = (0..100).take_while(|_| protect.step(1).is_ok() && !protect.is_done());
-    assert!(steps.count() < 100 && !db.snapshot().is_protected());
+    assert!(steps.count() < 100 && !db.snapshot().has_checksums());
     assert_sound(&db, "no room");
     assert_eq!(dump(&db.snapshot())[&b"b"[..]].len(), 2);
 }

@@ -151,7 +151,7 @@ fn protect_files(judge: fn(&Path)) {
         drop((db, protect));
         let db = common::open(&path, small());
         common::assert_sound(&db, name);
-        assert!(db.snapshot().is_protected() && rows(&db) == before, "{name}");
+        assert!(db.snapshot().has_checksums() && rows(&db) == before, "{name}");
         judge(&path);
     }
 }

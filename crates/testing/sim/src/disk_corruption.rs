@@ -123,8 +123,8 @@ pub fn flip_snapshot_file(disk: &MemDisk, snap_dir: &Path, rng: &mut fastrand::R
 
 /// Flips a bit in the data file's structure or, if the file has checksums, perhaps in a value.
 pub fn flip_data_file(disk: &MemDisk, db: &Path, rng: &mut fastrand::Rng) -> Option<Corruption> {
-    let is_protected = open_copy(disk, db).is_ok_and(|db| db.snapshot().is_protected());
-    match is_protected && rng.bool() {
+    let has_checksums = open_copy(disk, db).is_ok_and(|db| db.snapshot().has_checksums());
+    match has_checksums && rng.bool() {
         true => flip_value(disk, db, rng),
         false => flip_structure(disk, db, rng),
     }

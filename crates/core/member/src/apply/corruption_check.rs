@@ -20,7 +20,7 @@ use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
 use crate::config::Config;
 use crate::hash_comparison::{Finding, PeerHashResponse, PeerHashes, compare, compare_compaction};
-use crate::message::{Comparison, Hashed, JobDone, JobResult, RaftRequest, ToApply, ToRaft};
+use crate::message::{HashPurpose, Hashed, JobDone, JobResult, RaftRequest, ToApply, ToRaft};
 use crate::router::{Job, JobKind, Router};
 
 /// The number of rows that one job hashes before other jobs have their turn.
@@ -274,9 +274,9 @@ impl ApplyStage {
 
     fn compute_own_hash(&mut self, router: &dyn Router) {
         let view = self.views.load();
-        let comparison = Comparison::CorruptionCheck(self.corruption.round);
+        let purpose = HashPurpose::CorruptionCheck(self.corruption.round);
         match view.hash_kv(Revision::ZERO) {
-            Ok(hash) => hash_step(Box::new(hash), comparison, router),
+            Ok(hash) => hash_step(Box::new(hash), purpose, router),
             Err(error) => self.hash_failed(&error, router),
         }
     }
@@ -291,14 +291,14 @@ impl ApplyStage {
         let Hashed {
             hash,
             result,
-            comparison,
+            purpose,
         } = hashed;
         if round != self.corruption.round || self.stopping {
             return;
         }
         match result {
             Err(error) => self.hash_failed(&error, router),
-            Ok(None) => hash_step(hash, comparison, router),
+            Ok(None) => hash_step(hash, purpose, router),
             Ok(Some(found)) => match std::mem::replace(&mut self.corruption.step, Step::Idle) {
                 Step::Hashing => self.request_hashes(found, None, 0, router),
                 Step::HashingAgain { first, hashes } => {
@@ -322,13 +322,13 @@ impl ApplyStage {
     }
 }
 
-pub(super) fn hash_step(mut hash: Box<HashKv>, comparison: Comparison, router: &dyn Router) {
+pub(super) fn hash_step(mut hash: Box<HashKv>, purpose: HashPurpose, router: &dyn Router) {
     router.job(Job::new(JobKind::Hash, move |router: &dyn Router| {
         let result = hash.step(HASH_ROWS_MAX, Wait::Block);
         let hashed = Hashed {
             hash,
             result,
-            comparison,
+            purpose,
         };
         router.to_apply(ToApply::JobDone(JobDone(JobResult::Hashed(hashed))));
     }));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api::clock::Instant;
+use api::comparison::{REPORT_FIELD, Report};
 use api::etcdserverpb::InternalRaftRequest;
 use api::version::Version;
 use bytes::Bytes;
@@ -34,6 +35,8 @@ pub(super) enum InternalProposal {
     CorruptAlarm(MemberId),
     /// Lists the alarms, which is a way to get a new entry that changes nothing.
     Filler,
+    /// The same, with a report for a comparison in its header.
+    Report(Report),
     /// Revokes an expired lease.
     RevokeLease(LeaseId),
     /// Records the remaining times of leases.
@@ -56,6 +59,7 @@ impl InternalProposal {
             InternalProposal::NoSpaceAlarm
             | InternalProposal::Disarm
             | InternalProposal::CorruptAlarm(_)
+            | InternalProposal::Report(_)
             | InternalProposal::Filler => OpKind::Alarm,
             InternalProposal::RevokeLease(_) => OpKind::LeaseRevoke,
             InternalProposal::Checkpoint | InternalProposal::ClearCheckpoint { .. } => {
@@ -78,6 +82,7 @@ impl InternalProposal {
             InternalProposal::Attributes
             | InternalProposal::NoSpaceAlarm
             | InternalProposal::Disarm
+            | InternalProposal::Report(_)
             | InternalProposal::Filler
             | InternalProposal::GuardCompaction
             | InternalProposal::Compaction(_) => false,
@@ -149,7 +154,6 @@ impl InternalProposals {
             proposal.op(),
             OpKind::LeaseRevoke | OpKind::Compaction | OpKind::Alarm
         );
-        self.pending.insert(id, (proposal, now + self.timeout));
         let header = request.header.take_if(|_| is_stamped);
         let mut data = request.encode_to_vec();
         if let Some(mut header) = header.map(|header| header.encode_to_vec()) {
@@ -159,8 +163,12 @@ impl InternalProposals {
                 ..Stamp::default()
             };
             stamp.put(&mut header);
+            if let InternalProposal::Report(report) = &proposal {
+                prost::encoding::message::encode(REPORT_FIELD, report, &mut header);
+            }
             state_machine::wire::put_message(&mut data, 100, &header);
         }
+        self.pending.insert(id, (proposal, now + self.timeout));
         let data = Bytes::from(data);
         match needs_leadership {
             true => RaftRequest::ProposeAsLeader { id, term, data },

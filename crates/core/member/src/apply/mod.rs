@@ -12,11 +12,13 @@ mod alarms;
 mod checkpoints;
 mod commit_schedule;
 mod compaction;
+mod comparison;
 mod corruption_check;
 mod data_file;
 pub(crate) mod defrag;
 mod internal_proposals;
 mod journal;
+mod key_check;
 mod leader_requests;
 mod leases;
 mod membership;
@@ -26,7 +28,6 @@ mod replica;
 mod replies;
 mod retention;
 mod scrubbing;
-mod self_check;
 mod snapshot_install;
 mod storage_version;
 mod version_window;
@@ -43,7 +44,7 @@ use bytes::Bytes;
 use disk::Disk;
 use failpoint::failpoint;
 use gocompat::log::{Level, LogLine};
-use state_machine::{Effect, Machine, ReplyAfter};
+use state_machine::{Effect, Machine, OpKind, ReplyAfter};
 use types::{LogIndex, MemberId, Term};
 
 use crate::compactor::Compactor;
@@ -52,7 +53,7 @@ use crate::convert::committed;
 use crate::error::{ApplyError, Fatal, invariant};
 use crate::measure::{AppliedBatch, AppliedEntry, Measure, Work};
 use crate::message::{
-    ApplyRequest, Comparison, FrontendEvent, JobDone, JobResult, JournalEvent, Leadership, ToApply, ToFront,
+    ApplyRequest, FrontendEvent, HashPurpose, JobDone, JobResult, JournalEvent, Leadership, ToApply, ToFront,
     ToRaft,
 };
 use crate::router::{Job, JobKind, Router, fail};
@@ -63,17 +64,18 @@ use crate::void_entries::VoidEntries;
 use alarms::AlarmChecks;
 use checkpoints::Checkpoints;
 use commit_schedule::{CommitSchedule, Waiting};
+use comparison::Comparison;
 use corruption_check::CorruptionCheck;
 use defrag::Defrag;
 use internal_proposals::{InternalProposal, InternalProposals};
 use journal::JournalProgress;
+use key_check::KeyCheck;
 use leader_requests::{PendingRequest, PendingRequests};
 use readiness::Readiness;
 use replica::Replica;
 use replies::{Held, Replies};
 use retention::Retention;
 use scrubbing::Scrubbing;
-use self_check::SelfCheck;
 use snapshot_install::Installing;
 pub(crate) use version_window::VersionWindow;
 
@@ -113,7 +115,8 @@ pub struct ApplyStage {
     compactor: Option<Compactor>,
     retention: Retention,
     corruption: CorruptionCheck,
-    self_check: SelfCheck,
+    comparison: Comparison,
+    key_check: KeyCheck,
     scrubbing: Scrubbing,
     defrag: Defrag,
     checkpoints: Checkpoints,
@@ -153,7 +156,7 @@ impl ApplyStage {
     pub(crate) fn new(mut parts: Parts, now: Instant) -> ApplyStage {
         let (shared, config) = (parts.shared, parts.config);
         let revision = parts.machine.store().revision();
-        let self_check = SelfCheck::new(&config, &shared, &parts.views.peek().db, now);
+        let comparison = Comparison::new(&config, &shared, &parts.views.peek().db, now);
         let alarms = AlarmChecks::new(&mut parts.machine);
         let mut versions =
             VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);
@@ -186,7 +189,8 @@ impl ApplyStage {
             },
             retention: Retention::new(now),
             corruption: CorruptionCheck::new(&config, now),
-            self_check,
+            comparison,
+            key_check: KeyCheck::Idle,
             scrubbing: Scrubbing::new(&config, now),
             defrag: Defrag::default(),
             checkpoints: Checkpoints::new(parts.checkpoint),
@@ -280,7 +284,7 @@ impl ApplyStage {
                 .next_wake()
                 .filter(|_| matches!(self.installing, Installing::Idle)),
             self.corruption.next_wake(),
-            self.self_check.next_wake(),
+            self.comparison.next_wake(),
             self.scrubbing
                 .next_wake()
                 .filter(|_| matches!(self.installing, Installing::Idle)),
@@ -327,10 +331,11 @@ impl ApplyStage {
             ToApply::JobDone(JobDone(result)) => match result {
                 JobResult::Scanned(scan, result) => self.compaction_scanned(*scan, result, router)?,
                 JobResult::Shrunk(result) => self.shrunk(result, router)?,
-                JobResult::Hashed(hashed) => match hashed.comparison {
-                    Comparison::CorruptionCheck(round) => self.own_hashed(hashed, round, router),
-                    Comparison::SelfCheck(id) => self.self_hashed(hashed, id, router),
+                JobResult::Hashed(hashed) => match hashed.purpose {
+                    HashPurpose::CorruptionCheck(round) => self.own_hashed(hashed, round, router),
+                    HashPurpose::KeyCheck(id) => self.keys_hashed(hashed, id, router),
                 },
+                JobResult::Digested(done) => self.digested(*done, router),
                 JobResult::Scrubbed(pass, is_done) => self.scrubbed(pass, is_done, router)?,
                 JobResult::Checkpoint(done) => self.checkpoint_job_done(done, router)?,
                 JobResult::LimitsRefreshed(file) => self.retention.limits_file = Some(file),
@@ -351,7 +356,7 @@ impl ApplyStage {
             ToApply::Durable => self.send_gated_commit(router),
             ToApply::Dropped { id } => self.proposal_done(id, Err(error::TIMEOUT), router),
             ToApply::SnapshotSaved { index, saved } => self.snapshot_saved(index, saved, router),
-            ToApply::Compare => self.self_check.hurry(self.now),
+            ToApply::Compare => self.comparison.hurry(self.now),
             ToApply::WantSnapshot(index) => self.want_snapshot_at(index, router),
             ToApply::Journal(JournalEvent(event)) => self.take_journal_event(event, router),
             ToApply::Stop => self.stop(),
@@ -418,6 +423,11 @@ impl ApplyStage {
         }
         for effect in applied.effects {
             self.take_effect(committed.index, effect, router);
+        }
+        if applied.op == Some(OpKind::Alarm)
+            && let Some(report) = state_machine::report_in(&committed.data)
+        {
+            self.take_report(committed.index, report, router);
         }
         if let Some(reply) = applied.reply {
             self.take_reply(reply, router);
@@ -624,6 +634,7 @@ impl ApplyStage {
             ApplyRequest::Withdraw { id } => self.leader_requests.withdraw(id),
             ApplyRequest::Leases { id, caller } => self.list_leases(id, &caller),
             ApplyRequest::Pin { id } => self.commits.wait(Waiting::Pin(id)),
+            ApplyRequest::Compare { id } => self.ask_for_reports(id),
             ApplyRequest::Defragment { id } => self.ask_defragment(id, router),
         }
     }
@@ -678,7 +689,7 @@ impl ApplyStage {
         self.step_compactor(router);
         self.step_retention(router);
         self.step_defragment(router);
-        self.step_self_check(router);
+        self.step_comparison(router);
         self.step_scrubbing(router);
         self.check_alarms(router);
         if self.versions.is_due(self.now) {

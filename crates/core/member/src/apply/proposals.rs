@@ -154,11 +154,13 @@ impl ApplyStage {
                 }
                 self.replica.lessor.revoke_finished(lease);
             }
+            (InternalProposal::Report(report), _) if report.index == 0 => self.round_proposed(router),
             (InternalProposal::Checkpoint, Err(_)) => self.announcement_failed(),
             (
                 InternalProposal::Checkpoint
                 | InternalProposal::CorruptAlarm(_)
                 | InternalProposal::GuardCompaction
+                | InternalProposal::Report(_)
                 | InternalProposal::Filler
                 | InternalProposal::Disarm,
                 _,

@@ -61,7 +61,7 @@ impl Scrubbing {
     }
 
     /// Lets the data file get its checksums, now that we have no reason to doubt its content.
-    pub(super) fn allow_protection(&mut self, now: Instant) {
+    pub(super) fn add_checksums(&mut self, now: Instant) {
         if !matches!(self.paused.as_deref(), Some(Pass::Protect(_))) {
             (self.may_protect, self.step_at) = (true, Some(now));
         }
@@ -163,7 +163,10 @@ impl ApplyStage {
             (Ok(true), Pass::Protect(_)) => {
                 router.log(LogLine::info("added checksums to the data file"));
                 self.release_old_pages(router);
-                self.scrubbing = Scrubbing::new(&self.config, self.now);
+                // If the file was confirmed during this step, it takes another one to record that.
+                if !self.scrubbing.may_protect {
+                    self.scrubbing = Scrubbing::new(&self.config, self.now);
+                }
                 return Ok(());
             }
         };

@@ -18,9 +18,9 @@ use wal::snapfile;
 
 use super::commit_schedule::Waiting;
 use super::data_file::log_space;
+use super::key_check::KeyCheck;
 use super::replica::Replica;
 use super::scrubbing::Scrubbing;
-use super::self_check::SelfCheck;
 use super::{ApplyStage, VersionWindow};
 use crate::config::Config;
 use crate::data_file_opening::{
@@ -207,7 +207,8 @@ impl ApplyStage {
         self.checkpoints.replaced();
         self.retention.store_replaced();
         self.scrubbing = Scrubbing::new(&self.config, self.now);
-        self.self_check = SelfCheck::new(&self.config, &self.shared, &db.snapshot(), self.now);
+        self.key_check = KeyCheck::Idle;
+        self.restart_comparison(&db.snapshot());
         router.job(find_free_pages(db, self.shared.clone()));
         if self.commits.replaced(snapshot.index) {
             log_space(router);

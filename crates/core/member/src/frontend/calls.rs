@@ -261,6 +261,11 @@ impl Frontend {
                 self.to_apply.push(ApplyRequest::Pin { id });
                 Ok(Outcome::Pending)
             }
+            Method::HashKv if context.is_comparing => {
+                let id = self.wait(token, WaitFor::Done, Frontend::client_deadline(context));
+                self.to_apply.push(ApplyRequest::Compare { id });
+                Ok(Outcome::Pending)
+            }
             Method::HashKv => {
                 let request: HashKvRequest = decode(raw)?;
                 self.hash_kv(token, Revision(request.revision), context)

@@ -99,7 +99,8 @@ pub struct Context {
     /// Marks the member's own health checks. Learners answer these too, because in etcd they bypass the gRPC
     /// interceptors.
     pub is_health_check: bool,
-    /// Metadata `mainstay-compare: true`: the caller compares the members, and wants even an outvoted member's keys.
+    /// Metadata `mainstay-compare: true`: the caller compares the members. It wants even an outvoted member's keys, and
+    /// [`api::comparison::Reports`] in place of a hash.
     pub is_comparing: bool,
     /// `None` if the client does not authenticate.
     pub credentials: Option<Arc<Credentials>>,

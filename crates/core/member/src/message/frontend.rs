@@ -108,6 +108,11 @@ pub enum ApplyRequest {
         /// The request ID, which the reply repeats.
         id: u64,
     },
+    /// Compare the members' data. The reply is a [`FrontendEvent::Done`] with [`api::comparison::Reports`].
+    Compare {
+        /// The request ID, which the reply repeats.
+        id: u64,
+    },
     /// Defragment the data file. The reply is a [`FrontendEvent::Done`] with an empty message.
     Defragment {
         /// The request ID, which the reply repeats.

@@ -216,7 +216,7 @@ pub enum ToApply {
     },
     /// The WAL has a damaged segment, which a snapshot at this index or later would make obsolete.
     WantSnapshot(LogIndex),
-    /// Compare this member's keys with the others now, because another member wants to copy them.
+    /// Compare this member's data with the others now, because another member wants to copy it.
     Compare,
     /// A follower needs a snapshot instead of entries. The apply stage adds the snapshot's content to this message and
     /// sends it.
@@ -282,6 +282,7 @@ pub(crate) enum JobResult {
     /// A step of a defragmentation has ended.
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
+    Digested(Box<Digested>),
     LimitsRefreshed(Box<crate::limits_file::LimitsFile>),
     /// A step of a pass has ended. The flag says whether that was its last.
     Scrubbed(Box<Pass>, Result<bool, bbolt::Error>),
@@ -309,14 +310,21 @@ pub(crate) struct Hashed {
     pub(crate) hash: Box<HashKv>,
     /// The finished hash, or `None` if there are more rows to hash.
     pub(crate) result: Result<Option<KeyValueHash>, mvcc::Error>,
-    pub(crate) comparison: Comparison,
+    pub(crate) purpose: HashPurpose,
+}
+
+/// A step in the computation of the digest for the comparison that began at `index`.
+pub(crate) struct Digested {
+    pub(crate) index: LogIndex,
+    pub(crate) digester: state_machine::Digester,
+    pub(crate) result: Result<Option<api::comparison::Digest>, mvcc::Error>,
 }
 
 /// What a hash is for. The number lets us ignore late results from an abandoned comparison.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Comparison {
+pub(crate) enum HashPurpose {
     CorruptionCheck(u64),
-    SelfCheck(u64),
+    KeyCheck(u64),
 }
 
 /// A message for the thread that writes the data file.

@@ -153,7 +153,7 @@ impl Plan {
         let db = Db::open(disk, &db_path, bbolt::Options::default())
             .map_err(|error| Error::DamagedSnapshot(options.snapshot.clone(), Box::new(error)))?;
         if options.skip_hash_check
-            && db.snapshot().is_protected()
+            && db.snapshot().has_checksums()
             && let Some(damage) = db.check().first().and(db.damage())
         {
             return Err(Error::WrongChecksum(options.snapshot.clone(), Box::new(damage)));

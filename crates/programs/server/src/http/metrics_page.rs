@@ -137,6 +137,7 @@ fn write_member_state(text: &mut Text, common: &Common) {
     let rows = common.views.load().db.clone();
     let protected = match rows.is_protected() {
         true => 1.0,
+        false if rows.has_checksums() => 0.99,
         false => (counters.protected_bytes.get() as f64 / rows.size_in_use() as f64).min(0.99),
     };
     let repairs = common.metrics.findings.repaired_at.get().filter(|at| at.elapsed().as_secs() < 24 * 3600);

@@ -69,16 +69,18 @@ pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
 }
 
 impl Comparison {
-    /// Whether we have just compared our keys with the others. Starts a comparison otherwise.
+    /// Whether we have just compared our data with the others. Starts a comparison otherwise.
     fn is_recent(&mut self, common: &Common) -> bool {
         let finished = common.shared.counters.comparisons.get();
+        let hurry = || member::Router::to_apply(&*common.driver, member::ToApply::Compare);
         match *self {
             Comparison::Finished(at) if at.elapsed() < COMPARISON_LASTS => {}
-            Comparison::Running(before) if finished == before => {}
+            // A snapshot from the leader may have interrupted it.
+            Comparison::Running(before) if finished == before => hurry(),
             Comparison::Running(_) => *self = Comparison::Finished(Instant::now()),
             Comparison::None | Comparison::Finished(_) => {
                 *self = Comparison::Running(finished);
-                member::Router::to_apply(&*common.driver, member::ToApply::Compare);
+                hurry();
             }
         }
         matches!(self, Comparison::Finished(_))
@@ -110,11 +112,11 @@ fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Witne
     {
         return passing("its data is in doubt");
     } else if !rows.is_protected() {
-        return passing("its data file has no checksums yet");
+        return passing("its data file isn't protected yet");
     } else if info.members.iter().all(|member| member.id != request.member_id) {
         return passing("it hasn't caught up yet");
     } else if !is_compared {
-        return passing("it is comparing its keys with the others");
+        return passing("it is comparing its data with the others");
     }
     let Some(index) = request.index else {
         return send_copy(common, request, rows);

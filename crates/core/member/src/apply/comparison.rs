@@ -1,0 +1,423 @@
+//! Compares this member's data with that of the voters, which finds what checksums can't: bugs, bad memory, and damage
+//! from before the file had checksums. It runs about once a day, before a file counts as protected, before another member
+//! copies that file, and for `doctor`.
+//!
+//! A *round* takes place in the log, with entries that etcd takes for requests to list the alarms. Any member may propose
+//! the one that begins it. Each member then computes a digest of its state after exactly that entry, and reports it in an
+//! entry of its own. A new round replaces the previous one on all members alike.
+//!
+//! Unlike in etcd's check (`corruption_check`), each member only judges itself, and raises no alarm. If it is *outvoted*,
+//! it withholds its data while the others go on. It doesn't repair itself, because two members that have inherited the
+//! same damage would outvote the good one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use api::clock::Instant;
+use api::comparison::{Digest, Report, Reports};
+use api::etcdserverpb::AlarmType;
+use api::etcdserverpb::alarm_request::AlarmAction;
+use gocompat::log::{Level, LogLine};
+use prost::Message;
+use state_machine::Digester;
+use types::{LogIndex, MemberId};
+
+use super::ApplyStage;
+use super::internal_proposals::InternalProposal;
+use crate::config::Config;
+use crate::hash_comparison::{Standing, standing};
+use crate::message::{Digested, FrontendEvent, JobDone, JobResult, ToApply};
+use crate::router::{Job, JobKind, Router};
+use crate::shared::Shared;
+
+/// We wait for the others' reports twice as long as our own has taken, plus this. A later one still counts.
+const REPORT_PATIENCE: Duration = Duration::from_secs(3);
+/// Unless the members agree, we compare again after a pause that doubles from the first of these to the second.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(3600);
+/// The most clients that may wait for one round.
+const CLIENTS_MAX: usize = 64;
+
+pub(super) struct Comparison {
+    step: Step,
+    round: Option<Round>,
+    retry: Duration,
+    /// The round that has first outvoted us. We wait for a second one before we stop serving.
+    suspect_since: Option<LogIndex>,
+    /// Unless the members have agreed, the voters that were connected at the time.
+    undecided_among: Option<BTreeSet<MemberId>>,
+    /// The requests that wait for the reports.
+    clients: Vec<u64>,
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    Idle {
+        until: Option<Instant>,
+    },
+    /// We have proposed a round.
+    Proposing,
+    Digesting {
+        since: Instant,
+    },
+    Collecting {
+        until: Instant,
+    },
+}
+
+struct Round {
+    index: LogIndex,
+    voters: BTreeSet<MemberId>,
+    reports: BTreeMap<MemberId, Report>,
+}
+
+impl Round {
+    fn votes(&self) -> impl Iterator<Item = (Digest, &Report)> + Clone {
+        let reports = self.voters.iter().filter_map(|id| self.reports.get(id));
+        reports.filter_map(|report| Some((report.digest?, report)))
+    }
+
+    fn standing_of(&self, own: Digest) -> Standing {
+        let digests = Vec::from_iter(self.votes().map(|(digest, _)| digest));
+        let is_old_news = self
+            .votes()
+            .all(|(digest, report)| digest == own || report.is_outvoted);
+        match standing(own, &digests, self.voters.len()) {
+            Standing::Differs if is_old_news => Standing::Unknown,
+            standing => standing,
+        }
+    }
+}
+
+impl Comparison {
+    /// Schedules the first comparison of the data file `rows`.
+    pub(super) fn new(config: &Config, shared: &Shared, rows: &bbolt::Snapshot, now: Instant) -> Comparison {
+        let is_urgent =
+            !rows.is_protected() || shared.is_outvoted() || shared.counters.data_differs.get() > 0;
+        let after = is_urgent.then_some(Duration::ZERO).or(config.first_data_check());
+        Comparison {
+            step: Step::Idle {
+                until: after.map(|after| now + after),
+            },
+            round: None,
+            retry: RETRY_MIN,
+            suspect_since: None,
+            undecided_among: None,
+            clients: Vec::new(),
+        }
+    }
+
+    /// Ends the pause before the next comparison.
+    pub(super) fn hurry(&mut self, now: Instant) {
+        if let Step::Idle { until } = &mut self.step {
+            *until = Some(now);
+        }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        match self.step {
+            Step::Idle { until } => until,
+            Step::Proposing | Step::Digesting { .. } => None,
+            Step::Collecting { until } => Some(until),
+        }
+    }
+}
+
+impl ApplyStage {
+    /// Answers the request `id` with the [`Reports`] of the current or the next round.
+    pub(super) fn ask_for_reports(&mut self, id: u64) {
+        if self.comparison.clients.len() >= CLIENTS_MAX {
+            let refusal = Err(api::error::REQUEST_TOO_MANY_REQUESTS);
+            return self.replies.push(id, FrontendEvent::Done(id, refusal));
+        }
+        self.comparison.clients.push(id);
+        self.comparison.hurry(self.now);
+    }
+
+    /// Starts over, because a snapshot has replaced the data file by `rows`.
+    pub(super) fn restart_comparison(&mut self, rows: &bbolt::Snapshot) {
+        let fresh = Comparison::new(&self.config, &self.shared, rows, self.now);
+        let old = std::mem::replace(&mut self.comparison, fresh);
+        self.comparison.clients = old.clients;
+        if !self.comparison.clients.is_empty() {
+            self.comparison.hurry(self.now);
+        }
+    }
+
+    pub(super) fn step_comparison(&mut self, router: &dyn Router) {
+        if self.comparison.next_wake().is_none_or(|at| self.now < at) {
+            return;
+        }
+        // The data of a journal's member comes from the journal, where no other member has a vote.
+        let is_alone = self.shared.journal.is_some() || self.voters() == [self.shared.member_id].into();
+        let has_partner = !is_alone && self.connected_voters().iter().any(|id| self.may_report(*id));
+        if let Step::Collecting { .. } = self.comparison.step {
+            self.judge(router);
+        } else if !self.shared.is_ready() {
+            // The quorum that we lack may depend on a member that is waiting for this comparison.
+            self.shared
+                .counters
+                .comparisons
+                .add((!has_partner || self.shared.is_readable()).into());
+            self.comparison.step = Step::Idle {
+                until: Some(self.now + RETRY_MIN),
+            };
+        } else if has_partner || !self.comparison.clients.is_empty() {
+            self.comparison.step = Step::Proposing;
+            self.propose_report(Report::default(), router);
+        } else {
+            self.conclude(
+                if is_alone {
+                    Standing::Agrees
+                } else {
+                    Standing::Unknown
+                },
+                router,
+            );
+        }
+    }
+
+    /// Compares again at once if a voter is back that could settle the matter.
+    pub(super) fn note_returned_voters(&mut self) {
+        let (connected, state) = (self.connected_voters(), &mut self.comparison);
+        if let Some(before) = &mut state.undecided_among {
+            let has_grown = !connected.is_subset(before);
+            *before = connected;
+            if has_grown {
+                state.retry = RETRY_MIN;
+                state.hurry(self.now);
+            }
+        }
+    }
+
+    pub(super) fn voters(&self) -> BTreeSet<MemberId> {
+        let members = self.replica.machine.membership().members.values();
+        members
+            .filter(|member| !member.is_learner)
+            .map(|member| member.id)
+            .collect()
+    }
+
+    /// The other voters to which we have a connection.
+    pub(super) fn connected_voters(&self) -> BTreeSet<MemberId> {
+        let mut voters = self.voters();
+        voters.retain(|id| *id != self.shared.member_id && self.shared.active_since(*id).is_some());
+        voters
+    }
+
+    /// Whether a member is running, and isn't known to run etcd.
+    fn may_report(&self, id: MemberId) -> bool {
+        let shared = &self.shared;
+        shared.journal.is_some()
+            || shared.active_since(id).is_some() && shared.knows_replicas(id) != Some(false)
+    }
+
+    fn propose_report(&mut self, report: Report, router: &dyn Router) {
+        let proposal = InternalProposal::Report(report);
+        self.change_alarm(
+            proposal,
+            AlarmAction::Get,
+            MemberId::NONE,
+            AlarmType::None,
+            router,
+        );
+    }
+
+    /// The round that we have proposed has either begun by now, or its entry is lost.
+    pub(super) fn round_proposed(&mut self, router: &dyn Router) {
+        if let Step::Proposing = self.comparison.step {
+            self.comparison.round = None;
+            self.conclude(Standing::Unknown, router);
+        }
+    }
+
+    /// Takes the report in the entry at `index`, which has just been applied.
+    pub(super) fn take_report(&mut self, index: LogIndex, report: Report, router: &dyn Router) {
+        let (members, from) = (
+            &self.replica.machine.membership().members,
+            MemberId(report.member_id),
+        );
+        if report == Report::default() && members.contains_key(&self.shared.member_id) {
+            self.publish(router);
+            let (voters, reports) = (self.voters(), BTreeMap::new());
+            self.comparison.round = Some(Round {
+                index,
+                voters,
+                reports,
+            });
+            self.comparison.step = Step::Digesting { since: self.now };
+            digest_step(
+                index,
+                Digester::new(&self.replica.machine, self.views.load()),
+                router,
+            );
+        } else if let Some(round) = &mut self.comparison.round
+            && round.index.0 == report.index
+            // A report under our own ID may be about a file that we no longer have.
+            && from != self.shared.member_id
+            && members.contains_key(&from)
+        {
+            round.reports.insert(from, report);
+            self.judge_if_due(router);
+        }
+    }
+
+    pub(super) fn digested(&mut self, done: Digested, router: &dyn Router) {
+        let (Some(round), Step::Digesting { since }) = (&mut self.comparison.round, self.comparison.step)
+        else {
+            return;
+        };
+        if round.index != done.index || self.stopping {
+            return;
+        }
+        let digest = match done.result {
+            Ok(None) => return digest_step(done.index, done.digester, router),
+            Ok(digest) => digest,
+            Err(error) => {
+                router.log(LogLine::warn("failed to compare the data").with("error", error.to_string()));
+                None
+            }
+        };
+        let report = Report {
+            index: done.index.0,
+            member_id: self.shared.member_id.0,
+            digest,
+            is_outvoted: self.shared.is_outvoted(),
+        };
+        round.reports.insert(self.shared.member_id, report);
+        let until = self.now + 2 * (self.now - since) + REPORT_PATIENCE;
+        self.comparison.step = Step::Collecting { until };
+        self.propose_report(report, router);
+        self.judge_if_due(router);
+    }
+
+    fn judge_if_due(&mut self, router: &dyn Router) {
+        let mut members = self.replica.machine.membership().members.keys();
+        let is_due = match (&self.comparison.round, self.comparison.step) {
+            (Some(round), Step::Collecting { .. }) => {
+                members.all(|id| round.reports.contains_key(id) || !self.may_report(*id))
+            }
+            // A late report must not put off a comparison that somebody has just asked for.
+            (_, Step::Idle { until }) => until.is_none_or(|at| at > self.now),
+            _ => false,
+        };
+        if is_due {
+            self.judge(router);
+        }
+    }
+
+    fn judge(&mut self, router: &dyn Router) {
+        let (state, id) = (&mut self.comparison, self.shared.member_id);
+        let own = state
+            .round
+            .as_ref()
+            .and_then(|round| round.reports.get(&id)?.digest);
+        let (Some(round), Some(own)) = (&state.round, own) else {
+            return self.conclude(Standing::Unknown, router);
+        };
+        let standing = match self.shared.journal {
+            Some(_) => Standing::Agrees,
+            None => round.standing_of(own),
+        };
+        if matches!(standing, Standing::Outvoted | Standing::Differs) {
+            let parts = own.differences(round.votes().map(|(digest, _)| digest));
+            let line = LogLine::warn("this member's data differs from that of another member");
+            router.log(line.with("parts", parts).with("index", round.index));
+        }
+        if standing == Standing::Outvoted {
+            if *state.suspect_since.get_or_insert(round.index) == round.index {
+                state.retry = RETRY_MIN;
+            } else if self.config.first_data_check().is_some() {
+                self.set_outvoted(true, router);
+            }
+        }
+        self.conclude(standing, router);
+    }
+
+    /// Acts on the result of a comparison, and schedules the next.
+    fn conclude(&mut self, standing: Standing, router: &dyn Router) {
+        match standing {
+            Standing::Agrees => self.accept_own_data(router),
+            Standing::Outvoted | Standing::Differs => self.shared.counters.data_differs.set(1),
+            Standing::Unknown => self.check_keys(router),
+        }
+        self.shared.counters.comparisons.add(1);
+        let (connected, state) = (self.connected_voters(), &mut self.comparison);
+        let reports = Vec::from_iter(
+            state
+                .round
+                .iter()
+                .flat_map(|round| round.reports.values().copied()),
+        );
+        let response = bytes::Bytes::from(Reports { reports }.encode_to_vec());
+        for id in state.clients.drain(..) {
+            self.replies
+                .push(id, FrontendEvent::Done(id, Ok(response.clone())));
+        }
+        let interval = self
+            .config
+            .first_data_check()
+            .map(|_| self.config.data_check_interval);
+        let pause = if standing == Standing::Agrees {
+            (state.retry, state.suspect_since, state.undecided_among) = (RETRY_MIN, None, None);
+            interval
+        } else {
+            let pause = state.retry;
+            (state.retry, state.undecided_among) = (RETRY_MAX.min(2 * pause), Some(connected));
+            Some(pause)
+        };
+        state.step = Step::Idle {
+            until: pause.map(|pause| self.now + pause),
+        };
+    }
+
+    fn accept_own_data(&mut self, router: &dyn Router) {
+        self.shared.counters.data_differs.set(0);
+        self.set_outvoted(false, router);
+        let db = self.replica.machine.store().db();
+        if !db.snapshot().is_protected() {
+            db.confirm();
+            self.scrubbing.add_checksums(self.now);
+        }
+    }
+
+    fn set_outvoted(&mut self, is_outvoted: bool, router: &dyn Router) {
+        if self.shared.is_outvoted() == is_outvoted {
+            return;
+        }
+        self.shared.set_outvoted(is_outvoted);
+        // The marker keeps a restarted member from serving until it has compared again.
+        let (disk, marker) = (
+            self.disk.clone(),
+            self.config.outvoted_marker(self.shared.member_id),
+        );
+        router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
+            let changed = match is_outvoted {
+                true => disk.open(&marker, disk::Open::WriteOrCreate).map(drop),
+                false => disk.remove_file(&marker),
+            };
+            if let Err(error) = changed.and_then(|()| disk::sync_parent(&*disk, &marker)) {
+                router.log(LogLine::warn("failed to record the comparison").with("error", error.to_string()));
+            }
+        }));
+        if !is_outvoted {
+            return router.log(LogLine::info("this member has the same data as the others again"));
+        }
+        self.replies.push_all(&FrontendEvent::Outvoted);
+        let text =
+            "most voters have other data than this member, so it serves no more of it; run 'mainstay doctor'";
+        router.log(LogLine::new(Level::Error, text));
+    }
+}
+
+fn digest_step(index: LogIndex, mut digester: Digester, router: &dyn Router) {
+    router.job(Job::new(JobKind::Hash, move |router: &dyn Router| {
+        let result = digester.step();
+        let done = Box::new(Digested {
+            index,
+            digester,
+            result,
+        });
+        router.to_apply(ToApply::JobDone(JobDone(JobResult::Digested(done))));
+    }));
+}

@@ -1,0 +1,124 @@
+//! Compares this member's keys with voters that take no part in a [comparison](super::comparison), because they run etcd.
+//!
+//! All that we can ask of them is etcd's hash, which leaves out some old versions and everything but the keys. That is
+//! enough to add checksums or to report a difference, but it neither makes the file protected nor outvotes anybody. An
+//! etcd member applies nothing while it hashes, so we only ask until the file has its checksums.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use gocompat::log::LogLine;
+use mvcc::KeyValueHash;
+use types::{MemberId, Revision};
+
+use super::ApplyStage;
+use super::corruption_check::hash_step;
+use crate::hash_comparison::{PeerHashResponse, Standing, standing};
+use crate::message::{HashPurpose, Hashed, ToPeer};
+use crate::router::Router;
+
+/// How long a voter may take to hash its keys.
+const HASH_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) enum KeyCheck {
+    Idle,
+    Hashing(u64),
+    Asking {
+        own: KeyValueHash,
+        /// See [`mvcc::HashKv::is_stable`].
+        is_stable: bool,
+        missing: BTreeSet<MemberId>,
+        /// The hashes that answer the same question as ours.
+        hashes: Vec<u32>,
+    },
+    Agreed,
+}
+
+impl ApplyStage {
+    pub(super) fn check_keys(&mut self, router: &dyn Router) {
+        let view = self.views.load();
+        if matches!(self.key_check, KeyCheck::Idle)
+            && !view.db.has_checksums()
+            && !self.connected_voters().is_empty()
+            && let Ok(hash) = view.hash_kv(Revision::ZERO)
+        {
+            let id = self.proposals.next_id();
+            self.key_check = KeyCheck::Hashing(id);
+            hash_step(Box::new(hash), HashPurpose::KeyCheck(id), router);
+        }
+    }
+
+    pub(super) fn keys_hashed(&mut self, hashed: Hashed, id: u64, router: &dyn Router) {
+        // The hash of a file that a snapshot has replaced says nothing about the new file.
+        if self.stopping || !matches!(self.key_check, KeyCheck::Hashing(awaited) if awaited == id) {
+            return;
+        }
+        let missing = self.connected_voters();
+        let own = match hashed.result {
+            Ok(None) => return hash_step(hashed.hash, hashed.purpose, router),
+            Ok(Some(own)) if !missing.is_empty() => own,
+            _ => return self.key_check = KeyCheck::Idle,
+        };
+        for &to in &missing {
+            let (revision, timeout) = (revision_to_ask(&own), HASH_TIMEOUT);
+            router.to_peer(ToPeer::HashRequest {
+                to,
+                revision,
+                timeout,
+            });
+        }
+        let is_voter = !self.shared.raft_status.is_learner();
+        self.key_check = KeyCheck::Asking {
+            own,
+            is_stable: hashed.hash.is_stable(),
+            missing,
+            hashes: Vec::from_iter(is_voter.then_some(own.hash)),
+        };
+    }
+
+    pub(super) fn voter_hashed(&mut self, answer: &PeerHashResponse, router: &dyn Router) {
+        let voters = self.voters().len();
+        let KeyCheck::Asking {
+            own,
+            is_stable,
+            missing,
+            hashes,
+        } = &mut self.key_check
+        else {
+            return;
+        };
+        if answer.revision != revision_to_ask(own) || !missing.remove(&answer.from) {
+            return;
+        }
+        let comparable = answer.hash.filter(|theirs| {
+            theirs.compact_revision == own.compact_revision
+                && (answer.revision == own.revision || theirs.current_revision == own.revision)
+        });
+        hashes.extend(comparable.map(|theirs| theirs.hash));
+        if !missing.is_empty() {
+            return;
+        }
+        self.key_check = match standing(own.hash, hashes, voters) {
+            Standing::Agrees => {
+                self.shared.counters.data_differs.set(0);
+                self.scrubbing.add_checksums(self.now);
+                KeyCheck::Agreed
+            }
+            Standing::Outvoted | Standing::Differs if *is_stable => {
+                self.shared.counters.data_differs.set(1);
+                let line = LogLine::warn("this member's keys differ from those of another member");
+                router.log(line.with("revision", own.revision));
+                KeyCheck::Idle
+            }
+            _ => KeyCheck::Idle,
+        };
+    }
+}
+
+/// For the revision of a compaction, a member answers with the hash from before it. So we ask for the newest instead.
+fn revision_to_ask(own: &KeyValueHash) -> Revision {
+    match own.revision > own.compact_revision {
+        true => own.revision,
+        false => Revision::ZERO,
+    }
+}

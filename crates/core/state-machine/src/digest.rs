@@ -1,0 +1,140 @@
+//! Computes the [`Digest`] of the replicated state.
+//!
+//! A member that differs stops serving, so we leave out whatever can differ between healthy members:
+//!
+//! - rows that a compaction has yet to delete, and the tombstones at its revision, which only some etcd releases keep;
+//! - the remaining time of a lease, and a TTL that a member may have raised to its own minimum;
+//! - password hashes, which each member salted for itself before etcd 3.5, and the order of a role's permissions;
+//! - the members' names and client URLs, the removed members and the cluster version, of which etcd 3.5 has the
+//!   authoritative copy outside the data file.
+
+use std::sync::Arc;
+
+use api::comparison::{Digest, REPORT_FIELD, Report};
+use api::etcdserverpb::AlarmType;
+use mvcc::{Record, Rev, RevKey, View, Wait};
+use prost::Message;
+use types::Revision;
+
+use crate::author::{HEADER, fields};
+use crate::{Auth, Machine};
+
+/// The minimum TTL at the longest election timeout that etcd allows, which is 50 seconds.
+const HIGHEST_MIN_TTL: i64 = 75;
+/// How much one step reads, counting [`ROW_BYTES`] for each row besides its value.
+const STEP_BYTES: usize = 8 << 20;
+const ROW_BYTES: usize = 400;
+
+/// The report in the header of a log entry, if it has one. Members write that header, so no client can forge a report.
+pub fn report_in(entry: &[u8]) -> Option<Report> {
+    let (_, _, header) = fields(entry).find(|(field, ..)| *field == HEADER)?;
+    let (_, _, report) = fields(header).find(|(field, ..)| *field == u64::from(REPORT_FIELD))?;
+    Report::decode(report).ok()
+}
+
+/// A digest whose keys are still being read.
+pub struct Digester {
+    view: Arc<View>,
+    digest: Digest,
+    next: Rev,
+}
+
+impl Digester {
+    /// Begins with all that is in memory. `view` must have been published after the machine's last entry.
+    pub fn new(machine: &Machine, view: Arc<View>) -> Digester {
+        let compacted = view.compact_revision.max(Revision::ZERO);
+        let digest = Digest {
+            revision: view.revision.0,
+            keys: Sum::default().number(compacted.0).0,
+            leases: sum_leases(machine).0,
+            auth: sum_auth(machine.auth()).0,
+            members: sum_members(machine).0,
+        };
+        let next = Rev::default();
+        Digester { view, digest, next }
+    }
+
+    /// Reads a few megabytes, for which it may wait for the disk. Returns the digest once there is no more to read.
+    pub fn step(&mut self) -> Result<Option<Digest>, mvcc::Error> {
+        let (mut sum, mut bytes, mut next) = (Sum(self.digest.keys), 0, None);
+        self.view.rows(self.next, Wait::Block, |at, value| {
+            if bytes >= STEP_BYTES {
+                next = Some(at.rev);
+                return Ok(false);
+            }
+            bytes += value.len() + ROW_BYTES;
+            if is_readable(&self.view, at, value) {
+                sum = sum.bytes(&at.rev.to_bytes()).number(at.tombstone).bytes(value);
+            }
+            Ok(true)
+        })?;
+        (self.digest.keys, self.next) = (sum.0, next.unwrap_or_default());
+        Ok(next.is_none().then_some(self.digest))
+    }
+}
+
+fn is_readable(view: &View, at: RevKey, value: &[u8]) -> bool {
+    let was_current = |record: Record<'_>| {
+        let info = view.reader().info(record.key, view.compact_revision);
+        // The row that records a bumped revision has no key.
+        !record.key.is_empty() && info.is_some_and(|info| info.modified == at.rev)
+    };
+    at.rev.main > view.compact_revision || Record::decode(value).is_some_and(was_current)
+}
+
+fn sum_leases(machine: &Machine) -> Sum {
+    machine.leases().iter().fold(Sum::default(), |sum, (id, lease)| {
+        sum.number(id.0).number(lease.ttl.max(HIGHEST_MIN_TTL))
+    })
+}
+
+fn sum_auth(auth: &Auth) -> Sum {
+    let mut sum = Sum::default();
+    // The revision can decide whether an entry is refused, but only while authentication is on.
+    if auth.is_enabled() {
+        sum = sum.number(auth.revision());
+    }
+    for name in auth.user_names() {
+        let roles = auth.roles_of(name).unwrap_or_default();
+        sum = sum.bytes(name).number(auth.lacks_password(name)).set(roles);
+    }
+    for name in auth.role_names() {
+        let permissions = auth.permissions_of(name).unwrap_or_default();
+        sum = sum
+            .bytes(name)
+            .set(permissions.iter().map(Message::encode_to_vec));
+    }
+    sum
+}
+
+fn sum_members(machine: &Machine) -> Sum {
+    let alarms = machine.alarms().list(AlarmType::None as i32);
+    let sum = Sum::default().set(alarms.map(|alarm| alarm.encode_to_vec()));
+    machine.membership().members.values().fold(sum, |sum, member| {
+        sum.number(member.id.0)
+            .number(member.is_learner)
+            .set(&member.peer_urls)
+    })
+}
+
+/// A running CRC-32C. Lengths are included, so that no bytes can move from one field to the next unnoticed.
+#[derive(Clone, Copy, Default)]
+struct Sum(u32);
+
+impl Sum {
+    fn number(self, number: impl Into<i128>) -> Sum {
+        Sum(crc32c::crc32c_append(self.0, &number.into().to_le_bytes()))
+    }
+
+    fn bytes(self, bytes: &[u8]) -> Sum {
+        Sum(crc32c::crc32c_append(self.number(bytes.len() as u64).0, bytes))
+    }
+
+    /// Adds items whose order doesn't matter.
+    fn set(self, items: impl IntoIterator<Item = impl AsRef<[u8]> + Ord>) -> Sum {
+        let mut items = Vec::from_iter(items);
+        items.sort_unstable();
+        let counted = self.number(items.len() as u64);
+        items.iter().fold(counted, |sum, item| sum.bytes(item.as_ref()))
+    }
+}

@@ -121,6 +121,9 @@ pub struct Config {
     pub compact_hash_check_time: Duration,
     /// `--data-check-interval`: how often the member scrubs its data file and compares its data; 0 means never.
     pub data_check_interval: Duration,
+    /// Whether the data file is known to be damaged, and couldn't be repaired. If the member can't load its keys, it then
+    /// starts [sidelined](crate::Shared::is_sidelined), provided that other voters can use its vote.
+    pub expects_damage: bool,
     /// `--downgrade-check-time`.
     pub downgrade_check_time: Duration,
     /// `--watch-progress-notify-interval`.
@@ -264,6 +267,7 @@ impl Default for Config {
             lease_checkpoint_persist: false,
             corrupt_check_time: Duration::ZERO,
             compact_hash_check_time: Duration::ZERO,
+            expects_damage: false,
             data_check_interval: Duration::from_secs(24 * 3600),
             downgrade_check_time: Duration::from_secs(5),
             watch_progress_interval: Duration::from_secs(600),

@@ -51,13 +51,18 @@ pub(crate) fn storage_version(db: &bbolt::Db, config: &Config) -> Result<Option<
 
 /// Returns a job that scans the data file for free pages. Until it finishes, the file grows instead of reusing pages.
 ///
-/// The scan reads every page, so damage to any page stops the member. etcd likewise refuses to open such a file (bbolt:
-/// `db.go`, `freepages`).
+/// Without checksums, a damaged tree may use a page twice, so that a commit would spread the damage. The member then
+/// stops, and etcd likewise refuses to open such a file (bbolt: `db.go`, `freepages`).
 pub(crate) fn find_free_pages(db: bbolt::Db, shared: Arc<Shared>) -> Job {
     Job::new(JobKind::Read, move |router: &dyn Router| {
         let error = match db.find_free_pages() {
             Ok(()) => return,
             Err(error @ bbolt::Error::Io { .. }) => error,
+            Err(error @ bbolt::Error::Corrupt { .. })
+                if db.snapshot().has_checksums() || shared.is_sidelined() =>
+            {
+                error
+            }
             Err(error) => {
                 let fatal = Fatal::new(&shared.data_file, &error).with_repair(error.is_damage());
                 return fail(&shared, router, fatal);

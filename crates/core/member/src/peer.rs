@@ -106,6 +106,8 @@ pub(crate) fn look_at(
         }) {
             Ok(false) => Ok(()),
             Ok(true) => Err(Error::ForeignSnapshot),
+            // The received file has passed its check, so that page is one of ours.
+            Err(error) if error.is_damaged_page() => Ok(()),
             Err(error) => Err(Error::damaged(received, error)),
         },
         false => Err(Error::Damaged {

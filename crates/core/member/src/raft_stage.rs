@@ -48,7 +48,7 @@ use crate::{marks, peer};
 
 use election_clock::ElectionClock;
 use gathering::{Gathering, LeaderLog};
-use leadership_transfer::{DiskFullTransfer, Removal};
+use leadership_transfer::{DiskFullTransfer, Removal, SidelinedTransfer};
 use proposal_queue::{ProposalQueue, Target};
 use replica_gate::ReplicaGate;
 use returns::Returns;
@@ -137,6 +137,7 @@ pub struct RaftStage {
     unapplied: Unapplied,
     inflight_writes: InflightWrites,
     disk_full_transfer: DiskFullTransfer,
+    sidelined_transfer: SidelinedTransfer,
     warnings: Warnings,
     /// Promotion requests that are waiting for the learner to catch up.
     promotions: Vec<Promotion>,
@@ -223,6 +224,7 @@ impl RaftStage {
             unapplied: Unapplied::new(config.client_memory_bytes),
             inflight_writes: InflightWrites::default(),
             disk_full_transfer: DiskFullTransfer::new(u64::from(config.election_ticks)),
+            sidelined_transfer: SidelinedTransfer::default(),
             warnings: Warnings::default(),
             promotions: Vec::new(),
             stop_state: StopState::Running,
@@ -280,7 +282,10 @@ impl RaftStage {
                 self.listen_for_leader(now, router);
                 self.proposals.expire(now, router);
                 self.transfer_from_stalled_disk(router);
-                self.transfer_from_unwritable_data_file(router);
+                match self.shared.is_sidelined() {
+                    true => self.transfer_from_sidelined_member(router),
+                    false => self.transfer_from_unwritable_data_file(router),
+                }
                 self.warn(router);
                 let raft = &self.raft;
                 self.catch_up_reader
@@ -295,7 +300,10 @@ impl RaftStage {
                     router.to_apply(ToApply::Durable);
                 }
             }
-            ToRaft::Applied { index } => self.raft.applied(index),
+            ToRaft::Applied { index } => {
+                self.unapplied.note_applied(index);
+                self.raft.applied(index);
+            }
             ToRaft::ConfApplied { index, change } => {
                 if let Err(error) = self.raft.apply_conf_change(index, change) {
                     self.fail(&error, router);

@@ -36,7 +36,7 @@ pub trait Router: Log {
     /// Reports that the member has failed and stopped acknowledging requests. The driver must exit with a non-zero
     /// code.
     fn fatal(&self, fatal: Fatal);
-    /// Reports that the data file has a damaged page, which no request has needed so far.
+    /// Reports that the data file has a damaged page.
     fn damaged(&self) {}
     /// Reports that the member has been removed from its cluster. It refuses requests from now on, so the driver should
     /// send its clients elsewhere. A leader may need another election timeout or two until it has [stopped](Router::stopped).

@@ -124,6 +124,7 @@ pub struct Shared {
     follower_index: AtomicU64,
     fenced: AtomicBool,
     outvoted: AtomicBool,
+    sidelined: AtomicBool,
     /// The Unix time in milliseconds at which the member's monotonic clock was zero.
     epoch_ms: AtomicU64,
     /// Set by whoever has come across damage in the WAL, which makes the WAL stage scrub it.
@@ -224,6 +225,7 @@ impl Shared {
             evicted: Vec::new(),
             fenced: AtomicBool::new(false),
             outvoted: AtomicBool::new(false),
+            sidelined: AtomicBool::new(false),
             epoch_ms: AtomicU64::new(0),
             wal_is_suspect: AtomicBool::new(false),
             ready: AtomicBool::new(false),
@@ -409,8 +411,8 @@ impl Shared {
     /// tell who may see its data. The error has the code `Unavailable`, which makes client libraries try another
     /// endpoint.
     pub fn withholds_data(&self) -> Option<Status> {
-        if self.is_outvoted() {
-            return Some(api::error::OUTVOTED);
+        if let Some(refusal) = self.distrusts_data() {
+            return Some(refusal);
         }
         if self.is_ready() || !self.is_readable() || self.serves_before_ready.load(Ordering::SeqCst) {
             return None;
@@ -452,6 +454,24 @@ impl Shared {
 
     pub(crate) fn set_outvoted(&self, is_outvoted: bool) {
         self.outvoted.store(is_outvoted, Ordering::SeqCst);
+    }
+
+    /// Whether the member needs a damaged page in order to apply the log. It then only votes and stores entries, until
+    /// its next start.
+    pub fn is_sidelined(&self) -> bool {
+        self.sidelined.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_sidelined(&self) {
+        self.sidelined.store(true, Ordering::SeqCst);
+    }
+
+    /// The error for clients if the member is sidelined or outvoted.
+    pub fn distrusts_data(&self) -> Option<Status> {
+        match self.is_sidelined() {
+            true => Some(api::error::SIDELINED),
+            false => self.is_outvoted().then_some(api::error::OUTVOTED),
+        }
     }
 
     pub(crate) fn check_fence(&self) -> Result<(), Status> {

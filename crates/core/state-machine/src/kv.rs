@@ -43,27 +43,21 @@ impl From<mvcc::Error> for Stop {
 /// The stored key-value pair that a put replaces. `None` if the key does not exist or the pair is not needed.
 type Previous = Option<Bytes>;
 
-/// Validates a put. Also reads the key-value pair that it would replace, if the put or its response needs that pair. As
-/// in etcd (txn/put.go), the lease is checked first.
+/// Validates a put. Also reads the key-value pair that it would replace, if it keeps a part of that pair. As in etcd
+/// (txn/put.go), the lease is checked first.
 pub(crate) fn check_put(
     reader: &Reader<'_>,
     leases: &Leases,
     put: &pb::PutRequest,
-    answered: bool,
 ) -> Result<Previous, Stop> {
     if put.lease != 0 && !leases.contains(LeaseId(put.lease)) {
         return Err(Stop::Refused(error::LEASE_NOT_FOUND));
     }
-    let needed = put.ignore_value || put.ignore_lease;
-    let shown = put.prev_kv && answered;
-    if !(needed || shown) {
+    if !put.ignore_value && !put.ignore_lease {
         return Ok(None);
     }
     let previous = reader.get(&put.key, reader.revision(), Wait::Block)?;
-    match previous {
-        None if needed => Err(Stop::Refused(error::KEY_NOT_FOUND)),
-        previous => Ok(previous),
-    }
+    Ok(Some(previous.ok_or(error::KEY_NOT_FOUND)?))
 }
 
 /// A write transaction, with the leases that its keys are attached to.
@@ -81,11 +75,17 @@ pub(crate) struct Writer<'a> {
 pub(crate) struct ResponseBudget {
     used: usize,
     max: usize,
+    /// Whether one of the pairs is in a damaged page, which must not affect what is written either.
+    is_damaged: bool,
 }
 
 impl ResponseBudget {
     pub(crate) fn new(max: usize) -> ResponseBudget {
-        ResponseBudget { used: 0, max }
+        ResponseBudget {
+            used: 0,
+            max,
+            is_damaged: false,
+        }
     }
 
     /// Adds the encoded size of `kvs` to the size of the response. Returns whether the response is still within the
@@ -96,8 +96,11 @@ impl ResponseBudget {
         self.used <= self.max
     }
 
-    /// The error for a response that is too large, in the words of grpc-go.
+    /// The error for a response that can't be built. If it is too large, the words are those of grpc-go.
     pub(crate) fn refusal(&self) -> Option<Status> {
+        if self.is_damaged {
+            return Some(error::RESPONSE_DAMAGED);
+        }
         (self.used > self.max).then(|| {
             let (used, max) = (self.used, self.max);
             Status::with(
@@ -113,7 +116,12 @@ impl Writer<'_> {
     /// against the state before that transaction. We check it again here, this time with the effects of the
     /// transaction's earlier operations.
     pub(crate) fn put(&mut self, put: &pb::PutRequest) -> Result<Op, Stop> {
-        let previous = check_put(&self.txn.reader(), self.leases, put, self.answered)?;
+        let reader = self.txn.reader();
+        let mut previous = check_put(&reader, self.leases, put)?;
+        if put.prev_kv && self.answered && previous.is_none() {
+            let read = reader.get(&put.key, reader.revision(), Wait::Block);
+            previous = self.for_response(read)?.flatten();
+        }
         if put.prev_kv || put.ignore_value || put.ignore_lease {
             self.txn.count_range();
         }
@@ -151,7 +159,10 @@ impl Writer<'_> {
                 range_end: &delete.range_end,
                 ..Default::default()
             };
-            prev_kvs = self.txn.range(&options)?.kvs;
+            let read = self.txn.range(&options);
+            prev_kvs = self
+                .for_response(read)?
+                .map_or_else(Vec::new, |result| result.kvs);
             self.charge(&prev_kvs);
             if !self.answered {
                 prev_kvs = Vec::new();
@@ -173,12 +184,24 @@ impl Writer<'_> {
         if !self.answered {
             return Ok(Op::Nothing);
         }
-        let result = self.txn.range(&range_options(range))?;
+        let read = self.txn.range(&range_options(range));
+        let Some(result) = self.for_response(read)? else {
+            return Ok(Op::Nothing);
+        };
         self.charge(&result.kvs);
         match self.answered {
             true => Ok(Op::Range(result.into())),
             false => Ok(Op::Nothing),
         }
+    }
+
+    /// Takes a read that only the response needs. If its page is damaged, the transaction goes on without a response.
+    fn for_response<T>(&mut self, read: Result<T, mvcc::Error>) -> Result<Option<T>, Stop> {
+        if read.as_ref().is_err_and(mvcc::Error::is_damaged_page) {
+            (self.answered, self.budget.is_damaged) = (false, true);
+            return Ok(None);
+        }
+        Ok(Some(read?))
     }
 
     /// Counts `kvs` towards the response size limit. Once the limit is exceeded, the transaction keeps running but

@@ -108,7 +108,7 @@ impl ApplyContext {
         self.waits.then(|| make(&self.header))
     }
 
-    /// Encodes the response, unless it is too large.
+    /// Encodes the response, unless it is too large or needs a damaged page.
     fn answer_within_budget(&self, budget: ResponseBudget, make: impl FnOnce(&Header) -> Bytes) -> Answer {
         match budget.refusal() {
             Some(refusal) => Err(refusal.into()),
@@ -153,6 +153,17 @@ impl Machine {
             self.store.set_consistent(entry.index, entry.term);
         }
         Ok(applied)
+    }
+
+    /// Applies an entry only if it changes the membership, which needs no page of the data file. This is for a member that
+    /// has failed to apply an earlier entry, so its store must never be published or committed again.
+    pub fn apply_to_members(&mut self, entry: &Committed) -> Result<Vec<Effect>, Error> {
+        let is_replay = entry.index <= self.store.consistent().0;
+        match entry.kind {
+            EntryKind::Normal => Ok(Vec::new()),
+            EntryKind::ConfChange => Ok(self.apply_conf_change(entry, is_replay, |_| false)?.effects),
+            EntryKind::ConfChangeV2 => Err(Error::ConfChangeV2 { index: entry.index }),
+        }
     }
 
     /// Makes the effects of all applied entries visible to readers.

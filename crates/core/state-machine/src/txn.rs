@@ -75,7 +75,7 @@ fn check_ops(
         match &op.request {
             Some(Request::RequestRange(range)) => check_range(reader, range)?,
             Some(Request::RequestPut(put)) => {
-                kv::check_put(reader, leases, put, false)?;
+                kv::check_put(reader, leases, put)?;
             }
             Some(Request::RequestTxn(nested)) => check_ops(reader, leases, nested, steps)?,
             Some(Request::RequestDeleteRange(_)) | None => {}

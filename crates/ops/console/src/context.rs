@@ -120,8 +120,8 @@ impl<'a> Context<'a> {
         if let Some(refusal) = self.member.shared().withholds_data()
             && self.right != Right::Nothing
         {
-            let why = match self.member.shared().is_outvoted() {
-                true => "has other keys than most voters, so it serves no data",
+            let why = match self.member.shared().distrusts_data().is_some() {
+                true => "can't trust its data file, so it serves no data",
                 false => "has not caught up since it started, so it cannot check permissions yet",
             };
             let text = format!("This member {why}. Use another member, or run 'mainstay doctor'.");

@@ -282,7 +282,7 @@ impl Member {
         self.status.as_ref().is_some_and(|status| status.leader == 0)
             || self.is_fenced()
             || self.has_gauge("mainstay_disk_full")
-            || self.has_gauge("mainstay_outvoted")
+            || self.withholds_data()
             || self.metric("mainstay_journal_connected") == Some(0.0)
             || self.has_gauge("mainstay_journal_halted")
             || self.wal_is_stalled()
@@ -303,8 +303,12 @@ impl Member {
     pub(crate) fn fails_to_read(&self) -> bool {
         self.can_read == Some(false)
             && !self.is_fenced()
-            && !self.has_gauge("mainstay_outvoted")
+            && !self.withholds_data()
             && !self.awaits_promotion()
+    }
+
+    fn withholds_data(&self) -> bool {
+        self.has_gauge("mainstay_outvoted") || self.has_gauge("mainstay_sidelined")
     }
 
     pub(crate) fn has_gauge(&self, name: &str) -> bool {

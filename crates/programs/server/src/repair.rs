@@ -1,7 +1,7 @@
 //! The sockets and threads around `recovery::repair`, with which a member replaces its damaged data file.
 //!
 //! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
-//! program anew, at once if it can't go on, and otherwise as soon as [`wait_for_turn`] allows.
+//! program anew as soon as [`wait_for_turn`] allows.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -43,6 +43,30 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// How long a running member waits before it downloads its backups for another trial.
 const TRIAL_PAUSE: Duration = Duration::from_secs(3600);
+/// How long a member stays in its cluster after it has left for a repair in vain.
+const REST: Duration = Duration::from_secs(60);
+/// How many pages we read at a time to see whether the damage has gone.
+const RECHECK_PAGES: u64 = 256;
+
+/// The file that makes the next start try a repair first. With an index checkpoint, it wouldn't notice the damage.
+fn marker(dirs: &Directories) -> PathBuf {
+    dirs.data.join("member/damaged")
+}
+
+/// Whether the previous process has found damage. This one leaves a new marker if the damage is still there.
+pub fn take_marker(dirs: &Directories) -> bool {
+    dirs.disk.remove_file(&marker(dirs)).is_ok()
+}
+
+/// What has become of a damaged data file during a start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// By us or by the operator.
+    Replaced,
+    /// Either it can be read again, or waiting won't help.
+    Kept,
+    NoSourceYet,
+}
 
 /// A member that isn't open yet.
 pub struct Stopped<'a> {
@@ -56,9 +80,8 @@ pub struct Stopped<'a> {
 }
 
 impl Stopped<'_> {
-    /// Repairs the data file, and waits for as long as a source may still turn up. Returns whether the file has been
-    /// replaced, by us or by the operator.
-    pub fn repair(&self, damage: &str) -> Result<bool, StartError> {
+    /// Repairs the data file. While a source may still turn up, it goes on trying for as long as `patience` says.
+    pub fn repair(&self, damage: &str, patience: Duration) -> Result<Outcome, StartError> {
         let (log, began, path) = (self.log, Instant::now(), self.dirs.data_file());
         log.warn("repairing the damaged data file").error(damage).emit();
         let (events, arrivals) = channel();
@@ -107,13 +130,13 @@ impl Stopped<'_> {
                 Err(_) if is_intact(self.dirs) => {
                     log.warn("the data file can be read again; check this machine's disk")
                         .emit();
-                    return Ok(false);
+                    return Ok(Outcome::Kept);
                 }
                 Err(Obstacle::Lasting(reason)) => {
                     log.error("this member can't repair itself")
                         .text("reason", reason)
                         .emit();
-                    return Ok(false);
+                    return Ok(Outcome::Kept);
                 }
                 Err(Obstacle::Passing(reason)) => {
                     let text = "waiting for a good copy of the data file";
@@ -121,11 +144,14 @@ impl Stopped<'_> {
                     reasons.report(text, &reason, log);
                     *lock(&receiver.reason) =
                         "no good copy is available yet, and its log says why".to_owned();
+                    if began.elapsed() >= patience {
+                        return Ok(Outcome::NoSourceYet);
+                    }
                     std::thread::sleep(pause(began));
                 }
             }
         }
-        Ok(true)
+        Ok(Outcome::Replaced)
     }
 
     /// Starts a transport that accepts nothing but snapshots.
@@ -167,10 +193,12 @@ fn pause(began: Instant) -> Duration {
 }
 
 /// Waits in the background until a running member that knows of damage can stop, and then sends
-/// [`Event::MayRepair`]. Gives up if a snapshot from the leader replaces the data file first.
+/// [`Event::MayRepair`]. Gives up if a snapshot from the leader replaces the data file first. With `must_rest`, it
+/// begins with a pause.
 pub fn wait_for_turn(
     common: &Arc<Common>,
     backups: Option<backup::Settings>,
+    must_rest: bool,
     events: Sender<Event>,
     log: &Log,
 ) {
@@ -179,6 +207,13 @@ pub fn wait_for_turn(
     let wait = move || {
         let (_alone, began) = (lock(&WAITING), Instant::now());
         let dirs = auto_cluster::directories(&common.config, &disk::RealDisk::shared());
+        drop(dirs.disk.open(&marker(&dirs), Open::WriteOrCreate));
+        if common.config.auto_repair_limit == 0 {
+            let line = thread_log.error("this member can't repair itself");
+            return line.text("reason", "--auto-repair-limit is 0").emit();
+        } else if must_rest {
+            std::thread::sleep(REST);
+        }
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
         others.ids = (common.shared.cluster_id, common.shared.member_id);
         // `stuck` is the commit index that has been short of our log since some time.
@@ -235,7 +270,12 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
     if is_spared(&|_| true) {
         let rows = common.views.load().db.clone();
-        Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others, &rows)?;
+        let source =
+            Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others, &rows);
+        drop(rows);
+        if source.is_err() && !reads_again(common, &mut others.recheck) {
+            return source;
+        }
     }
     if others.one_is_repairing {
         passing("another member is being repaired")
@@ -243,6 +283,18 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
         passing("the cluster would lose its quorum")
     } else {
         Ok(())
+    }
+}
+
+/// Whether the data file is intact after all, as when its storage has only been away for a moment. A restart is then the
+/// whole repair. `scrub` stays just before the bad page, so that another attempt costs little.
+fn reads_again(common: &Common, scrub: &mut bbolt::Scrub) -> bool {
+    loop {
+        match scrub.step(&common.views.load().db, RECHECK_PAGES) {
+            Ok(false) => {}
+            Ok(true) => return true,
+            Err(_) => return false,
+        }
     }
 }
 
@@ -260,6 +312,8 @@ struct Others<'a> {
     one_is_repairing: bool,
     /// When the running member last downloaded the backups, and what to say until it may do so again.
     trial: Option<(Instant, Obstacle)>,
+    /// See [`reads_again`].
+    recheck: bbolt::Scrub,
 }
 
 impl<'a> Others<'a> {
@@ -273,6 +327,7 @@ impl<'a> Others<'a> {
             answering: Vec::new(),
             one_is_repairing: false,
             trial: None,
+            recheck: bbolt::Scrub::default(),
         }
     }
 

@@ -370,7 +370,7 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
             }
             Event::Signal(signal) => break signal,
             Event::Fatal(fatal) => {
-                let Some(damage) = server.damage().filter(|_| server.why_no_repair().is_none()) else {
+                let Some(damage) = server.damage().filter(|_| server.may_repair_at_once()) else {
                     return fail(log, &fatal);
                 };
                 log.error("the data file is damaged; stopping to repair it")
@@ -379,15 +379,10 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
                     .emit();
                 return restart(Restart::Damaged(damage), log);
             }
-            Event::Damaged => match server.why_no_repair() {
-                Some(reason) => log
-                    .error("this member can't repair itself")
-                    .text("reason", reason)
-                    .emit(),
-                None => {
-                    repair::wait_for_turn(&server.common, server.repair_backups.clone(), sender.clone(), log)
-                }
-            },
+            Event::Damaged => {
+                let (backups, must_rest) = (server.repair_backups.clone(), server.has_restarted_in_vain());
+                repair::wait_for_turn(&server.common, backups, must_rest, sender.clone(), log);
+            }
             Event::MayRepair => {
                 // A snapshot from the leader may have replaced the file meanwhile.
                 let Some(damage) = server.damage() else {

@@ -22,7 +22,7 @@ use member::{Fatal, Shared};
 use mutex::lock;
 use otlp::{Exporter, Tracer};
 use rafthttp::Dialer;
-use recovery::repair::{find_damage, recent_repairs};
+use recovery::repair::{Obstacle, check_limit, find_damage, recent_repairs};
 use tokio::sync::Semaphore;
 use types::MemberId;
 
@@ -49,6 +49,8 @@ const LOCK_PAUSE: Duration = Duration::from_millis(100);
 const LOCK_WARNING: Duration = Duration::from_secs(10);
 /// The resolution of the journal stage's timers, unless `--journal-poll-interval` needs a finer one.
 const JOURNAL_TICK: Duration = Duration::from_millis(100);
+/// How long a start waits for a good copy of a damaged data file, while its cluster lacks a vote.
+const REPAIR_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the stages may take to write their queues to disk when the server stops.
 const STOP_MAX: Duration = Duration::from_secs(60);
 /// How long clients get to read the end of their streams. A frozen client must not delay a restart.
@@ -171,13 +173,18 @@ impl Server {
             .map(|damage| damage.to_string())
     }
 
-    /// Why starting again wouldn't lead to a repair, if that is already certain.
-    pub fn why_no_repair(&self) -> Option<&'static str> {
-        if self.common.config.auto_repair_limit == 0 {
-            return Some("--auto-repair-limit is 0");
-        }
-        let has_failed = auto_cluster::inherited_damage().is_some() && !self.has_repaired;
-        has_failed.then_some("its last attempt has replaced nothing")
+    /// Whether this process has started for a repair, but replaced nothing.
+    pub fn has_restarted_in_vain(&self) -> bool {
+        auto_cluster::inherited_damage().is_some() && !self.has_repaired
+    }
+
+    /// Whether a member that can't go on should start again for a repair, instead of exiting.
+    pub fn may_repair_at_once(&self) -> bool {
+        let config = &self.common.config;
+        let dirs = auto_cluster::directories(config, &disk::RealDisk::shared());
+        let has_received_copy =
+            self.common.shared.is_sidelined() && matches!(dirs.received_base(), Ok(Some(_)));
+        has_received_copy || config.auto_repair_limit > 0 && !self.has_restarted_in_vain()
     }
 
     /// Explains what is keeping the member from becoming ready.
@@ -185,6 +192,9 @@ impl Server {
         let shared = self.driver.shared();
         if let Some(journal) = &shared.journal {
             return journal_start::why_not_ready(&journal.status());
+        }
+        if shared.is_sidelined() {
+            return "its data file is damaged".to_owned();
         }
         let reason = shared
             .availability()
@@ -686,16 +696,18 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
     config.wal_dir.clone().unwrap_or_else(usual)
 }
 
-/// Opens the member, after replacing its data file if that is damaged. A journal's member does that while it opens.
+/// Opens the member, after replacing its data file if that is damaged. If there is no good copy, the member starts on
+/// what it has, and only waits for one if even that is impossible.
 fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
     let dirs = auto_cluster::directories(&setup.config, &setup.disk);
-    if !setup.bootstrap.has_peers() || setup.config.force_new_cluster || setup.config.auto_repair_limit == 0 {
-        let repairs = || recent_repairs(&dirs, unix_ms()).unwrap_or(0);
-        let (before, opened) = (repairs(), open_member(setup));
-        setup.has_repaired = repairs() > before;
-        return opened;
+    let was_damaged = repair::take_marker(&dirs);
+    if !setup.bootstrap.has_peers() {
+        return open_on_journal(setup, &dirs);
+    } else if setup.config.force_new_cluster {
+        return open_member(setup);
     }
-    let damage = match auto_cluster::inherited_damage() {
+    let known = auto_cluster::inherited_damage().or_else(|| was_damaged.then(|| find_damage(&dirs))?);
+    let damage = match known {
         Some(damage) => damage,
         None => match open_member(setup) {
             Err(error @ StartError::Member(member::Error::Damaged { .. })) => {
@@ -704,17 +716,45 @@ fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
             opened => return opened,
         },
     };
-    let stopped = repair::Stopped {
-        repairs_max: setup.config.auto_repair_limit,
-        config: &setup.member,
-        dirs: &dirs,
-        backups: setup.repair_backups.as_ref(),
-        dialer: &setup.dialer,
-        listeners: &setup.listeners,
-        log: &setup.log,
-    };
-    setup.has_repaired = stopped.repair(&damage)?;
-    open_member(setup)
+    let mut patience = REPAIR_PATIENCE;
+    loop {
+        let stopped = repair::Stopped {
+            repairs_max: setup.config.auto_repair_limit,
+            config: &setup.member,
+            dirs: &dirs,
+            backups: setup.repair_backups.as_ref(),
+            dialer: &setup.dialer,
+            listeners: &setup.listeners,
+            log: &setup.log,
+        };
+        let outcome = stopped.repair(&damage, patience)?;
+        setup.has_repaired = outcome == repair::Outcome::Replaced;
+        setup.member.expects_damage = !setup.has_repaired;
+        match open_member(setup) {
+            Err(StartError::Member(member::Error::Damaged { .. }))
+                if outcome == repair::Outcome::NoSourceYet =>
+            {
+                patience = Duration::MAX;
+            }
+            opened => return opened,
+        }
+    }
+}
+
+/// The member of a journal replaces a damaged data file while it opens.
+fn open_on_journal(setup: &mut Resolved, dirs: &recovery::Directories) -> Result<member::Member, StartError> {
+    if let Err(Obstacle::Lasting(reason)) = check_limit(dirs, setup.config.auto_repair_limit, unix_ms())
+        && let Some(damage) = find_damage(dirs)
+    {
+        return Err(Settings(format!(
+            "{damage}. This member doesn't repair itself, because {reason}. To load a new copy from the journal, move {} away",
+            dirs.data_file().display()
+        )));
+    }
+    let repairs = || recent_repairs(dirs, unix_ms()).unwrap_or(0);
+    let (before, opened) = (repairs(), open_member(setup));
+    setup.has_repaired = repairs() > before;
+    opened
 }
 
 /// Opens the member. Without `--emulated-version`, it emulates the release line that its cluster is on.

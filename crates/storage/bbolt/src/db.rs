@@ -289,7 +289,7 @@ impl Db {
 
     /// Searches the file for free pages, if it was opened with `find_free_pages_later`. Commits continue
     /// during the search, so it can run on any thread. Further calls do nothing. [`Error::Corrupt`] means
-    /// that the tree is damaged: the caller must stop using the file.
+    /// that the tree is damaged: the caller must stop using the file, unless it has checksums.
     pub fn find_free_pages(&self) -> Result<(), Error> {
         let (snapshot, known) = {
             let writer = lock(&self.inner.writer);
@@ -333,7 +333,8 @@ impl Db {
     }
 
     /// Like [`Db::size_in_use`], but also counts free pages that cannot be reused yet because a reader needs them.
-    /// Returns `None` until the search for free pages has finished.
+    /// Returns `None` until the search for free pages has finished. It is also `None` for a damaged file, whose old rows may
+    /// be impossible to delete, so that its size says nothing about the data.
     #[must_use]
     pub fn size_occupied(&self) -> Option<u64> {
         self.inner.size_occupied(&lock(&self.inner.current).state)
@@ -445,7 +446,10 @@ impl Inner {
     }
 
     pub(crate) fn size_occupied(&self, state: &State) -> Option<u64> {
-        let reusable = state.free_pages?.saturating_sub(state.held_pages);
+        let free_pages = state
+            .free_pages
+            .filter(|_| self.pager.first_damage.get().is_none())?;
+        let reusable = free_pages.saturating_sub(state.held_pages);
         Some((state.meta.high_water - reusable) * self.pager.page_size as u64)
     }
 

@@ -50,8 +50,7 @@ impl Error {
     }
 
     /// Whether one page of the data file is damaged, and the file has [taken note](bbolt::Db::damage). The other pages
-    /// are still usable, so only a request that needs this page has to stop a member. Work that merely reads through
-    /// everything, such as a hash, a compaction or a defragmentation, gives up and leaves the page to the repair.
+    /// are still usable, so only the work that needs this page has to fail.
     pub fn is_damaged_page(&self) -> bool {
         matches!(self, Error::Backend(bbolt::Error::Corrupt { .. }))
     }

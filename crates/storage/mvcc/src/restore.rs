@@ -94,6 +94,29 @@ pub(crate) fn restore(db: &Snapshot, checkpoint: Option<Checkpoint>) -> Result<R
     })
 }
 
+/// The state of a file whose keys can't be read. Its revision is too low if even the last row is damaged.
+pub(crate) fn restore_without_keys(db: &Snapshot) -> Result<Restored, Error> {
+    let compactions = schema::compactions(db)?;
+    let last = db
+        .cursor(KEY.as_bytes(), Wait::Block)
+        .and_then(|mut rows| rows.last());
+    let last = last
+        .ok()
+        .flatten()
+        .and_then(|(row, _)| Some(RevKey::decode(&row).ok()?.rev.main));
+    Ok(Restored {
+        index: KeyIndex::default(),
+        revision: last
+            .max(compactions.scheduled)
+            .unwrap_or(Revision(1))
+            .min(REVISION_MAX),
+        compact_revision: compactions.finished.unwrap_or(Revision(-1)),
+        compactions,
+        attached: Vec::new(),
+        scanned_bytes: 0,
+    })
+}
+
 /// Does one step of the validation that a start from a checkpoint has skipped, for the rows of `view` from `from` on.
 /// Also checks that the key index knows them. Returns where to continue, or `None` after the rows of revision `until`.
 pub fn verify_rows(view: &View, from: Rev, until: Revision) -> Result<Option<Rev>, Error> {

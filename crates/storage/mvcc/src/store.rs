@@ -15,7 +15,7 @@ use crate::checkpoint::{Checkpoint, ROW_COST};
 use crate::compaction::Compactor;
 use crate::index::KeyIndex;
 use crate::recent::RecentWriter;
-use crate::restore::{Restored, restore};
+use crate::restore::{Restored, restore, restore_without_keys};
 use crate::{
     Backend, CommitDone, CommitJob, CompactionDone, CompactionNext, CompactionScan, Error, Event, EventBatch,
     Extra, KeyValueHash, OpCounts, Reader, Size, View, ViewSource, WriteTxn,
@@ -119,10 +119,20 @@ impl Store {
         options: StoreOptions,
         checkpoint: Option<Checkpoint>,
     ) -> Result<(Store, ViewSource), Error> {
-        let mut store = Store::build(db, options, checkpoint, None)?;
+        let restored = restore(&db.snapshot(), checkpoint)?;
+        let mut store = Store::build(db, options, restored, None)?;
         if store.resume_compaction()? {
             store.publish();
         }
+        let source = store.source.clone();
+        Ok((store, source))
+    }
+
+    /// Opens a damaged data file for the sake of its other buckets. The store seems to have no keys, so it must neither
+    /// serve clients nor commit.
+    pub fn open_without_keys(db: bbolt::Db) -> Result<(Store, ViewSource), Error> {
+        let restored = restore_without_keys(&db.snapshot())?;
+        let store = Store::build(db, StoreOptions::default(), restored, None)?;
         let source = store.source.clone();
         Ok((store, source))
     }
@@ -134,7 +144,8 @@ impl Store {
         options: StoreOptions,
         source: &ViewSource,
     ) -> Result<Store, Error> {
-        let mut store = Store::build(db, options, None, Some(source))?;
+        let restored = restore(&db.snapshot(), None)?;
+        let mut store = Store::build(db, options, restored, Some(source))?;
         store.resume_compaction()?;
         Ok(store)
     }
@@ -153,11 +164,10 @@ impl Store {
     fn build(
         db: bbolt::Db,
         options: StoreOptions,
-        checkpoint: Option<Checkpoint>,
+        restored: Restored,
         source: Option<&ViewSource>,
     ) -> Result<Store, Error> {
         let snapshot = db.snapshot();
-        let restored = restore(&snapshot, checkpoint)?;
         let backend = Backend::new(snapshot.clone())?;
         let consistent = crate::schema::consistent_index(&snapshot)?;
         let Restored {

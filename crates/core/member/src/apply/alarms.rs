@@ -80,8 +80,9 @@ impl ApplyStage {
         // because a long-running reader still needs them.
         let occupied = self.replica.machine.store().db().size_occupied();
         let quota = Quota::from_config(self.config.quota_backend_bytes).bytes_max();
-        let has_space =
-            quota.is_none_or(|quota| occupied.is_some_and(|size| size < quota / 100 * USED_PERCENT_MAX));
+        // A damaged member leaves the quota to the others.
+        let has_space = self.shared.counters.data_file_damaged.get() > 0
+            || quota.is_none_or(|quota| occupied.is_some_and(|size| size < quota / 100 * USED_PERCENT_MAX));
         self.alarms.space_since = has_space.then(|| self.alarms.space_since.unwrap_or(self.now));
         if self
             .proposals

@@ -34,8 +34,8 @@ pub(super) struct Checkpoints {
     is_outdated: bool,
     /// Whether the directory holds nothing but `current`.
     is_swept: bool,
-    /// When to try again, if the last write has failed.
-    retry_at: Option<Instant>,
+    /// When to write the next one regardless of the usual rule, as after a failure.
+    due_at: Option<Instant>,
 }
 
 impl Checkpoints {
@@ -46,6 +46,11 @@ impl Checkpoints {
             unverified: loaded.map(|_| Rev::new(Revision(1), 0)),
             ..Checkpoints::default()
         }
+    }
+
+    /// Asks for a new checkpoint, with which a restart won't have to read a page that has turned out to be damaged.
+    pub(super) fn save_soon(&mut self, now: Instant) {
+        self.due_at = Some(now);
     }
 
     /// Starts over, because a snapshot has replaced the store.
@@ -81,7 +86,7 @@ impl ApplyStage {
         let store = self.replica.machine.store();
         // Accepting writes matters more than a quick restart, so we delete the checkpoint when the disk is full.
         if self.commits.is_full() && state.discard(store) {
-            state.retry_at = Some(self.now + RETRY_AFTER);
+            state.due_at = Some(self.now + RETRY_AFTER);
         }
         let current = state.current;
         if store.db().stamp() != current.and_then(Saved::stamp) && current.is_some() {
@@ -96,7 +101,7 @@ impl ApplyStage {
         let bytes_min = self.config.index_checkpoint_bytes;
         let is_passed = current.is_some_and(|current| store.compact_revision() > current.revision);
         let scan_bytes_max = bytes_min.max(current.map_or(0, |current| SCAN_FACTOR * current.bytes));
-        let is_due = match state.retry_at {
+        let is_due = match state.due_at {
             Some(at) => at <= self.now,
             None => is_passed || store.bytes_since_checkpoint() >= scan_bytes_max,
         };
@@ -104,8 +109,8 @@ impl ApplyStage {
             return;
         }
         store.checkpoint_began();
-        state.retry_at = None;
-        if store.db().size() < bytes_min {
+        state.due_at = None;
+        if store.db().size() < bytes_min && store.db().damage().is_none() {
             state.discard(store);
             return;
         }
@@ -120,9 +125,10 @@ impl ApplyStage {
         let (view, db) = (self.views.load(), self.replica.machine.store().db().clone());
         self.checkpoint_job(router, move |disk, config, log| {
             let verified = mvcc::verify_rows(&view, from, until);
-            // Any error stops the member. We also want the next start to fail before it serves a client.
+            // Other errors than a damaged page stop the member, and the next start should fail before it serves a client.
             match &verified {
                 Ok(_) => {}
+                Err(error) if error.is_damaged_page() => {}
                 // A full scan might accept this row, so we leave a marker. If that fails, the next run loads the same
                 // checkpoint and finds the damage in the background again.
                 Err(mvcc::Error::Corrupt { .. }) => {
@@ -166,6 +172,7 @@ impl ApplyStage {
         }
         match done {
             CheckpointDone::Swept => {}
+            CheckpointDone::Verified(Err(error)) if error.is_damaged_page() => state.unverified = None,
             CheckpointDone::Verified(next) => {
                 state.unverified = next?;
                 if state.unverified.is_none() {
@@ -183,9 +190,11 @@ impl ApplyStage {
                         .with("bytes", saved.bytes),
                 );
             }
-            CheckpointDone::Saved(Err(CheckpointError::Store(error))) => return Err(error.into()),
+            CheckpointDone::Saved(Err(CheckpointError::Store(error))) if !error.is_damaged_page() => {
+                return Err(error.into());
+            }
             CheckpointDone::Saved(Err(error)) => {
-                (state.retry_at, state.is_swept) = (Some(self.now + RETRY_AFTER), false);
+                (state.due_at, state.is_swept) = (Some(self.now + RETRY_AFTER), false);
                 router.log(
                     LogLine::warn("failed to save an index checkpoint; the next start may take longer")
                         .with("error", error.to_string()),

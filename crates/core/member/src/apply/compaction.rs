@@ -7,6 +7,7 @@ use std::time::Duration;
 use api::clock::Instant;
 use gocompat::human_bytes;
 use gocompat::log::LogLine;
+use state_machine::ReplyAfter;
 use types::Revision;
 
 use super::ApplyStage;
@@ -125,6 +126,12 @@ impl ApplyStage {
             router.log(LogLine::warn(
                 "compactions have to wait for the repair, so the data file will grow",
             ));
+            for held in self
+                .replies
+                .release(|after| matches!(after, ReplyAfter::Compaction(_)))
+            {
+                self.reply(held.id, Err(api::error::RESPONSE_DAMAGED), router);
+            }
         } else {
             result?;
         }

@@ -238,6 +238,7 @@ impl ApplyStage {
             MemberId(report.member_id),
         );
         if report == Report::default() && members.contains_key(&self.shared.member_id) {
+            router.measure(crate::Measure::AppliedBatch(self.position()));
             self.publish(router);
             let (voters, reports) = (self.voters(), BTreeMap::new());
             self.comparison.round = Some(Round {

@@ -337,7 +337,7 @@ fn step(shrink: &mut Shrink, pages: u64) -> Result<(), bbolt::Error> {
 /// server/etcdserver/bootstrap.go, maybeDefragBackend).
 pub(crate) fn at_start(config: &Config, db: &bbolt::Db, log: &dyn Log) -> Result<(), Error> {
     let megabytes = config.bootstrap_defrag_threshold_megabytes;
-    if megabytes == 0 {
+    if megabytes == 0 || db.damage().is_some() {
         return Ok(());
     }
     let path = config.db_path();

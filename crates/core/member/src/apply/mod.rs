@@ -28,6 +28,7 @@ mod replica;
 mod replies;
 mod retention;
 mod scrubbing;
+mod sidelined;
 mod snapshot_install;
 mod storage_version;
 mod version_window;
@@ -233,7 +234,15 @@ impl ApplyStage {
 
     fn handle_all(&mut self, inputs: VecDeque<ToApply>, router: &dyn Router) -> Result<(), ApplyError> {
         for input in inputs {
-            self.take(input, router)?;
+            match self.shared.is_sidelined() {
+                true => self.take_sidelined(input, router)?,
+                false => self
+                    .take(input, router)
+                    .or_else(|error| self.sideline_for(error, router))?,
+            }
+        }
+        if self.shared.is_sidelined() {
+            return Ok(());
         }
         self.publish(router);
         self.resume_postponed(router);
@@ -265,7 +274,7 @@ impl ApplyStage {
 
     /// When to call `handle` even if no message has come.
     pub fn next_wake(&self) -> Option<Instant> {
-        if self.failed {
+        if self.failed || self.shared.is_sidelined() {
             return None;
         }
         if self.stopping {
@@ -309,9 +318,13 @@ impl ApplyStage {
                 let bytes = batch.entries.iter().map(|entry| entry.data.len() as u64).sum();
                 self.shared.counters.applied_bytes.add(bytes);
                 self.unpurged_bytes += bytes;
-                for entry in batch.entries {
+                let mut entries = batch.entries.into_iter();
+                while let Some(entry) = entries.next() {
                     self.commits.entry_applied(entry.data.len());
-                    self.apply_entry(entry, batch.is_foreign, router)?;
+                    if let Err(error) = self.apply_entry(entry, batch.is_foreign, router) {
+                        self.sideline_for(error, router)?;
+                        return self.follow_members(entries, router);
+                    }
                     if self.replica.unpublished >= PUBLISH_EVERY {
                         router.measure(Measure::AppliedBatch(self.position()));
                         self.publish(router);

@@ -1,8 +1,8 @@
 //! The two slow passes over the data file. One adds the checksums that a file from etcd lacks. The other, the *scrub*,
 //! reads the file from the device about once a day, so that damage is found while there is still a good copy.
 //!
-//! Damage doesn't stop the member unless a request needs the page, because every read is verified anyway. We only tell
-//! the driver, which knows when the cluster can spare this member for a repair.
+//! Damage doesn't stop the member, because every read is verified anyway. We only tell the driver, which knows when the
+//! cluster can spare this member for a repair.
 
 use std::time::Duration;
 
@@ -82,6 +82,7 @@ impl ApplyStage {
             router.log(
                 LogLine::new(Level::Error, "the data file is damaged").with("error", damage.to_string()),
             );
+            self.checkpoints.save_soon(self.now);
             router.damaged();
         }
     }

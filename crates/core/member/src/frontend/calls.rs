@@ -180,7 +180,7 @@ impl Frontend {
         ];
         let is_comparing = compares.contains(&method) || method == Method::Range && context.is_comparing;
         match self.shared.withholds_data() {
-            Some(_) if self.shared.is_ready() && is_comparing => Ok(()),
+            Some(_) if self.shared.is_ready() && !self.shared.is_sidelined() && is_comparing => Ok(()),
             Some(refusal) if method != Method::Status && !context.is_health_check => Err(match method {
                 Method::Put | Method::DeleteRange | Method::Txn | Method::Compact => error::NO_CONNECTION,
                 _ => refusal,

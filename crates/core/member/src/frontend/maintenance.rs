@@ -128,7 +128,8 @@ impl Frontend {
         Ok(Outcome::Pending)
     }
 
-    /// Like `client_result`, for a request that reads the whole file. Damage fails it, but leaves the member running.
+    /// Like `client_result`, for a request that reads the whole file. It is meant for this member, so the error
+    /// for damage doesn't invite another attempt.
     pub(super) fn scan_result<T>(&mut self, result: Result<T, mvcc::Error>) -> Result<T, Status> {
         match result {
             Err(error) if error.is_damaged_page() => Err(Status::with(

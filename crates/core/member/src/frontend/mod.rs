@@ -591,6 +591,7 @@ impl Frontend {
             FrontendEvent::LeaderChanged => self.leader_changed(),
             FrontendEvent::FirstCommitInTerm => self.repeat_read_index(),
             FrontendEvent::Outvoted => self.end_streams(&error::OUTVOTED),
+            FrontendEvent::Sidelined => self.fail_all(&error::SIDELINED),
             FrontendEvent::PagesNeeded => self.end_snapshots(),
             FrontendEvent::Stopped => self.stop(),
         }
@@ -742,6 +743,11 @@ impl Frontend {
                     frontend.caught_up(step);
                 }
             }),
+            watch::Step::Damaged(streams) => {
+                for token in streams {
+                    self.end_stream(token, Err(error::DAMAGED));
+                }
+            }
             watch::Step::Failed(error) => self.fail(&error),
         }
     }
@@ -765,11 +771,12 @@ impl Frontend {
     }
 
     /// Converts a read's error into the status that the client receives. A storage failure also stops the member,
-    /// unless the client simply asked for a compacted or future revision.
+    /// unless it only concerns one page.
     fn client_result<T>(&mut self, result: Result<T, impl Into<Failure>>) -> Result<T, Status> {
         result.map_err(|error| match error.into() {
             Failure::Store(mvcc::Error::Compacted) => error::COMPACTED,
             Failure::Store(mvcc::Error::FutureRevision) => error::FUTURE_REV,
+            Failure::Store(error) if error.is_damaged_page() => error::DAMAGED,
             Failure::Store(error) => {
                 self.fail(&error);
                 Status::with(Code::Internal, format!("mainstay: {error}"))
@@ -1059,12 +1066,16 @@ impl Frontend {
     /// Fails all pending requests and ends all streams, because the member is stopping.
     fn stop(&mut self) {
         self.stopped = true;
+        self.fail_all(&error::STOPPED);
+    }
+
+    fn fail_all(&mut self, status: &Status) {
         let mut ids: Vec<u64> = self.waiting.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            self.finish(id, Err(error::STOPPED));
+            self.finish(id, Err(status.clone()));
         }
-        self.end_streams(&error::STOPPED);
+        self.end_streams(status);
     }
 
     fn end_streams(&mut self, status: &Status) {

@@ -44,6 +44,7 @@ impl Frontend {
     ) -> Outcome {
         self.begin(now);
         let request = match request {
+            _ if self.shared.is_sidelined() => return Outcome::Done(Err(error::SIDELINED)),
             PeerRequest::Leader(_) if self.shared.is_fenced() => return Outcome::Done(Err(error::FENCED)),
             PeerRequest::Leader(request) => request,
             PeerRequest::HashKv { revision } => {

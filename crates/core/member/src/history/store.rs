@@ -40,6 +40,8 @@ pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Resul
         .max(compactions.finished);
     if revision < Some(own.revision) {
         return Ok(true);
+    } else if own.keys() == 0 && own.db.damage().is_some() {
+        return Ok(false); // The member has started without its keys.
     }
 
     // Check the file's rows after our revision. If such a row says that its key was created at or before our revision,

@@ -182,6 +182,8 @@ pub enum FrontendEvent {
     FirstCommitInTerm,
     /// The member has begun to withhold its data, so all streams end.
     Outvoted,
+    /// The member applies no more entries, so all pending requests fail too.
+    Sidelined,
     /// The store is about to fill up with old pages that readers hold, so snapshot downloads have to end.
     PagesNeeded,
     /// The member is stopping or has failed. All pending requests are refused.

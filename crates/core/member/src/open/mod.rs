@@ -97,6 +97,9 @@ impl Member {
     /// election. The driver's queues must already exist.
     pub fn start(&mut self, now: Instant, router: &dyn Router) {
         router.job(find_free_pages(self.db.clone(), self.shared.clone()));
+        if self.shared.is_sidelined() {
+            self.apply.announce_sidelining(router);
+        }
         let mut nothing: Vec<ToRaft> = Vec::new();
         self.raft.handle(&mut nothing, now, router);
     }
@@ -138,6 +141,10 @@ pub fn open(
         }
     };
     dirs::remove_leftovers(&**disk, config, log)?;
+    if config.expects_damage {
+        // The file has to take note of its damage before the first entry, because it may have outgrown the quota.
+        drop(db.check());
+    }
     defrag::at_start(config, &db, log)?;
     assemble(disk, config, db, opened_log, Startup { now, unix_ms, seed }, log)
 }
@@ -206,8 +213,16 @@ impl Loaded {
         let path = config.db_path();
         let (index, checkpoint) = index_checkpoints::load(&**disk, config, &db, log).unzip();
         db.set_stamp(checkpoint.and_then(Saved::stamp));
-        let (store, views) = Store::open_from(db.clone(), store_options(config), index)
-            .map_err(|error| Error::damaged(&path, error))?;
+        let opened = Store::open_from(db.clone(), store_options(config), index);
+        let is_sidelined = config.expects_damage
+            && opened.as_ref().is_err_and(mvcc::Error::is_damaged_page)
+            && votes_with_others(&db, identity.member_id);
+        let opened = if is_sidelined {
+            Store::open_without_keys(db.clone())
+        } else {
+            opened
+        };
+        let (store, views) = opened.map_err(|error| Error::damaged(&path, error))?;
         let mut machine = Machine::restore(
             store,
             state_machine::Options {
@@ -252,6 +267,9 @@ impl Loaded {
             .map_err(|error| Error::io(&marker, error))?
             .is_some();
         shared.set_outvoted(was_outvoted && config.first_data_check().is_some());
+        if is_sidelined {
+            shared.set_sidelined();
+        }
         crate::limits_file::load(&**disk, config, &shared)?;
         shared.journal = identity.journal;
         let storage_version = storage_version(&db, config)?;
@@ -309,6 +327,12 @@ impl Loaded {
             db: self.db,
         }
     }
+}
+
+fn votes_with_others(db: &bbolt::Db, own: MemberId) -> bool {
+    let mut voters = mvcc::schema::members(&db.snapshot()).unwrap_or_default();
+    voters.retain(|member| !member.is_learner);
+    voters.len() > 1 && voters.iter().any(|voter| voter.id == own)
 }
 
 fn assemble(

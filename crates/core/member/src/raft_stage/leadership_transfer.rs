@@ -98,6 +98,13 @@ impl DiskFullTransfer {
     }
 }
 
+/// The last attempt of a sidelined member to hand over the leadership.
+#[derive(Default)]
+pub(super) struct SidelinedTransfer {
+    transferee: MemberId,
+    ticks_until_next: u64,
+}
+
 /// How far a removed leader has got in telling the others about its removal before it stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removal {
@@ -210,6 +217,28 @@ impl RaftStage {
         );
         self.disk_full_transfer.begin(transferee);
         self.raft.transfer(transferee);
+    }
+
+    /// A sidelined member has to stand for election, because it may have the longest log. But it can't renew leases, so it
+    /// hands over at once. It tries the voters in turn, since others may be sidelined too.
+    pub(super) fn transfer_from_sidelined_member(&mut self, router: &dyn Router) {
+        let is_due = self.leads() && !self.is_transferring() && self.stop_state == StopState::Running;
+        let last = &mut self.sidelined_transfer;
+        last.ticks_until_next = last.ticks_until_next.saturating_sub(1);
+        if !is_due || last.ticks_until_next > 0 {
+            return;
+        }
+        let status = self.raft.status();
+        let voters = status
+            .peers
+            .iter()
+            .filter(|peer| peer.id != status.id && !peer.learner && peer.recent_active);
+        if let Some(next) = voters.min_by_key(|peer| (peer.id <= last.transferee, peer.id)) {
+            (last.transferee, last.ticks_until_next) = (next.id, ATTEMPT_TIMEOUTS * self.election_ticks);
+            let line = LogLine::warn("the data file is damaged; leadership transfer starting");
+            router.log(line.with_id("transferee-member-id", next.id));
+            self.raft.transfer(next.id);
+        }
     }
 
     /// Transfers leadership before the member stops, if another voter can lead (etcd: server.go,

@@ -9,8 +9,8 @@ const DISK_ERRORS: &str = "dmesg --level=err,warn";
 
 pub(super) const DAMAGED: Check = Check {
     name: "data-damaged",
-    about: "Reports an error if a running member has found damage in its data file or its WAL, or if its keys differ from \
-            those of the other members. Reports a warning for a day after a member has repaired its data file, and until its \
+    about: "Reports an error if a running member has found damage in its data file or its WAL, or if its data differs from \
+            that of the other members. Reports a warning for a day after a member has repaired its data file, and until its \
             next start after it has repaired its WAL.",
     run: |cluster| {
         let known = cluster
@@ -53,28 +53,21 @@ pub(super) const NO_GOOD_COPY: Check = Check {
 
 fn damaged(member: &Member) -> Option<Finding> {
     let name = member.label();
+    let (effect, impact) = match member.has_gauge("mainstay_sidelined") {
+        true => ("it still votes, but serves no data", Impact::Reduced),
+        false => ("requests for that page fail, and its file may grow", Impact::Risk),
+    };
     let text = format!(
-        "{name} has a damaged page in its data file. It never serves that page, and within --auto-repair-limit it repairs \
-         itself once a good copy is available and the cluster can do without it. Until then, it may be unable to compact."
+        "{name} has a damaged page in its data file. Within --auto-repair-limit, it repairs itself once a good copy is \
+         available and the cluster can do without it. Until then, {effect}."
     );
     let finding = Finding::new(Severity::Error, &member.name, text)
-        .causes(Impact::Risk, format!("The data file of {name} is damaged."))
+        .causes(impact, format!("The data file of {name} is damaged."))
         .control(
             Action::Status,
             "on its machine. Its log says what the repair is waiting for",
         )
-        .advise(
-            match member
-                .metrics
-                .as_ref()
-                .is_some_and(|metrics| metrics.after.has_journal())
-            {
-                true => {
-                    "A restart makes it load a new copy from the journal. See docs/runbooks/corruption.md."
-                }
-                false => "Don't restart it, because it may not start again. See docs/runbooks/corruption.md.",
-            },
-        );
+        .advise("If it only waits for the sake of the quorum, a restart repairs it at once. See docs/runbooks/corruption.md.");
     member.has_gauge(DAMAGED_GAUGE).then_some(finding)
 }
 
@@ -96,17 +89,17 @@ fn differs(member: &Member) -> Option<Finding> {
     let name = member.label();
     let (text, impact) = match member.has_gauge("mainstay_outvoted") {
         true => (
-            "has other keys than most voters, so it serves no data",
+            "has other data than most voters, so it serves none",
             Impact::Reduced,
         ),
-        false => ("has other keys than another member", Impact::Risk),
+        false => ("has other data than another member", Impact::Risk),
     };
     let summary = format!("{name} {text}.");
     let finding = Finding::new(Severity::Error, &member.name, &summary)
         .causes(impact, summary)
         .run(
             "etcdctl doctor --compare-data",
-            "to see which members agree, and which keys differ",
+            "to see which members agree, and what differs",
         )
         .advise("The majority isn't always right. Follow docs/runbooks/corruption.md to choose and repair.");
     (member.has_gauge("mainstay_outvoted") || member.has_gauge("mainstay_data_differs")).then_some(finding)
@@ -127,7 +120,7 @@ fn repaired(member: &Member) -> Option<Finding> {
 
 pub(super) const UNPROTECTED: Check = Check {
     name: "unprotected",
-    about: "Reports a note while a data file lacks checksums, as it does after etcd has written to it.",
+    about: "Reports a note while a data file isn't protected, as after etcd or Mainstay 1.2 has written to it.",
     run: |cluster| {
         let shares = cluster
             .members
@@ -135,13 +128,11 @@ pub(super) const UNPROTECTED: Check = Check {
             .filter_map(|member| Some((member, member.metric("mainstay_data_file_protected_ratio")?)));
         each(shares, |(member, share)| {
             let text = format!(
-                "{} has checksums for {:.0}% of its data file.",
-                member.label(),
-                (100.0 * share).floor()
+                "The data file of {} isn't protected yet, so damage in it may go unnoticed.",
+                member.label()
             );
-            let finding = Finding::new(Severity::Note, &member.name, text).advise(
-                "It adds the rest by itself, once most voters have confirmed that they have the same keys.",
-            );
+            let finding = Finding::new(Severity::Note, &member.name, text)
+                .advise("That changes by itself once most voters run Mainstay 2, and have confirmed that they have the same data.");
             (share < 1.0).then_some(finding)
         })
     },

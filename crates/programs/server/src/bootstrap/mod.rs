@@ -235,11 +235,17 @@ pub fn before_serving(opened: &Member, config: &Config, dialer: &Dialer, log: &L
     let own = opened.shared.member_id;
     let failed = |error: mvcc::Error| format!("{own:x} failed to fetch hash ({error})");
     let view = opened.views.load();
-    let hash = view.hash_kv(Revision::ZERO).map_err(failed)?;
+    let hash = view
+        .hash_kv(Revision::ZERO)
+        .and_then(|hash| hash.finish(bbolt::Wait::Block));
+    // The member never serves a damaged page, and its cluster may need its vote.
+    if view.db.damage().is_some() {
+        return Ok(());
+    }
     let check = InitialCheck {
         own,
         cluster_id: opened.shared.cluster_id,
-        hash: hash.finish(bbolt::Wait::Block).map_err(failed)?,
+        hash: hash.map_err(failed)?,
         timeout: config.request_timeout(),
         log,
     };

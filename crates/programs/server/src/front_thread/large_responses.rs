@@ -69,7 +69,10 @@ impl Front {
             };
             let result;
             (result, response, read) = returned;
-            match result.inspect_err(|error| self.fail(error)) {
+            if let Some(error) = result.as_ref().err().filter(|error| !error.is_damaged_page()) {
+                self.fail(error);
+            }
+            match result {
                 Ok(Some(piece)) => sink.send_piece(piece),
                 end => break end.is_ok(),
             }

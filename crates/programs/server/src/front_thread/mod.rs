@@ -241,7 +241,10 @@ impl Front {
     /// Whether the health service reports `SERVING`. An ordinary learner does not, because it refuses most requests.
     pub fn is_serving(&self) -> bool {
         let shared = &self.common.shared;
-        shared.is_ready() && !shared.awaits_promotion() && !self.is_stopping()
+        shared.is_ready()
+            && !shared.awaits_promotion()
+            && shared.distrusts_data().is_none()
+            && !self.is_stopping()
     }
 
     pub fn is_auth_enabled(&self) -> bool {

@@ -64,6 +64,9 @@ async fn failure(front: &Front, excluded: &[&str], serializable: bool) -> Option
         }
     }
     let shared = &front.common.shared;
+    if !serializable && shared.is_sidelined() {
+        return Some(format!("DAMAGED: {}", error::SIDELINED.message));
+    }
     if !serializable && shared.is_outvoted() {
         return Some(format!("OUTVOTED: {}", error::OUTVOTED.message));
     }
@@ -154,6 +157,9 @@ impl Check {
             // Any other member of the journal can take its clients.
             Check::LinearizableRead if availability == Availability::DiskFull && shared.journal.is_some() => {
                 Err("the disk of this member's cache is full".to_owned())
+            }
+            Check::DataCorruption | Check::LinearizableRead if shared.is_sidelined() => {
+                Err(error::SIDELINED.message.to_string())
             }
             Check::DataCorruption if shared.is_outvoted() => Err(error::OUTVOTED.message.to_string()),
             Check::DataCorruption => {

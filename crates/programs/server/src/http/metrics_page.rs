@@ -143,12 +143,13 @@ fn write_member_state(text: &mut Text, common: &Common) {
     let repairs = common.metrics.findings.repaired_at.get().filter(|at| at.elapsed().as_secs() < 24 * 3600);
     text.gauge("mainstay_data_file_damaged", "Whether the data file is damaged.", u8::from(rows.damage().is_some()));
     text.gauge("mainstay_data_file_repaired", "Whether the member has repaired its data file recently.", u8::from(repairs.is_some()));
-    text.gauge("mainstay_data_file_protected_ratio", "The share of the data file that has checksums.", protected);
+    text.gauge("mainstay_data_file_protected_ratio", "The share of the data file that has checksums. It stays below 1 until most voters have confirmed the data.", protected);
     text.counter("mainstay_data_file_scrubs_total", "Complete passes over the data file in search of damage.", counters.scrubs.get());
     text.gauge("mainstay_wal_damaged", "Whether the WAL has a damaged segment, so that a restart would fail.", counters.wal_damaged.get());
     text.counter("mainstay_wal_repairs_total", "Damaged WAL segments that have been set aside.", counters.wal_repairs.get());
-    text.gauge("mainstay_data_differs", "Whether the last comparison found other keys on another member, and no majority for this one.", counters.data_differs.get());
-    text.gauge("mainstay_outvoted", "Whether the member serves no data because most voters have other keys.", u8::from(shared.is_outvoted()));
+    text.gauge("mainstay_data_differs", "Whether the last comparison found other data on another member, and no majority for this one.", counters.data_differs.get());
+    text.gauge("mainstay_outvoted", "Whether the member serves no data because most voters have other data.", u8::from(shared.is_outvoted()));
+    text.gauge("mainstay_sidelined", "Whether the member serves no data because it needs a damaged page.", u8::from(shared.is_sidelined()));
     text.gauge("mainstay_fenced", "Whether the member refuses writes because another cluster may have taken the place of its own.", u8::from(shared.is_fenced()));
     text.gauge("etcd_server_is_leader", "Whether this member is the leader.", u8::from(leader == shared.member_id));
     text.gauge("etcd_server_is_learner", "Whether this member is a learner.", u8::from(raft_status.is_learner()));

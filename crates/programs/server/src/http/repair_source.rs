@@ -43,10 +43,13 @@ pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
         let is_lagging = || request.index > Some(shared.durable()) || shared.raft_status.a_disk_is_full();
         let answer = match TURN.try_lock() {
             Ok(mut comparison) => {
-                while (!comparison.is_recent(&common) || is_lagging()) && Instant::now() < until {
+                let is_damaged = common.views.load().db.damage().is_some();
+                while (!is_damaged && !comparison.is_recent(&common) || is_lagging())
+                    && Instant::now() < until
+                {
                     std::thread::sleep(PATIENCE / 100);
                 }
-                answer(&common, &request, comparison.is_recent(&common))
+                answer(&common, &request, !is_damaged && comparison.is_recent(&common))
             }
             Err(_) => Err(Obstacle::Passing("it is answering another member".to_owned())),
         };

@@ -13,6 +13,7 @@ use types::Revision;
 
 use super::index::{Span, WatcherId};
 use super::{Hub, WatchHead, WatcherState};
+use crate::frontend::Token;
 
 /// The bytes and rows that one scan may read on a front thread. The limits are low because other requests have to wait
 /// while the scan runs.
@@ -88,6 +89,8 @@ pub(in crate::frontend) enum Step {
     More,
     /// The scan needs pages from the disk.
     Job(HistoryJob),
+    /// These streams need a damaged page, and have to end, so that their clients resume on another member.
+    Damaged(Vec<Token>),
     /// The store cannot be read.
     Failed(mvcc::Error),
 }
@@ -174,7 +177,16 @@ impl Hub {
         match view.history(from, to, SCAN_LIMITS, &mut wanted, Wait::Refuse) {
             Ok(history) => self.deliver(view, from, began, &history),
             Err(mvcc::Error::WouldBlock) => self.start_job(view, from, began),
-            Err(error) => Step::Failed(error),
+            Err(error) => self.scan_failed(from, error),
+        }
+    }
+
+    /// Damage only concerns the watchers at the start of the scan, since later ones may be past the bad page.
+    fn scan_failed(&self, from: Revision, error: mvcc::Error) -> Step {
+        let first = self.waiting.range((from, 0)..(from + 1, 0));
+        match error.is_damaged_page() {
+            true => Step::Damaged(first.map(|(_, id)| self.watchers[id].stream).collect()),
+            false => Step::Failed(error),
         }
     }
 
@@ -207,7 +219,7 @@ impl Hub {
         self.catch_up.job = None;
         match result {
             Ok(history) => self.deliver(&job.view, job.from, job.began, &history),
-            Err(error) => Step::Failed(error),
+            Err(error) => self.scan_failed(job.from, error),
         }
     }
 

@@ -12,7 +12,9 @@ use disk::Disk;
 use types::{LogIndex, Term};
 
 use crate::scan::{Position, Records};
-use crate::{Entry, Error, Record};
+use crate::{Entry, Error, Record, set_aside};
+
+type Entries = Box<dyn Iterator<Item = Result<Entry, Error>>>;
 
 /// A reader of committed entries.
 pub struct CommittedReader {
@@ -45,17 +47,16 @@ impl CommittedReader {
     ///
     /// The caller must know that `last` is committed and synced, which implies that the entries before it are committed
     /// too (Raft paper, 5.3). Returns `None` if any of the entries is not in the WAL, because it was purged or because
-    /// the member received a snapshot instead.
-    pub fn read(
-        &mut self,
-        first: LogIndex,
-        last: (LogIndex, Term),
-    ) -> Result<Option<impl Iterator<Item = Result<Entry, Error>> + use<>>, Error> {
+    /// the member received a snapshot instead. Segments that were set aside as damaged are read as far as possible.
+    pub fn read(&mut self, first: LogIndex, last: (LogIndex, Term)) -> Result<Option<Entries>, Error> {
         let (disk, dir) = (&*self.disk, self.dir.clone());
         let bookmark = self.bookmark.take().filter(|(index, _)| *index <= first);
         let resumed = bookmark.and_then(|(_, at)| Records::open_at(disk, &dir, &at).ok());
         let records = match resumed.map_or_else(|| Records::open_from(disk, &dir, first), Ok) {
-            Err(Error::NoSegment { .. }) => return Ok(None),
+            Err(Error::NoSegment { .. }) => {
+                let entries = set_aside::read(disk, &dir, first, last)?;
+                return Ok(entries.map(|entries| Box::new(entries.into_iter().map(Ok)) as Entries));
+            }
             records => records?,
         };
         let Some((start, runs)) = find_runs(records, first, last)? else {
@@ -64,7 +65,7 @@ impl CommittedReader {
         let mut records = Records::open_at(disk, &dir, &start)?;
         self.bookmark = Some((first, start));
         let mut next = number_of(&runs, first);
-        Ok(Some(first.through(last.0).map(move |index| {
+        Ok(Some(Box::new(first.through(last.0).map(move |index| {
             while let Some(located) = records.next()? {
                 if let Record::Entry(entry) = located.record()? {
                     let is_wanted = next == number_of(&runs, index);
@@ -78,7 +79,7 @@ impl CommittedReader {
                 dir: dir.clone(),
                 index,
             })
-        })))
+        }))))
     }
 }
 
@@ -204,6 +205,14 @@ mod tests {
                     (first > received).then(|| &log[first..=commit]),
                     "seed {seed}"
                 );
+                let last = (LogIndex(commit as u64), log[commit].0);
+                if round == 59 {
+                    let salvaged =
+                        set_aside::read(&*reader.disk, &reader.dir, LogIndex(first as u64), last).unwrap();
+                    let salvaged =
+                        salvaged.map(|all| Vec::from_iter(all.iter().map(|it| (it.term, it.data[0]))));
+                    assert_eq!(salvaged, found, "seed {seed}");
+                }
             }
         }
     }

@@ -72,6 +72,7 @@ mod salvage;
 mod scan;
 mod scrub;
 mod segment_name;
+mod set_aside;
 pub mod snapfile;
 mod spare;
 mod wal;

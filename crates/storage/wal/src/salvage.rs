@@ -1,9 +1,9 @@
-//! Extracts the intact records from a damaged WAL for `mainstay recover`. A member never starts directly from them.
+//! Extracts the intact records from a damaged WAL. A member never starts directly from them.
 //!
 //! Normal reading stops at the first damaged record. It is possible to continue, however, because every record stores
 //! the running checksum: once we find another complete frame, its checksum lets us verify the record after it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -39,9 +39,20 @@ pub enum Salvaged {
 /// # Errors
 /// Fails if the directory or a segment cannot be opened. Unreadable bytes within a segment are treated as damage.
 pub fn salvage(disk: &dyn Disk, dir: &Path, found: &mut dyn FnMut(Salvaged)) -> Result<(), Error> {
+    let paths = segments(disk, dir)?
+        .into_iter()
+        .map(|name| dir.join(name.to_string()));
+    salvage_files(disk, paths, found)
+}
+
+/// Like [`salvage`], for these consecutive segments.
+pub(crate) fn salvage_files(
+    disk: &dyn Disk,
+    paths: impl Iterator<Item = PathBuf>,
+    found: &mut dyn FnMut(Salvaged),
+) -> Result<(), Error> {
     let (mut crc, mut last_index) = (Some(0), LogIndex::ZERO);
-    for name in segments(disk, dir)? {
-        let path: Arc<Path> = dir.join(name.to_string()).into();
+    for path in paths.map(Arc::<Path>::from) {
         let ((bytes, used), mut offset) = (read_used(disk, &path)?, 0);
         if bytes.is_empty() {
             crc = None;

@@ -116,7 +116,7 @@ impl Wal {
     }
 
     /// Renames the `damaged` segment and all older ones to their [`broken_path`]. A start can't use those without it, but
-    /// if the data file is damaged too, they may hold the last copy of a write.
+    /// they may hold the last copy of a write, so a [`crate::CommittedReader`] goes on reading them.
     ///
     /// If a restart would still need that segment, this only makes sure that new records go elsewhere, and returns the
     /// index to [release to](Wal::release_to) before the next attempt.

@@ -1,0 +1,91 @@
+//! Reads committed entries from the segments that [`Wal::discard`](crate::Wal::discard) has set aside.
+//!
+//! A damaged segment has to go, or the member couldn't start again. But most of its records are intact, and the log archive
+//! or a repair from the backups may still need them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use disk::Disk;
+use types::{LogIndex, Term};
+
+use crate::error::At;
+use crate::salvage::salvage_files;
+use crate::segment_name::{SegmentName, check_sequence};
+use crate::{Entry, Error, Record, Salvaged};
+
+/// Like [`crate::CommittedReader::read`], but holds the entries in memory. A damaged record between two of them may have
+/// replaced the earlier one, so it counts like a missing entry.
+pub(crate) fn read(
+    disk: &dyn Disk,
+    dir: &Path,
+    first: LogIndex,
+    last: (LogIndex, Term),
+) -> Result<Option<Vec<Entry>>, Error> {
+    let is_complete = |entries: &[Entry]| {
+        entries
+            .last()
+            .is_some_and(|entry| (entry.index, entry.term) == last)
+    };
+    let (mut entries, mut is_final) = (Vec::<Entry>::new(), false);
+    salvage_files(
+        disk,
+        files_from(disk, dir, first)?.into_iter(),
+        &mut |found| match found {
+            _ if is_final => {}
+            Salvaged::Record(Record::Entry(entry)) if entry.index <= last.0 => {
+                entries.truncate(entries.partition_point(|kept| kept.index < entry.index));
+                if entry.index == first + entries.len() as u64 {
+                    entries.push(entry);
+                }
+            }
+            Salvaged::Record(Record::State(state)) => {
+                is_final = state.commit >= last.0 && is_complete(&entries)
+            }
+            _ if is_complete(&entries) => {}
+            // The entries before a snapshot from the leader may never have been committed.
+            Salvaged::Record(Record::Snapshot(at)) if at.index >= first => {
+                if entries
+                    .iter()
+                    .all(|entry| (entry.index, entry.term) != (at.index, at.term))
+                {
+                    entries.clear();
+                }
+            }
+            Salvaged::Gap => entries.clear(),
+            Salvaged::Record(_) => {}
+        },
+    )?;
+    Ok(is_complete(&entries).then_some(entries))
+}
+
+/// The segments from the one with the entry `first` on, or none if one is missing. Of several files for one segment, we take
+/// the one in use, or else the last that was set aside.
+fn files_from(disk: &dyn Disk, dir: &Path, first: LogIndex) -> Result<Vec<PathBuf>, Error> {
+    let listed = disk.list(dir).at("list", dir)?;
+    let mut copies = Vec::from_iter(
+        listed
+            .iter()
+            .filter_map(|file| Some((parse(&file.name)?, dir.join(&file.name)))),
+    );
+    copies.sort();
+    let files = BTreeMap::from_iter(copies.into_iter().map(|((name, _), path)| (name, path)));
+    let names = Vec::from_iter(files.keys().copied());
+    Ok(match names.iter().rposition(|name| name.index <= first) {
+        Some(start) if check_sequence(dir, &names[start..]).is_ok() => {
+            files.into_values().skip(start).collect()
+        }
+        _ => Vec::new(),
+    })
+}
+
+/// The segment that a file holds, and its number in [`crate::broken_path`]. A segment in use has the highest.
+fn parse(file: &str) -> Option<(SegmentName, u64)> {
+    let (name, suffix) = file.split_at(file.find(".wal")? + ".wal".len());
+    let number = match suffix {
+        "" => u64::MAX,
+        ".broken" => 1,
+        _ => suffix.strip_prefix('.')?.strip_suffix(".broken")?.parse().ok()?,
+    };
+    Some((SegmentName::parse(name)?, number))
+}

@@ -90,7 +90,8 @@ fn is_installed(tool: &str) -> bool {
 
 fn python(source: &Path, output: &Path) -> Result<Command, String> {
     let python = output.join("bin/python");
-    if !python.exists() {
+    // An interrupted run can leave an environment without pip.
+    if !output.join("bin/pip").exists() {
         run(Command::new("python3").args(["-m", "venv"]).arg(output))?;
     }
     run(Command::new(&python)

@@ -75,7 +75,9 @@ pub struct Cluster {
     pub alarms: Option<Vec<(MemberId, AlarmType)>>,
     /// Whether clients must log in. `None` if this is not known.
     pub needs_login: Option<bool>,
-    /// The keys whose current values differ between two members with different hashes. The search stops when it has
+    /// What the members that run Mainstay have reported about one and the same log entry. Empty without a comparison.
+    pub digests: BTreeMap<MemberId, api::comparison::Digest>,
+    /// The keys whose current values differ between two members with different data. The search stops when it has
     /// more than [`DIFFERING_KEYS_MAX`]. `None` if there was no search.
     pub differing_keys: Option<Vec<Vec<u8>>>,
     /// Two linearizable reads, one after the other, of which the second has returned a lower revision. Each has the member

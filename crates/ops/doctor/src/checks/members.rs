@@ -272,7 +272,7 @@ pub const DATA_DIFFERS_NAME: &str = "data-differs";
 pub(super) const DATA_DIFFERS: Check = Check {
     name: DATA_DIFFERS_NAME,
     about: "Reports an error if the same writes have led the members to different revisions. With --compare-data, it also \
-            compares a hash of all keys, and lists the keys that differ.",
+            compares their keys, leases, users, roles and member lists. Of a member that runs etcd, it can only compare the keys.",
     run: |cluster| {
         let keys = cluster.differing_keys.as_deref().map_or(String::new(), name_keys);
         if let Some(reads) = cluster.revision_drop {
@@ -293,13 +293,16 @@ pub(super) const DATA_DIFFERS: Check = Check {
                 );
             return Some(vec![finding.advise(CHOOSE_DATA)]);
         }
+        if let Some(finding) = differing_digests(cluster, &keys) {
+            return Some(vec![finding]);
+        }
         let hashed = || {
             cluster
                 .members
                 .iter()
                 .filter_map(|member| Some((member, member.hash?)))
         };
-        if hashed().count() < 2 {
+        if hashed().count() < 2 && cluster.digests.len() < 2 {
             return None;
         }
         // Hashes are only comparable at the same compact revision, and a compaction may have run between two requests.
@@ -325,6 +328,21 @@ pub(super) const DATA_DIFFERS: Check = Check {
         Some(findings.collect())
     },
 };
+
+fn differing_digests(cluster: &crate::Cluster, keys: &str) -> Option<Finding> {
+    let mut sides: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for member in &cluster.members {
+        if let Some(digest) = cluster.digests.get(&member.id) {
+            sides.entry(*digest).or_default().push(member.label());
+        }
+    }
+    let parts = sides.keys().nth(1)?.differences(sides.keys().copied());
+    let sides = Vec::from_iter(sides.values().map(|members| members.join(" and "))).join(" versus ");
+    let text = format!("The members have different data ({sides}). They differ in their {parts}.{keys}");
+    let finding =
+        Finding::new(Severity::Error, "", text).causes(Impact::Risk, "The members have different data.");
+    Some(finding.advise(CHOOSE_DATA))
+}
 
 fn name_keys(keys: &[Vec<u8>]) -> String {
     let names = keys

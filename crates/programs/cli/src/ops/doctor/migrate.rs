@@ -17,7 +17,7 @@ use serde_json::json;
 use super::{EXIT_FINDINGS, collect, commands, installed, preflight};
 use crate::context::print::Format;
 use crate::context::{Context, decode};
-use crate::flags::{Command, command};
+use crate::flags::{Command, Flag, Kind, command, flag};
 use crate::{EXIT_ERROR, Failure, json};
 
 pub(crate) const CHECK: Command = command(
@@ -26,7 +26,14 @@ pub(crate) const CHECK: Command = command(
     "Checks whether Mainstay can replace the etcd members of a running cluster, and changes nothing. Exits with 0 if \
      the cluster is ready, 7 if it isn't, and 1 if the check is incomplete",
 )
-.flags(&[super::COMPARE_DATA, super::IGNORE]);
+.flags(&[COMPARE_DATA, super::IGNORE]);
+
+const COMPARE_DATA: Flag = flag(
+    super::COMPARE_DATA.name,
+    Kind::Bool,
+    "true",
+    "Check that all members have the same data. One at a time, members that run etcd pause their writes while they read it",
+);
 
 pub(crate) async fn check(context: &Context) -> Result<(), Failure> {
     let format = context.printer.format;
@@ -75,7 +82,7 @@ async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
     };
     let depth = survey::Depth::Full {
         window: Duration::ZERO,
-        compares_data: context.parsed.is(super::COMPARE_DATA.name),
+        compares_data: context.parsed.is(COMPARE_DATA.name),
         announce: &|_| {},
     };
     let collected = collect::cluster(reaching, guide, context.timeout(), depth).await;

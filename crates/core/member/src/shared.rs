@@ -474,6 +474,23 @@ impl Shared {
         }
     }
 
+    /// Why no repair may copy this member's data file, which is `rows`, as of the last comparison.
+    pub fn why_no_source(&self, rows: &bbolt::Snapshot) -> Option<&'static str> {
+        let is_corrupt = self
+            .cluster_info()
+            .alarms
+            .iter()
+            .any(|alarm| alarm.alarm() == AlarmType::Corrupt);
+        if rows.damage().is_some() {
+            Some("it is damaged too")
+        } else if is_corrupt || self.is_outvoted() || self.counters.data_differs.get() > 0 || self.is_fenced()
+        {
+            Some("its data is in doubt")
+        } else {
+            (!rows.is_protected()).then_some("its data file isn't protected yet")
+        }
+    }
+
     pub(crate) fn check_fence(&self) -> Result<(), Status> {
         if self.is_fenced() {
             Err(api::error::FENCED)

@@ -102,7 +102,7 @@ pub enum Refusal {
     InvalidData(String),
     #[error("this member has the alarm CORRUPT")]
     Corrupt,
-    #[error("this member was outvoted, because most voters had other keys")]
+    #[error("this member was outvoted, because most voters had other data")]
     Outvoted,
     #[error("this member and the backup have different histories, with revisions {staged} and {highest}")]
     DifferentHistories { staged: Revision, highest: Revision },

@@ -433,7 +433,7 @@ const FEATURES: [Flag; 28] = section("Features", [
     ("watch-progress-notify-interval", SPAN, "0s", USED, "Time between progress notifications, for watches that ask for them. 0 means 10m."),
     ("downgrade-check-time", SPAN, "5s", USED, "How often to check on the progress of a requested downgrade."),
     ("bootstrap-defrag-threshold-megabytes", UINT, "0", USED, "Defragment the data file at startup if that would free at least this many megabytes. 0 turns this off."),
-    ("data-check-interval", SPAN, "24h0m0s", USED, "How often to read the whole data file in search of damage, and to compare the keys with the other members. 0 turns both off."),
+    ("data-check-interval", SPAN, "24h0m0s", USED, "How often to read the whole data file in search of damage, and to compare the data with the other members. 0 turns both off."),
     ("auto-repair-limit", UINT, "2", USED, "How many times a day the member may replace its damaged data file by itself. 0 leaves all repairs to the operator."),
     ("auto-shrink", BOOL, "true", USED, "Shrink the data file in the background when more than half of it is free."),
     ("auto-disarm", BOOL, "true", USED, "Clear a NOSPACE alarm once usage has stayed below 90% of the quota for 10 seconds. Also clear alarms left by a removed member or a restored snapshot."),

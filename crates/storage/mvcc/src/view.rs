@@ -89,9 +89,12 @@ impl View {
         &self,
         start: Rev,
         wait: Wait,
-        found: impl FnMut(RevKey, &bytes::Bytes) -> Result<bool, Error>,
+        mut found: impl FnMut(RevKey, &bytes::Bytes) -> Result<bool, Error>,
     ) -> Result<(), Error> {
-        events::rows(self, start, wait, found)
+        // The writer goes on adding revisions to the blocks that this view shares with it.
+        events::rows(self, start, wait, |at, value| {
+            Ok(at.rev.main <= self.revision && found(at, value)?)
+        })
     }
 
     /// Returns the encoded key-value pair that an event replaced (`prev_kv`), or `None` if there was none or it has

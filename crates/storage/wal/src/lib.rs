@@ -95,7 +95,7 @@ pub use wal::{Saved, Wal};
 /// 64 MB rather than 64 MiB (server/storage/wal/wal.go SegmentSizeBytes).
 pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
 
-/// The name of the file in the `member` directory that exists while most voters have other keys than the member `id`.
+/// The name of the file in the `member` directory that exists while most voters have other data than the member `id`.
 pub fn outvoted_marker(id: types::MemberId) -> String {
     format!("outvoted-{id:x}")
 }

@@ -186,17 +186,20 @@ fn a_member_that_has_skipped_writes_is_reported_and_never_copied() {
     fs::remove_dir_all(&data).expect("removed");
     conformance::copy(&odd, &data);
     cluster.start_all();
-    for command in [&["doctor", "--window=0s"][..], &["migrate", "check"]] {
-        let endpoint = cluster.endpoint(0);
+    let endpoint = cluster.endpoint(0);
+    let wait_for_report = |command: &[&str], finding: &str| {
         let args = [command, &["-w=json", "--endpoints", &endpoint]].concat();
-        eventually("the difference is reported", || {
+        eventually(finding, || {
             let (has_passed, text) = run(&harness.mainstay, &args);
-            (!has_passed && text.contains("at revision 4 and m1 at revision 3")).then_some(())
+            (!has_passed && text.contains(finding)).then_some(())
         });
-    }
+    };
+    wait_for_report(&["doctor", "--window=0s"], "at revision 4 and m1 at revision 3");
+    // Alone, m1 has nobody to compare itself with.
     for at in [2, 0] {
         cluster.stop(at, Stop::Term);
     }
+    let intact = fs::read(cluster.members[2].db()).expect("a data file");
     damage(&cluster, 2);
     cluster.spawn(2, &[]);
     wait_for_log(
@@ -204,7 +207,17 @@ fn a_member_that_has_skipped_writes_is_reported_and_never_copied() {
         2,
         "it leads to revision 3, but the damaged file has 4",
     );
-    cluster.spawn(0, &[]);
+    assert_eq!(kept_files(&cluster, 2), 0);
+    cluster.stop(2, Stop::Kill);
+    fs::write(cluster.members[2].db(), intact).expect("written");
+    [0, 2].into_iter().for_each(|at| cluster.spawn(at, &[]));
+    wait_for_report(&["migrate", "check"], "These keys differ: skipped");
+    wait_for_metric(&cluster, 1, "mainstay_outvoted 1");
+
+    // Now that m1 is outvoted, it no longer puts m0 in doubt.
+    cluster.stop(2, Stop::Term);
+    damage(&cluster, 2);
+    cluster.spawn(2, &[]);
     assert!(
         cluster
             .ctl_until_success(2, &["get", "skipped"])
@@ -401,8 +414,12 @@ fn meet_another_history(name: &str, last_leader: usize) {
     conformance::copy(&old, &data);
     damage(&cluster, 2);
     cluster.spawn(2, &[]);
-    assert!(!cluster.server(2).wait().success());
-    assert!(cluster.server(2).log().contains("it has another history"));
+    wait_for_log(&mut cluster, 2, "it has another history");
+    assert!(
+        !cluster
+            .try_ctl(2, &["get", "other0", "--command-timeout=1s"], "")
+            .0
+    );
     assert_eq!(kept_files(&cluster, 2), 0);
 }
 
@@ -411,8 +428,7 @@ fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_mem
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-scrub", 3, true);
     cluster.stop(0, Stop::Term);
-    // With etcd's check turned on, the members don't read each other's keys all the time.
-    cluster.spawn(0, &[OFTEN, "--corrupt-check-time=1h"]);
+    cluster.spawn(0, &[OFTEN]);
     // A member doesn't hand the leadership straight back, so it must not come from m2.
     [1, 0].into_iter().for_each(|at| cluster.make_leader(at));
     cluster.stop(1, Stop::Term);
@@ -469,7 +485,7 @@ fn a_file_without_checksums_gets_them_unless_its_member_is_outvoted() {
     let status = mainstay(&cluster, 0, "status");
     // The problems are wrapped as one paragraph, and a busy machine may add others.
     let words = Vec::from_iter(status.split_whitespace()).join(" ");
-    assert!(words.contains("m2 has other keys than most voters"), "{status}");
+    assert!(words.contains("m2 has other data than most voters"), "{status}");
     let args = [
         "doctor",
         "--compare-data",
@@ -826,4 +842,181 @@ fn work_that_reads_everything_does_not_stop_a_member_that_waits_for_a_source() {
     assert!(!is_done && text.contains("is damaged"), "{text}");
     wait_for_log(&mut cluster, 0, "the repair of the data file has to wait");
     cluster.put(0, "afterwards");
+}
+
+/// Starts three members, and damages the value of "cold" on the first `damaged` of them. None of them repairs itself.
+fn start_beyond_repair<'a>(harness: &'a Harness, name: &str, damaged: usize) -> Cluster<'a> {
+    let mut cluster = Cluster::own(harness, name, 3);
+    cluster
+        .flags
+        .extend(["--auto-repair-limit=0", "--quota-backend-bytes=4000000"].map(String::from));
+    cluster.start_all();
+    // This value is too large for the page cache, and the later ones keep new writes away from its page.
+    let value = format!("{VALUE}{}", "x".repeat(1_200_000));
+    assert!(cluster.try_ctl(0, &["put", "cold"], &value).0);
+    for n in 0..6 {
+        cluster.ctl(0, &["put", &format!("warm{n}"), &"x".repeat(4000)]);
+    }
+    cluster.agree(&cluster.all());
+    for at in 0..3 {
+        cluster.restart(at, Stop::Term);
+    }
+    (0..damaged).for_each(|at| damage(&cluster, at));
+    cluster
+}
+
+fn assert_fails(cluster: &Cluster, at: usize, args: &[&str], input: &str, reason: &str) {
+    let (is_done, text) = cluster.try_ctl(at, args, input);
+    assert!(!is_done && text.contains(reason), "{args:?}: {text:.500}");
+}
+
+#[test]
+fn damage_on_every_member_only_fails_the_requests_that_need_it() {
+    let harness = Harness::find();
+    let mut cluster = start_beyond_repair(&harness, "damage-contained", 3);
+    for at in 0..3 {
+        assert!(
+            !cluster
+                .try_ctl(at, &["get", "cold", "--command-timeout=1s"], "")
+                .0
+        );
+        wait_for_log(&mut cluster, at, "saved an index checkpoint");
+    }
+    let body = r#"{"create_request":{"key":"Y29sZA==","start_revision":1}}"#;
+    let watch = format!(
+        "POST /v3/watch HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let response = conformance::http(cluster.members[0].client_port(), &watch).expect("a response");
+    assert!(
+        response.contains("in a page that the request needs"),
+        "{response:.500}"
+    );
+    cluster.restart(1, Stop::Term);
+    cluster.put(1, "afterwards");
+    assert_fails(
+        &cluster,
+        1,
+        &["put", "cold", "new", "--prev-kv"],
+        "",
+        "the request was carried out",
+    );
+    for at in 0..3 {
+        assert_eq!(cluster.ctl_until_success(at, &["get", "cold"]), "cold\nnew\n");
+    }
+}
+
+#[test]
+fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
+    let harness = Harness::find();
+    let mut cluster = start_beyond_repair(&harness, "damage-sidelined", 1);
+    cluster.make_leader(0);
+    cluster.stop(2, Stop::Term);
+    let txn = "value(\"cold\") > \"a\"\n\nput outcome right\n\nput outcome wrong\n\n";
+    assert_fails(&cluster, 0, &["txn"], txn, "serves no data until it is repaired");
+    for key in ["before-its-restart", "after-its-restart"] {
+        wait_for_metric(&cluster, 0, "mainstay_sidelined 1");
+        wait_for_metric(&cluster, 1, "etcd_server_is_leader 1");
+        cluster.put(1, key);
+        assert!(
+            !cluster
+                .try_ctl(
+                    0,
+                    &["get", "warm0", "--consistency=s", "--command-timeout=1s"],
+                    ""
+                )
+                .0
+        );
+        cluster.stop(0, Stop::Term);
+        cluster.spawn(
+            0,
+            if key.starts_with("after") {
+                &["--auto-repair-limit=1"]
+            } else {
+                &[]
+            },
+        );
+    }
+    assert_eq!(
+        cluster.ctl_until_success(0, &["get", "outcome"]),
+        "outcome\nright\n"
+    );
+    cluster.agree(&[0, 1]);
+}
+
+#[test]
+fn a_member_that_cannot_compact_raises_no_alarm() {
+    let harness = Harness::find();
+    let cluster = start_beyond_repair(&harness, "damage-quota", 1);
+    cluster.ctl_until_success(1, &["del", "cold"]);
+    for _ in 0..15 {
+        let put = eventually("a write", || {
+            let (_, text) = cluster.try_ctl(0, &["put", "busy", "-w=json"], &"x".repeat(300_000));
+            assert!(!text.contains("space exceeded"), "{text}");
+            serde_json::from_str::<serde_json::Value>(&text).ok()
+        });
+        cluster.try_ctl(
+            1,
+            &["compact", "--physical", &put["header"]["revision"].to_string()],
+            "",
+        );
+    }
+    wait_for_metric(&cluster, 0, "mainstay_data_file_damaged 1");
+    assert_eq!(cluster.ctl_until_success(1, &["alarm", "list"]), "");
+}
+
+#[test]
+fn a_repair_from_the_backups_reads_a_segment_that_was_set_aside() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-both", 1, false);
+    start_backups(&mut cluster, &[OFTEN, "--backup-log-interval=1h"]);
+    damage_wal(&cluster, 0);
+    damage(&cluster, 0);
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert_serves_the_value(&cluster, 0);
+    assert!(cluster.ctl(0, &["get", "late"]).contains("late"));
+}
+
+#[test]
+fn a_role_that_an_earlier_release_has_given_checksums_is_compared() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-role", 3, false);
+    cluster.ctl(0, &["role", "add", "team"]);
+    cluster.ctl(
+        2,
+        &[
+            "role",
+            "grant-permission",
+            "team",
+            "read",
+            "own-prefix/",
+            "--prefix",
+        ],
+    );
+    cluster.stop(2, Stop::Term);
+    cluster.members[2].drop_checksums();
+    damage_text(&cluster, 2, "own-prefix/");
+    // This leaves the file as Mainstay 1.2.0 would: with checksums, but unconfirmed.
+    let db = bbolt::Db::open(
+        &disk::RealDisk::shared(),
+        &cluster.members[2].db(),
+        Default::default(),
+    );
+    db.and_then(|db| bbolt::Protect::new(&db).step(1000))
+        .expect("protected");
+    cluster.spawn(2, &[]);
+    wait_for_metric(&cluster, 2, "mainstay_outvoted 1");
+    wait_for_metric(&cluster, 2, "mainstay_data_file_protected_ratio 0.99");
+    let args = [
+        "doctor",
+        "--compare-data",
+        "-w=json",
+        "--endpoints",
+        &cluster.endpoint(0),
+    ];
+    let (_, report) = run(&harness.mainstay, &args);
+    assert!(
+        report.contains("They differ in their users or roles."),
+        "{report}"
+    );
 }

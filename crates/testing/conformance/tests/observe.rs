@@ -122,6 +122,7 @@ fn all_series_of_etcd_exist_from_the_start() {
             "mainstay_fenced",
             "mainstay_is_replica",
             "mainstay_outvoted",
+            "mainstay_sidelined",
             "mainstay_wal_stalled",
         ] {
             assert!(ours.kinds.remove(own).is_some(), "{own}");

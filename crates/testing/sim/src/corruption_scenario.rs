@@ -245,6 +245,26 @@ pub(crate) fn end_failures(sim: &mut Simulation, node_index: usize) {
     }
 }
 
+/// Called at each tick. Like a server that waits for its turn, a member that knows of damage goes on for a few seconds.
+pub(crate) fn maybe_leave_for_repair(sim: &mut Simulation, node_index: usize) {
+    let node = &sim.nodes[node_index];
+    let Some(running) = &node.running else { return };
+    let Some(damage) = running.member.views.peek().db.damage() else {
+        return;
+    };
+    if running.member.shared.is_sidelined() {
+        sim.trace.count(Counter::SidelinedTicks);
+    }
+    if sim.rng.u8(..40) == 0 {
+        let reason = format!("{}: {damage}", node.config.db_path().display());
+        // After a read error, the page can be read again, sooner or later.
+        match matches!(node.health, DiskHealth::Damaged(_)) || !reason.contains("the disk can't read it") {
+            true => sim.member_failed(node_index, &reason),
+            false => sim.send_to_raft(node_index, node.incarnation, member::ToRaft::Stop),
+        }
+    }
+}
+
 /// Updates the disk's health just before the node's process is killed. If `mode` is `Some`, the whole machine crashes
 /// too.
 pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option<CrashMode>) {

@@ -104,6 +104,8 @@ goals {
     EmergencyCompactions => "compactions that kept a nearly full store writable",
     NospaceRaised => "NOSPACE alarms raised",
     NospaceDisarmed => "NOSPACE alarms disarmed",
+    MembersOutvoted => "diverged members that were outvoted",
+    SidelinedTicks => "ticks of members that were sidelined by damage",
     StartsRefusedForDamage => "members that refused to start from a damaged disk",
     DamagedMembersReplaced => "damaged members replaced",
     RepairsFromWal => "data files repaired from the WAL",

@@ -43,6 +43,7 @@ mod coverage;
 mod data_file_layout;
 mod disk_corruption;
 mod disruptors;
+mod divergence;
 mod down_reports;
 mod durability_checker;
 mod etcd_leader;

@@ -70,6 +70,11 @@ pub(crate) fn attempt(sim: &mut Simulation, node_index: usize) -> bool {
     }
 }
 
+pub(crate) fn is_source(running: &crate::node::Running) -> bool {
+    let member = &running.member;
+    member.shared.why_no_source(&member.views.peek().db).is_none()
+}
+
 struct Peers<'a> {
     sim: &'a Simulation,
     node_index: usize,
@@ -84,7 +89,7 @@ impl Peers<'_> {
             let rows = running.member.views.load().db.clone();
             let is_reached = running.member.shared.member_id == member.id
                 && !self.sim.network.cut.contains(&(at, self.node_index));
-            (is_reached && rows.is_protected() && rows.damage().is_none()).then_some((at, rows))
+            (is_reached && is_source(running)).then_some((at, rows))
         };
         found().ok_or_else(|| Obstacle::Passing("it doesn't respond".to_owned()))
     }

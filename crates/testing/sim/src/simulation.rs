@@ -607,6 +607,8 @@ impl Simulation {
         let unix_ms = node.wall_clock.unix_ms(right_ms);
         let seed = self.rng.u64(..);
         crate::disk_corruption::maybe_flip_checkpoint(&node.disk, &node.config, seed);
+        node.config.expects_damage =
+            matches!(node.health, DiskHealth::Damaged(_)) && !self.settling && seed.is_multiple_of(2);
         match Running::start(&node.disk, &node.config, Instant::default(), unix_ms, seed) {
             Ok(mut running) => {
                 for front in &mut running.fronts {
@@ -803,6 +805,7 @@ impl Simulation {
     // ---- turns
 
     pub(crate) fn tick(&mut self, node_index: usize, incarnation: u64) {
+        crate::corruption_scenario::maybe_leave_for_repair(self, node_index);
         let node = &self.nodes[node_index];
         if node.incarnation != incarnation || !node.is_up() {
             return;
@@ -928,6 +931,13 @@ impl Simulation {
         let raft_status = &running.member.shared.raft_status;
         let (term, leads) = (raft_status.term(), raft_status.leader() == id);
         let view = running.member.views.load();
+        // A sidelined member serves no view, but goes on applying membership changes.
+        let is_sidelined = running.member.shared.is_sidelined();
+        let applied = if is_sidelined {
+            *running.member.raft.members().1.start()
+        } else {
+            view.applied_index
+        };
         for line in lines {
             if line.msg == "published local member to cluster through raft"
                 && let Some(running) = &mut self.nodes[node_index].running
@@ -942,7 +952,8 @@ impl Simulation {
             }
             self.trace.log_member_line(self.now, node_index, &line);
             // No simulated fault forks the cluster's history, so a warning about "another history" must be a bug.
-            if line.msg.contains("another history") {
+            // The same goes for a difference in the data, until the end of the run.
+            if line.msg.contains("another history") || line.msg.contains("of another member") {
                 self.fail(format!("m{node_index} raises a false alarm: {line:?}"));
             }
         }
@@ -962,13 +973,16 @@ impl Simulation {
                 Err(violation) => return self.fail(violation),
             }
         }
-        if let Err(violation) = self.check_state(node_index, &view) {
-            return self.check_failed(node_index, violation);
-        }
-        if self.rng.u16(0..2000) == 0
-            && let Err(violation) = self.state_checker.check_content(id, &view)
-        {
-            return self.check_failed(node_index, violation);
+        if !is_sidelined && self.flipped_node != Some(node_index) {
+            let mut checked = self.check_state(node_index, &view);
+            if self.rng.u16(0..2000) == 0 {
+                checked = checked.and_then(|()| self.state_checker.check_content(id, &view));
+            }
+            match checked {
+                Ok(()) => {}
+                Err(violation) if violation.contains("cannot read") && view.db.damage().is_some() => {}
+                Err(violation) => return self.check_failed(node_index, violation),
+            }
         }
         let messages = sent.iter().filter_map(|message| match message {
             ToPeer::Message(message) => Some(&**message),
@@ -978,9 +992,9 @@ impl Simulation {
         let mut voted = false;
         for message in sent {
             if let ToPeer::Message(message) = &message {
-                if let Err(violation) =
-                    self.raft_checker
-                        .check_message(message, view.applied_index, &self.state_checker)
+                if let Err(violation) = self
+                    .raft_checker
+                    .check_message(message, applied, &self.state_checker)
                 {
                     return self.fail(violation);
                 }
@@ -1037,7 +1051,7 @@ impl Simulation {
         }
     }
 
-    /// Handles a failed check of a member's store. If the check failed because the disk couldn't be read, we treat the
+    /// Handles a failed check of a member's store. If the check failed because a row couldn't be read, we treat the
     /// member as having exited, as it would after such an error in its own reads. The store's errors don't name the
     /// file, so we add the name, like `Frontend::fail`.
     fn check_failed(&mut self, node_index: usize, violation: String) {

@@ -9,7 +9,7 @@ use crate::coverage::Counter;
 use crate::disk_corruption;
 use crate::simulation::Simulation;
 
-/// One in this many runs has a flipped value.
+/// One in this many runs has a flipped value, and the others have [another divergence](crate::divergence).
 const ONE_IN: u8 = 3;
 
 /// How long we wait for the corruption alarm. This allows for several hash comparisons, with elections in between.
@@ -20,13 +20,9 @@ impl Simulation {
     pub(crate) fn check_flip(&mut self) {
         let mut chance = self.plan.rng("flip");
         if chance.u8(0..ONE_IN) != 0 {
-            return;
+            return self.check_divergence();
         }
-        let votes = |node_index: &usize| {
-            let running = self.nodes[*node_index].running.as_ref();
-            running.is_some_and(|running| !running.member.shared.raft_status.is_learner())
-        };
-        let voters: Vec<usize> = (0..self.nodes.len()).filter(votes).collect();
+        let voters = self.running_voters();
         // A majority is needed to tell which member differs, so there must be at least three voters.
         let Some(&node_index) = chance.choice(&voters).filter(|_| voters.len() > 2) else {
             return;
@@ -64,6 +60,14 @@ impl Simulation {
                 ));
             }
         }
+    }
+
+    pub(crate) fn running_voters(&self) -> Vec<usize> {
+        let votes = |node_index: &usize| {
+            let running = self.nodes[*node_index].running.as_ref();
+            running.is_some_and(|running| !running.member.shared.raft_status.is_learner())
+        };
+        (0..self.nodes.len()).filter(votes).collect()
     }
 
     /// Whether the hash of a member differs from another member's hash of the same revisions.

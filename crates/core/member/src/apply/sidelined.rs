@@ -4,7 +4,6 @@
 //! vote, so it is only *sidelined*: Raft goes on, and we keep track of the members for it, in memory. Nothing is published or
 //! committed any more, so the data file stays at an entry from which a repair can continue the WAL.
 
-use api::error;
 use gocompat::log::{Level, LogLine};
 
 use super::{ApplyStage, Installing};

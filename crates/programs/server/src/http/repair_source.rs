@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use api::etcdserverpb::AlarmType;
 use rafthttp::{HttpResponse, Responder};
 use recovery::repair::{Obstacle, Request, Witness, offer};
 use types::Term;
@@ -102,20 +101,8 @@ fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Witne
             "this member doesn't belong to its cluster".to_owned(),
         ));
     }
-    let is_corrupt = info
-        .alarms
-        .iter()
-        .any(|alarm| alarm.alarm() == AlarmType::Corrupt);
-    if rows.damage().is_some() {
-        return passing("it is damaged too");
-    } else if is_corrupt
-        || shared.is_outvoted()
-        || shared.counters.data_differs.get() > 0
-        || shared.is_fenced()
-    {
-        return passing("its data is in doubt");
-    } else if !rows.is_protected() {
-        return passing("its data file isn't protected yet");
+    if let Some(reason) = shared.why_no_source(&rows) {
+        return passing(reason);
     } else if info.members.iter().all(|member| member.id != request.member_id) {
         return passing("it hasn't caught up yet");
     } else if !is_compared {

@@ -240,6 +240,7 @@ others {
     OldAuthRevisionReads => "serializable reads rejected for an old auth revision",
     HistoriesTooLong => "key histories too long to search",
     HistoriesNotLinearizable => "key histories that are not linearizable",
+    DivergencesOverwritten => "diverged members that a snapshot from the leader put right",
     BitflipsRemoved => "flipped bits that no hash covers",
     ArchiveGaps => "gaps in the log archive",
     BackupsPruned => "prunings that deleted a backup",

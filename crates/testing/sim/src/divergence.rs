@@ -83,14 +83,14 @@ impl Simulation {
         let outcome = self.wait_until_outvoted(odd, is_from_etcd);
         self.flipped_node = None;
         match outcome {
-            Ok(()) => self.trace.count(Counter::MembersOutvoted),
+            Ok(counter) => self.trace.count(counter),
             Err(_) if matches!(kind, Kind::OldestValue) && self.state_checker.model.compacted > compacted => {
             }
             Err(problem) => self.fail(format!("m{odd} has diverged ({kind:?}), but {problem}")),
         }
     }
 
-    fn wait_until_outvoted(&mut self, odd: usize, is_from_etcd: bool) -> Result<(), String> {
+    fn wait_until_outvoted(&mut self, odd: usize, is_from_etcd: bool) -> Result<Counter, String> {
         let deadline = self.now + TIMEOUT;
         while self.now < deadline {
             self.run_until(self.now + Duration::from_millis(100));
@@ -100,16 +100,16 @@ impl Simulation {
                     .as_ref()
                     .is_some_and(|it| it.member.shared.is_outvoted())
             };
-            let is_source = self.nodes[odd]
-                .running
-                .as_ref()
-                .is_some_and(crate::self_repair::is_source);
+            let running = self.nodes[odd].running.as_ref().ok_or("it has stopped")?;
+            let is_source = crate::self_repair::is_source(running);
             if let Some(other) = (0..self.nodes.len()).filter(is_outvoted).find(|at| *at != odd) {
                 return Err(format!("m{other} is outvoted"));
+            } else if running.member.shared.counters.snapshots_installed.get() > 0 {
+                return Ok(Counter::DivergencesOverwritten);
             } else if is_source && (is_from_etcd || is_outvoted(&odd)) {
                 return Err("a repair could copy it".to_owned());
             } else if is_outvoted(&odd) {
-                return Ok(());
+                return Ok(Counter::MembersOutvoted);
             }
         }
         Err("it isn't outvoted".to_owned())

@@ -49,6 +49,8 @@ pub struct Machine {
     pub has_copied_target: bool,
     /// See `service.rs`.
     pub is_in_doubt: bool,
+    /// Whether a damaged value is the only reason for that doubt, so that the member still has to vote.
+    pub is_only_damaged: bool,
     pub has_target: bool,
     /// Whether the operator has restored or copied data onto it since it last lost its volume.
     pub has_foreign_data: bool,
@@ -118,6 +120,7 @@ impl Machine {
             copied_name: None,
             has_copied_target: false,
             is_in_doubt: false,
+            is_only_damaged: false,
             has_target: true,
             has_foreign_data: false,
             is_recovered: false,

@@ -2,7 +2,7 @@
 //!
 //! What should be serving follows from what the drill has done. A machine is *in doubt* from the moment that its data or
 //! settings are tampered with, until all voters accept writes as one cluster again. We expect nothing of such a machine,
-//! but the others must go on for as long as they are a majority.
+//! but the others must go on for as long as they are a majority. A member with a damaged value counts towards that.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -110,9 +110,13 @@ fn outlasts_patience<T>(world: &mut World, problem: impl Fn(&World) -> Option<T>
 /// Whether nothing that the drill has done to a machine keeps it from serving. A member that has exited by itself counts as
 /// healthy, and so does one with slow syncs, a wrong clock or no backup target.
 pub fn is_healthy(world: &World, at: usize) -> bool {
+    can_vote(world, at) && !world.machines[at].is_in_doubt
+}
+
+fn can_vote(world: &World, at: usize) -> bool {
     let machine = &world.machines[at];
     let is_impaired = machine.is_frozen || machine.is_cut() || machine.volume.is_full;
-    machine.server.is_some() && !machine.is_in_doubt && !is_impaired
+    machine.server.is_some() && (!machine.is_in_doubt || machine.is_only_damaged) && !is_impaired
 }
 
 /// The healthy voters and replicas, if they can commit writes.
@@ -126,14 +130,13 @@ fn quorum(world: &World) -> Option<Vec<usize>> {
     {
         voters.retain(|name| *name != world.machines[at].name);
     }
-    let votes = healthy
-        .iter()
-        .filter(|at| voters.contains(&world.machines[**at].name));
+    let votes = (world.members().into_iter())
+        .filter(|at| can_vote(world, *at) && voters.contains(&world.machines[*at].name));
     let has_quorum = match world.postgres {
-        Some(_) => world.database_fault.is_none() && !healthy.is_empty(),
+        Some(_) => world.database_fault.is_none(),
         None => votes.count() > voters.len() / 2,
     };
-    has_quorum.then_some(healthy)
+    (has_quorum && !healthy.is_empty()).then_some(healthy)
 }
 
 /// Ends the doubt about the members that have accepted writes as one cluster, if they include all voters.

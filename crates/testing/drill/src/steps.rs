@@ -37,7 +37,11 @@ const EXPIRY: u16 = 12;
 pub fn take(world: &mut World, step: &Step) {
     let chosen = Vec::from_iter(step.args.iter().filter_map(|name| world.resolve(name)));
     if TAMPERING.contains(&step.verb) || step.verb.starts_with("move-names") {
-        chosen.iter().for_each(|at| world.doubt(*at));
+        for &at in &chosen {
+            let had_vote = !world.machines[at].is_in_doubt || world.machines[at].is_only_damaged;
+            world.doubt(at);
+            world.machines[at].is_only_damaged = had_vote && step.verb == "damage";
+        }
     }
     match step.verb {
         "wait" => return world.wait(step.args[0].parse().expect("seconds")),
@@ -168,6 +172,8 @@ fn act(world: &mut World, verb: &str, at: usize) {
         "kill" => machine.kill(),
         "start" => world.start(at),
         "damage" => damage(world, at),
+        // A store as small as ours only has a checkpoint once its member has found damage.
+        "damage-checkpoint" => machine.sh("find data -name '*.idx' -exec shred --size=64 {} +"),
         "freeze" | "thaw" => machine.set_frozen(verb == "freeze"),
         "cut" => machine.set_network(Some(NetworkFault::Cut)),
         "drop-large-packets" => machine.set_network(Some(NetworkFault::DropsLargePackets)),

@@ -153,6 +153,7 @@ pub const VERBS: &[Verb] = &[
         Takes::Many,
         &["restart", "kill", "cut", "damage"],
     ),
+    verb("damage-checkpoint", 0, "", Takes::Many, &[]),
     verb("lose-volume", 5, "", Takes::Many, &["follow-log"]),
     verb("boot-without-volume", 4, "", Takes::Many, &["boot-with-volume"]),
     verb("boot-with-volume", 0, "", Takes::Many, &[]),

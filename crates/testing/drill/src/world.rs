@@ -189,7 +189,7 @@ impl World {
 
     /// Notes that somebody has tampered with a machine's data or settings.
     pub fn doubt(&mut self, at: usize) {
-        self.machines[at].is_in_doubt = true;
+        (self.machines[at].is_in_doubt, self.machines[at].is_only_damaged) = (true, false);
         self.is_untouched &= !self.members().contains(&at);
         let founders = self.story.voters().len();
         let sure = self.machines[..founders]

@@ -5,6 +5,7 @@
 //! - rows that a compaction has yet to delete, and the tombstones at its revision, which only some etcd releases keep;
 //! - the remaining time of a lease, and a TTL that a member may have raised to its own minimum;
 //! - password hashes, which each member salted for itself before etcd 3.5, and the order of a role's permissions;
+//! - learners, which each member accepts or refuses by its own `--max-learners`;
 //! - the members' names and client URLs, the removed members and the cluster version, of which etcd 3.5 has the
 //!   authoritative copy outside the data file.
 
@@ -110,11 +111,12 @@ fn sum_auth(auth: &Auth) -> Sum {
 fn sum_members(machine: &Machine) -> Sum {
     let alarms = machine.alarms().list(AlarmType::None as i32);
     let sum = Sum::default().set(alarms.map(|alarm| alarm.encode_to_vec()));
-    machine.membership().members.values().fold(sum, |sum, member| {
-        sum.number(member.id.0)
-            .number(member.is_learner)
-            .set(&member.peer_urls)
-    })
+    let voters = machine
+        .membership()
+        .members
+        .values()
+        .filter(|member| !member.is_learner);
+    voters.fold(sum, |sum, voter| sum.number(voter.id.0).set(&voter.peer_urls))
 }
 
 /// A running CRC-32C. Lengths are included, so that no bytes can move from one field to the next unnoticed.

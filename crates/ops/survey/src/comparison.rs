@@ -1,6 +1,7 @@
 //! Compares the members' data: their revisions, their digests or hashes, and if those differ, the keys themselves.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use api::comparison::Reports;
 use api::etcdserverpb as pb;
@@ -13,6 +14,8 @@ use crate::contact::Contact;
 use crate::error::{Error, within};
 
 const PAGE_KEYS: i64 = 200;
+/// How long a member may take to read all its data, unless the command has a longer timeout.
+const READ_ALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes an outvoted member show its keys, and turns a request for a hash into a comparison of all members.
 const COMPARE: (&str, &str) = ("mainstay-compare", "true");
@@ -84,7 +87,9 @@ fn contact_of(contacts: &[Contact], id: MemberId) -> Option<usize> {
 
 /// Asks one member that runs Mainstay for the digests of all of them.
 async fn collect_digests(options: &Options, contacts: &mut [Contact], cluster: &mut Cluster) {
-    let is_expected = |member: &doctor::Member| member.status.is_some() && member.is_mainstay() == Some(true);
+    // Version 1.2 has neither digests nor this metric.
+    let is_expected =
+        |member: &doctor::Member| member.status.is_some() && member.metric("mainstay_sidelined").is_some();
     let expected = cluster.members.iter().filter(|member| is_expected(member));
     let asked = expected
         .clone()
@@ -93,7 +98,7 @@ async fn collect_digests(options: &Options, contacts: &mut [Contact], cluster: &
     let Some(at) = asked.and_then(|member| contact_of(contacts, member.id)) else {
         return;
     };
-    let response = within(options.timeout, async {
+    let response = within(options.timeout.max(READ_ALL_TIMEOUT), async {
         contacts[at].log_in(options).await;
         let request = pb::HashKvRequest::default();
         contacts[at]
@@ -113,8 +118,7 @@ async fn collect_digests(options: &Options, contacts: &mut [Contact], cluster: &
         .collect();
     for member in &mut cluster.members {
         if is_expected(member) && !cluster.digests.contains_key(&member.id) {
-            let text =
-                "it took no part in the comparison of leases, users and members, which needs Mainstay 2";
+            let text = "it couldn't read all its data in time for the comparison";
             member.obstacle.get_or_insert(text.to_owned());
         }
     }
@@ -139,7 +143,7 @@ async fn collect_hashes(options: &Options, contacts: &mut [Contact], cluster: &m
         let Some(contact) = contact_of(contacts, member.id).map(|at| &mut contacts[at]) else {
             continue;
         };
-        let hash = within(options.timeout, async {
+        let hash = within(options.timeout.max(READ_ALL_TIMEOUT), async {
             contact.log_in(options).await;
             let contact = &*contact;
             let hash_at = async |revision| {

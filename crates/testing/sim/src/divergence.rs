@@ -189,7 +189,10 @@ fn change(kind: Kind, rows: &Snapshot) -> Option<Batch> {
             vec![u8::from(!schema::auth_enabled(rows).ok()?)],
         ),
         Kind::PeerUrl => {
-            let mut member = schema::members(rows).ok()?.pop()?;
+            let mut member = schema::members(rows)
+                .ok()?
+                .into_iter()
+                .find(|it| !it.is_learner)?;
             // In a cluster of etcd 3.5, a start takes the URLs from the snapshot file.
             schema::cluster_version(rows)
                 .ok()?

@@ -24,6 +24,7 @@ use types::{LogIndex, MemberId};
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
+use super::key_check::KeyCheck;
 use crate::config::Config;
 use crate::hash_comparison::{Standing, standing};
 use crate::message::{Digested, FrontendEvent, JobDone, JobResult, ToApply};
@@ -46,6 +47,8 @@ pub(super) struct Comparison {
     suspect_since: Option<LogIndex>,
     /// Unless the members have agreed, the voters that were connected at the time.
     undecided_among: Option<BTreeSet<MemberId>>,
+    /// The voters that have last reported other data than ours, unless a majority has sided with us.
+    opponents: BTreeSet<MemberId>,
     /// The requests that wait for the reports.
     clients: Vec<u64>,
 }
@@ -103,6 +106,7 @@ impl Comparison {
             retry: RETRY_MIN,
             suspect_since: None,
             undecided_among: None,
+            opponents: BTreeSet::new(),
             clients: Vec::new(),
         }
     }
@@ -136,6 +140,7 @@ impl ApplyStage {
 
     /// Starts over, because a snapshot has replaced the data file by `rows`.
     pub(super) fn restart_comparison(&mut self, rows: &bbolt::Snapshot) {
+        self.key_check = KeyCheck::default();
         let fresh = Comparison::new(&self.config, &self.shared, rows, self.now);
         let old = std::mem::replace(&mut self.comparison, fresh);
         self.comparison.clients = old.clients;
@@ -178,7 +183,8 @@ impl ApplyStage {
     }
 
     /// Compares again at once if a voter is back that could settle the matter.
-    pub(super) fn note_returned_voters(&mut self) {
+    pub(super) fn note_changed_voters(&mut self) {
+        self.publish_dispute();
         let (connected, state) = (self.connected_voters(), &mut self.comparison);
         if let Some(before) = &mut state.undecided_among {
             let has_grown = !connected.is_subset(before);
@@ -188,6 +194,18 @@ impl ApplyStage {
                 state.hurry(self.now);
             }
         }
+    }
+
+    /// A dispute lasts until a comparison settles it, or until the other side has left the cluster.
+    pub(super) fn publish_dispute(&self) {
+        let is_disputed =
+            self.key_check.has_differed || !self.comparison.opponents.is_disjoint(&self.voters());
+        self.shared.counters.data_differs.set(is_disputed.into());
+    }
+
+    /// Whether a running voter has other data. A snapshot would then make ours the majority, right or wrong.
+    pub(super) fn has_running_opponent(&self) -> bool {
+        !self.comparison.opponents.is_disjoint(&self.connected_voters())
     }
 
     pub(super) fn voters(&self) -> BTreeSet<MemberId> {
@@ -320,6 +338,12 @@ impl ApplyStage {
             Some(_) => Standing::Agrees,
             None => round.standing_of(own),
         };
+        for (digest, report) in round.votes() {
+            match digest == own || report.is_outvoted {
+                true => state.opponents.remove(&MemberId(report.member_id)),
+                false => state.opponents.insert(MemberId(report.member_id)),
+            };
+        }
         if matches!(standing, Standing::Outvoted | Standing::Differs) {
             let parts = own.differences(round.votes().map(|(digest, _)| digest));
             let line = LogLine::warn("this member's data differs from that of another member");
@@ -339,9 +363,10 @@ impl ApplyStage {
     fn conclude(&mut self, standing: Standing, router: &dyn Router) {
         match standing {
             Standing::Agrees => self.accept_own_data(router),
-            Standing::Outvoted | Standing::Differs => self.shared.counters.data_differs.set(1),
+            Standing::Outvoted | Standing::Differs => {}
             Standing::Unknown => self.check_keys(router),
         }
+        self.publish_dispute();
         self.shared.counters.comparisons.add(1);
         let (connected, state) = (self.connected_voters(), &mut self.comparison);
         let reports = Vec::from_iter(
@@ -373,7 +398,8 @@ impl ApplyStage {
     }
 
     fn accept_own_data(&mut self, router: &dyn Router) {
-        self.shared.counters.data_differs.set(0);
+        self.comparison.opponents.clear();
+        self.key_check = KeyCheck::default();
         self.set_outvoted(false, router);
         let db = self.replica.machine.store().db();
         if !db.snapshot().is_protected() {

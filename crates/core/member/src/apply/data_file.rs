@@ -29,7 +29,7 @@ impl ApplyStage {
         }
         self.file_check_at = self.now + PLACE_CHECK_EVERY;
         self.report_damage(router);
-        self.note_returned_voters();
+        self.note_changed_voters();
         let store = self.replica.machine.store();
         if store.db().recount_held_pages() {
             store.renew_snapshot();

@@ -20,7 +20,16 @@ use crate::router::Router;
 /// How long a voter may take to hash its keys.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) enum KeyCheck {
+#[derive(Default)]
+pub(super) struct KeyCheck {
+    step: Step,
+    /// Whether the last check that came to a result has found a difference.
+    pub(super) has_differed: bool,
+}
+
+#[derive(Default)]
+enum Step {
+    #[default]
     Idle,
     Hashing(u64),
     Asking {
@@ -37,27 +46,27 @@ pub(super) enum KeyCheck {
 impl ApplyStage {
     pub(super) fn check_keys(&mut self, router: &dyn Router) {
         let view = self.views.load();
-        if matches!(self.key_check, KeyCheck::Idle)
+        if matches!(self.key_check.step, Step::Idle)
             && !view.db.has_checksums()
             && !self.connected_voters().is_empty()
             && let Ok(hash) = view.hash_kv(Revision::ZERO)
         {
             let id = self.proposals.next_id();
-            self.key_check = KeyCheck::Hashing(id);
+            self.key_check.step = Step::Hashing(id);
             hash_step(Box::new(hash), HashPurpose::KeyCheck(id), router);
         }
     }
 
     pub(super) fn keys_hashed(&mut self, hashed: Hashed, id: u64, router: &dyn Router) {
         // The hash of a file that a snapshot has replaced says nothing about the new file.
-        if self.stopping || !matches!(self.key_check, KeyCheck::Hashing(awaited) if awaited == id) {
+        if self.stopping || !matches!(self.key_check.step, Step::Hashing(awaited) if awaited == id) {
             return;
         }
         let missing = self.connected_voters();
         let own = match hashed.result {
             Ok(None) => return hash_step(hashed.hash, hashed.purpose, router),
             Ok(Some(own)) if !missing.is_empty() => own,
-            _ => return self.key_check = KeyCheck::Idle,
+            _ => return self.key_check.step = Step::Idle,
         };
         for &to in &missing {
             let (revision, timeout) = (revision_to_ask(&own), HASH_TIMEOUT);
@@ -68,7 +77,7 @@ impl ApplyStage {
             });
         }
         let is_voter = !self.shared.raft_status.is_learner();
-        self.key_check = KeyCheck::Asking {
+        self.key_check.step = Step::Asking {
             own,
             is_stable: hashed.hash.is_stable(),
             missing,
@@ -78,12 +87,12 @@ impl ApplyStage {
 
     pub(super) fn voter_hashed(&mut self, answer: &PeerHashResponse, router: &dyn Router) {
         let voters = self.voters().len();
-        let KeyCheck::Asking {
+        let Step::Asking {
             own,
             is_stable,
             missing,
             hashes,
-        } = &mut self.key_check
+        } = &mut self.key_check.step
         else {
             return;
         };
@@ -98,20 +107,21 @@ impl ApplyStage {
         if !missing.is_empty() {
             return;
         }
-        self.key_check = match standing(own.hash, hashes, voters) {
+        self.key_check.step = match standing(own.hash, hashes, voters) {
             Standing::Agrees => {
-                self.shared.counters.data_differs.set(0);
+                self.key_check.has_differed = false;
                 self.scrubbing.add_checksums(self.now);
-                KeyCheck::Agreed
+                Step::Agreed
             }
             Standing::Outvoted | Standing::Differs if *is_stable => {
-                self.shared.counters.data_differs.set(1);
+                self.key_check.has_differed = true;
                 let line = LogLine::warn("this member's keys differ from those of another member");
                 router.log(line.with("revision", own.revision));
-                KeyCheck::Idle
+                Step::Idle
             }
-            _ => KeyCheck::Idle,
+            _ => Step::Idle,
         };
+        self.publish_dispute();
     }
 }
 

@@ -191,7 +191,7 @@ impl ApplyStage {
             retention: Retention::new(now),
             corruption: CorruptionCheck::new(&config, now),
             comparison,
-            key_check: KeyCheck::Idle,
+            key_check: KeyCheck::default(),
             scrubbing: Scrubbing::new(&config, now),
             defrag: Defrag::default(),
             checkpoints: Checkpoints::new(parts.checkpoint),

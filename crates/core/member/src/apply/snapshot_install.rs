@@ -18,7 +18,6 @@ use wal::snapfile;
 
 use super::commit_schedule::Waiting;
 use super::data_file::log_space;
-use super::key_check::KeyCheck;
 use super::replica::Replica;
 use super::scrubbing::Scrubbing;
 use super::{ApplyStage, VersionWindow};
@@ -51,7 +50,8 @@ pub(super) enum Installing {
 impl ApplyStage {
     pub(super) fn send_snapshot(&mut self, message: Box<raft::Message>, router: &dyn Router) {
         let is_damaged = self.shared.counters.data_file_damaged.get() > 0;
-        if self.stopping || self.shared.is_outvoted() || (is_damaged && self.now < self.damaged_snapshot_at) {
+        let is_in_doubt = self.shared.is_outvoted() || self.has_running_opponent();
+        if self.stopping || is_in_doubt || (is_damaged && self.now < self.damaged_snapshot_at) {
             return router.to_raft(ToRaft::SnapshotSent {
                 id: message.to,
                 arrived: false,
@@ -207,7 +207,6 @@ impl ApplyStage {
         self.checkpoints.replaced();
         self.retention.store_replaced();
         self.scrubbing = Scrubbing::new(&self.config, self.now);
-        self.key_check = KeyCheck::Idle;
         self.restart_comparison(&db.snapshot());
         router.job(find_free_pages(db, self.shared.clone()));
         if self.commits.replaced(snapshot.index) {

@@ -84,7 +84,8 @@ impl Source {
             committed: shared.raft_status.committed_anywhere(),
             durable: shared.durable(),
             data_file_bytes: view.db.size(),
-            is_ready: shared.is_ready(),
+            // A member that serves no data doesn't back it up either.
+            is_ready: shared.is_ready() && shared.distrusts_data().is_none(),
             is_readable: shared.is_readable(),
             is_stopped: shared.raft_status.is_stopped(),
             own: shared.member_id,

@@ -135,7 +135,7 @@ fn write_member_state(text: &mut Text, common: &Common) {
     text.gauge("mainstay_wal_stalled", "Whether a write to the WAL is hanging.", u8::from(raft_status.wal_is_stalled()));
     text.gauge("mainstay_data_file_stalled", "Whether a write to the data file is hanging.", u8::from(raft_status.data_file_is_stalled()));
     let rows = common.views.load().db.clone();
-    let protected = match rows.is_protected() {
+    let protected = match rows.is_protected() && !shared.is_outvoted() && counters.data_differs.get() == 0 {
         true => 1.0,
         false if rows.has_checksums() => 0.99,
         false => (counters.protected_bytes.get() as f64 / rows.size_in_use() as f64).min(0.99),

@@ -5,6 +5,7 @@
 //! other writers erase the stamp, which voids the checkpoint. `apply/checkpoints.rs` decides when to write one, and
 //! docs/decisions/index-checkpoints.md explains the design.
 
+use std::collections::HashMap;
 use std::io;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use std::path::PathBuf;
 use disk::{Disk, File, Open};
 use gocompat::log::{Log, LogLine};
 use mvcc::{Checkpoint, CheckpointError, View};
-use types::Revision;
+use types::{LeaseId, Revision};
 
 use crate::config::Config;
 use crate::error::Error;
@@ -107,11 +108,12 @@ pub(crate) fn load(
     }
 }
 
-/// Writes a checkpoint of `view`, and makes it durable.
+/// Writes a checkpoint of `view`, and makes it durable. See [`mvcc::write_checkpoint`].
 pub(crate) fn save(
     disk: &dyn Disk,
     config: &Config,
     view: &View,
+    leases: Option<&HashMap<bytes::Bytes, LeaseId>>,
     number: u32,
 ) -> Result<Saved, CheckpointError> {
     disk::create_dir_synced(disk, &dir(config))?;
@@ -121,7 +123,7 @@ pub(crate) fn save(
         false => file.sync_data(),
     };
     let (mut bytes, mut synced) = (0, 0);
-    let checksum = mvcc::write_checkpoint(view, &mut |block| {
+    let checksum = mvcc::write_checkpoint(view, leases, &mut |block| {
         file.write_at(block, bytes)?;
         bytes += block.len() as u64;
         if bytes - synced >= SYNC_BYTES {

@@ -18,6 +18,7 @@ mod uncommitted;
 mod wal_holds;
 mod warnings;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ use crate::{marks, peer};
 
 use election_clock::ElectionClock;
 use gathering::{Gathering, LeaderLog};
-use leadership_transfer::{DiskFullTransfer, Removal, SidelinedTransfer};
+use leadership_transfer::{DiskFullTransfer, Removal};
 use proposal_queue::{ProposalQueue, Target};
 use replica_gate::ReplicaGate;
 use returns::Returns;
@@ -137,7 +138,8 @@ pub struct RaftStage {
     unapplied: Unapplied,
     inflight_writes: InflightWrites,
     disk_full_transfer: DiskFullTransfer,
-    sidelined_transfer: SidelinedTransfer,
+    /// The voters to which this member has handed over since it was sidelined, with the ticks until it may do so again.
+    recent_transferees: BTreeMap<MemberId, u64>,
     warnings: Warnings,
     /// Promotion requests that are waiting for the learner to catch up.
     promotions: Vec<Promotion>,
@@ -224,7 +226,7 @@ impl RaftStage {
             unapplied: Unapplied::new(config.client_memory_bytes),
             inflight_writes: InflightWrites::default(),
             disk_full_transfer: DiskFullTransfer::new(u64::from(config.election_ticks)),
-            sidelined_transfer: SidelinedTransfer::default(),
+            recent_transferees: BTreeMap::new(),
             warnings: Warnings::default(),
             promotions: Vec::new(),
             stop_state: StopState::Running,

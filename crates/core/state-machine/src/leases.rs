@@ -60,6 +60,11 @@ impl Leases {
         self.by_key.get(key).copied().unwrap_or(LeaseId::NONE)
     }
 
+    /// The lease of every key that has one.
+    pub fn by_key(&self) -> &HashMap<Bytes, LeaseId> {
+        &self.by_key
+    }
+
     pub(crate) fn insert(&mut self, id: LeaseId, ttl: i64, remaining: i64) {
         let keys = BTreeSet::new();
         self.by_id.insert(id, Lease { ttl, remaining, keys });

@@ -15,13 +15,20 @@ use crate::storage;
 impl Machine {
     /// Builds a machine on top of `store` by loading the leases, alarms, users and membership. Fails if the cluster
     /// version is newer than this member's. Call [`Machine::publish`] before readers use the view.
-    pub fn restore(mut store: Store, mut options: Options) -> Result<Machine, Error> {
-        let attached = store.take_attached();
-        let backend = store.backend();
-        let mut leases = storage::read_leases(backend, options.min_ttl)?;
-        for (id, key) in attached {
+    pub fn restore(mut store: Store, options: Options) -> Result<Machine, Error> {
+        let mut leases = storage::read_leases(store.backend(), options.min_ttl)?;
+        for (id, key) in store.take_attached() {
             leases.attach(&key, id);
         }
+        Ok(Machine {
+            leases,
+            ..Machine::restore_without_leases(store, options)?
+        })
+    }
+
+    /// Like [`Machine::restore`], but only good for [`Machine::apply_to_members`].
+    pub fn restore_without_leases(mut store: Store, mut options: Options) -> Result<Machine, Error> {
+        let backend = store.backend();
         let auth = Auth::restore(backend)?;
         let alarms = storage::read_alarms(backend)?;
         let mut membership = storage::read_membership(backend)?;
@@ -43,7 +50,7 @@ impl Machine {
         let machine = Machine {
             store,
             options,
-            leases,
+            leases: crate::Leases::default(),
             shared: Shared {
                 membership: Arc::new(membership),
                 alarms: Arc::new(alarms),

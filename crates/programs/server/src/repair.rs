@@ -21,8 +21,8 @@ use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
 use recovery::repair::{
-    Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit, is_intact, newest_backup,
-    restore_backup,
+    Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit, find_damage, is_intact,
+    newest_backup, restore_backup,
 };
 use state_machine::Member;
 use types::{LogIndex, MemberId};
@@ -53,9 +53,14 @@ fn marker(dirs: &Directories) -> PathBuf {
     dirs.data.join("member/damaged")
 }
 
-/// Whether the previous process has found damage. This one leaves a new marker if the damage is still there.
-pub fn take_marker(dirs: &Directories) -> bool {
-    dirs.disk.remove_file(&marker(dirs)).is_ok()
+/// The damage that the previous process has found, if it is still there.
+pub fn marked_damage(dirs: &Directories) -> Option<String> {
+    dirs.disk.metadata(&marker(dirs)).ok()??;
+    find_damage(dirs)
+}
+
+pub fn remove_marker(dirs: &Directories) {
+    drop(dirs.disk.remove_file(&marker(dirs)));
 }
 
 /// What has become of a damaged data file during a start.
@@ -289,6 +294,12 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
 /// Whether the data file is intact after all, as when its storage has only been away for a moment. A restart is then the
 /// whole repair. `scrub` stays just before the bad page, so that another attempt costs little.
 fn reads_again(common: &Common, scrub: &mut bbolt::Scrub) -> bool {
+    // After the restart, the rows of an overdue compaction would count against the quota.
+    let is_compacting =
+        mvcc::schema::compactions(&common.views.load().db).is_ok_and(|it| it.scheduled > it.finished);
+    if is_compacting && !common.shared.is_sidelined() {
+        return false;
+    }
     loop {
         match scrub.step(&common.views.load().db, RECHECK_PAGES) {
             Ok(false) => {}

@@ -696,22 +696,28 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
     config.wal_dir.clone().unwrap_or_else(usual)
 }
 
-/// Opens the member, after replacing its data file if that is damaged. If there is no good copy, the member starts on
-/// what it has, and only waits for one if even that is impossible.
+/// Opens the member, after replacing its data file if that is damaged.
 fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
     let dirs = auto_cluster::directories(&setup.config, &setup.disk);
-    let was_damaged = repair::take_marker(&dirs);
-    if !setup.bootstrap.has_peers() {
-        return open_on_journal(setup, &dirs);
-    } else if setup.config.force_new_cluster {
-        return open_member(setup);
+    let member = match setup.bootstrap.has_peers() {
+        true if setup.config.force_new_cluster => open_member(setup)?,
+        true => open_with_peers(setup, &dirs)?,
+        false => open_on_journal(setup, &dirs)?,
+    };
+    if member.views.load().db.damage().is_none() {
+        repair::remove_marker(&dirs);
     }
-    let known = auto_cluster::inherited_damage().or_else(|| was_damaged.then(|| find_damage(&dirs))?);
+    Ok(member)
+}
+
+/// If there is no good copy, the member starts on what it has, and only waits for one if even that is impossible.
+fn open_with_peers(setup: &mut Resolved, dirs: &recovery::Directories) -> Result<member::Member, StartError> {
+    let known = auto_cluster::inherited_damage().or_else(|| repair::marked_damage(dirs));
     let damage = match known {
         Some(damage) => damage,
         None => match open_member(setup) {
             Err(error @ StartError::Member(member::Error::Damaged { .. })) => {
-                find_damage(&dirs).ok_or(error)?
+                find_damage(dirs).ok_or(error)?
             }
             opened => return opened,
         },
@@ -721,7 +727,7 @@ fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
         let stopped = repair::Stopped {
             repairs_max: setup.config.auto_repair_limit,
             config: &setup.member,
-            dirs: &dirs,
+            dirs,
             backups: setup.repair_backups.as_ref(),
             dialer: &setup.dialer,
             listeners: &setup.listeners,

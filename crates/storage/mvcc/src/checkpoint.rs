@@ -13,6 +13,7 @@
 //! The caller is responsible for matching a checkpoint with its data file, for which it can use the last checksum. See
 //! docs/decisions/index-checkpoints.md.
 
+use std::collections::HashMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -78,9 +79,10 @@ pub fn damage_marker(data_dir: &Path, db: &bbolt::Db) -> Option<PathBuf> {
 }
 
 /// Writes a checkpoint of `view` by passing its blocks to `out`, and returns its checksum. May wait for the disk,
-/// because the lease IDs come from the data file.
+/// because the lease IDs come from the data file, unless `leases` has those of all keys.
 pub fn write_checkpoint(
     view: &View,
+    leases: Option<&HashMap<Bytes, LeaseId>>,
     out: &mut dyn FnMut(&[u8]) -> io::Result<()>,
 ) -> Result<u32, CheckpointError> {
     let finished = schema::compactions(&view.db)?.finished.unwrap_or_default();
@@ -116,7 +118,9 @@ pub fn write_checkpoint(
         ] {
             encode_varint(number, &mut block);
         }
-        if leased {
+        if let Some(leases) = leases.filter(|_| leased) {
+            encode_varint(leases.get(key).map_or(0, |lease| lease.0 as u64), &mut block);
+        } else if leased {
             let rev = Rev::new(row.main, row.sub.into());
             let record = reader.record(rev, Wait::Block)?;
             let record = Record::decode(&record)

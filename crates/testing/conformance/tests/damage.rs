@@ -434,7 +434,7 @@ fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_mem
     cluster.stop(1, Stop::Term);
     damage(&cluster, 0);
     wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
-    assert!(mainstay(&cluster, 2, "status").contains("The data file of m0 is damaged."));
+    assert!(mainstay(&cluster, 2, "status").contains("The data file of m0 is damaged"));
     wait_for_metric(&cluster, 2, "etcd_server_is_leader 1");
     let file = cluster.members[0].dir.join("again").display().to_string();
     assert!(!cluster.try_ctl(0, &["snapshot", "save", &file], "").0);
@@ -853,7 +853,9 @@ fn start_beyond_repair<'a>(harness: &'a Harness, name: &str, damaged: usize) -> 
     cluster.start_all();
     // This value is too large for the page cache, and the later ones keep new writes away from its page.
     let value = format!("{VALUE}{}", "x".repeat(1_200_000));
-    assert!(cluster.try_ctl(0, &["put", "cold"], &value).0);
+    let grant = cluster.ctl(0, &["lease", "grant", "3600"]);
+    let lease = grant.split(' ').nth(1).expect("an ID");
+    assert!(cluster.try_ctl(0, &["put", "cold", "--lease", lease], &value).0);
     for n in 0..6 {
         cluster.ctl(0, &["put", &format!("warm{n}"), &"x".repeat(4000)]);
     }

@@ -115,9 +115,14 @@ impl ApplyStage {
             return;
         }
         let view = self.views.load();
+        // A copy of the leases holds up this stage, so it is only for a file in which we may be unable to read them.
+        let leases = view
+            .db
+            .damage()
+            .map(|_| self.replica.machine.leases().by_key().clone());
         let number = current.map_or(1, |current| current.number % u32::MAX + 1);
         self.checkpoint_job(router, move |disk, config, _| {
-            CheckpointDone::Saved(files::save(disk, config, &view, number))
+            CheckpointDone::Saved(files::save(disk, config, &view, leases.as_ref(), number))
         });
     }
 
@@ -194,7 +199,8 @@ impl ApplyStage {
                 return Err(error.into());
             }
             CheckpointDone::Saved(Err(error)) => {
-                (state.due_at, state.is_swept) = (Some(self.now + RETRY_AFTER), false);
+                state.due_at.get_or_insert(self.now + RETRY_AFTER);
+                state.is_swept = false;
                 router.log(
                     LogLine::warn("failed to save an index checkpoint; the next start may take longer")
                         .with("error", error.to_string()),

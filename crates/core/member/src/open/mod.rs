@@ -213,30 +213,30 @@ impl Loaded {
         let path = config.db_path();
         let (index, checkpoint) = index_checkpoints::load(&**disk, config, &db, log).unzip();
         db.set_stamp(checkpoint.and_then(Saved::stamp));
-        let opened = Store::open_from(db.clone(), store_options(config), index);
-        let is_sidelined = config.expects_damage
-            && opened.as_ref().is_err_and(mvcc::Error::is_damaged_page)
-            && votes_with_others(&db, identity.member_id);
-        let opened = if is_sidelined {
-            Store::open_without_keys(db.clone())
-        } else {
-            opened
+        let options = state_machine::Options {
+            line: config.line,
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
+            quota: state_machine::Quota::of_member(identity.member_id, config.quota_backend_bytes),
+            min_ttl: identity.min_ttl,
+            checkpoint_persist: config.lease_checkpoint_persist,
+            learners_max: config.learners_max,
+            seed: identity.membership,
         };
-        let (store, views) = opened.map_err(|error| Error::damaged(&path, error))?;
-        let mut machine = Machine::restore(
-            store,
-            state_machine::Options {
-                line: config.line,
-                cluster_id: identity.cluster_id,
-                member_id: identity.member_id,
-                quota: state_machine::Quota::of_member(identity.member_id, config.quota_backend_bytes),
-                min_ttl: identity.min_ttl,
-                checkpoint_persist: config.lease_checkpoint_persist,
-                learners_max: config.learners_max,
-                seed: identity.membership,
-            },
-        )
-        .map_err(|error| Error::damaged(&path, error))?;
+        let load_all = || -> Result<_, state_machine::Error> {
+            let (store, views) = Store::open_from(db.clone(), store_options(config), index)?;
+            Ok((Machine::restore(store, options.clone())?, views))
+        };
+        let load_members = || {
+            let (store, views) = Store::open_without_keys(db.clone())?;
+            Ok((Machine::restore_without_leases(store, options.clone())?, views))
+        };
+        let loaded = load_all();
+        let is_sidelined = config.expects_damage
+            && matches!(&loaded, Err(state_machine::Error::Store(error)) if error.is_damaged_page())
+            && votes_with_others(&db, identity.member_id);
+        let loaded = if is_sidelined { load_members() } else { loaded };
+        let (mut machine, views) = loaded.map_err(|error| Error::damaged(&path, error))?;
         repair_membership(&mut machine, &identity.repair, log);
         // Publish now, because readers check permissions against the view even before the first entry is applied.
         machine.publish();

@@ -98,13 +98,6 @@ impl DiskFullTransfer {
     }
 }
 
-/// The last attempt of a sidelined member to hand over the leadership.
-#[derive(Default)]
-pub(super) struct SidelinedTransfer {
-    transferee: MemberId,
-    ticks_until_next: u64,
-}
-
 /// How far a removed leader has got in telling the others about its removal before it stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removal {
@@ -220,24 +213,23 @@ impl RaftStage {
     }
 
     /// A sidelined member has to stand for election, because it may have the longest log. But it can't renew leases, so it
-    /// hands over at once. It tries the voters in turn, since others may be sidelined too.
+    /// hands over at once. If the leadership comes back, it tries another voter, since that one may be sidelined too.
     pub(super) fn transfer_from_sidelined_member(&mut self, router: &dyn Router) {
-        let is_due = self.leads() && !self.is_transferring() && self.stop_state == StopState::Running;
-        let last = &mut self.sidelined_transfer;
-        last.ticks_until_next = last.ticks_until_next.saturating_sub(1);
-        if !is_due || last.ticks_until_next > 0 {
+        self.recent_transferees.retain(|_, ticks| {
+            *ticks -= 1;
+            *ticks > 0
+        });
+        if !self.leads() || self.is_transferring() || self.stop_state != StopState::Running {
             return;
         }
-        let status = self.raft.status();
-        let voters = status
-            .peers
-            .iter()
-            .filter(|peer| peer.id != status.id && !peer.learner && peer.recent_active);
-        if let Some(next) = voters.min_by_key(|peer| (peer.id <= last.transferee, peer.id)) {
-            (last.transferee, last.ticks_until_next) = (next.id, ATTEMPT_TIMEOUTS * self.election_ticks);
+        let may_pick =
+            |peer: &raft::PeerStatus| peer.recent_active && !self.recent_transferees.contains_key(&peer.id);
+        if let Some(transferee) = pick_transferee(&self.raft.status(), may_pick) {
+            self.recent_transferees
+                .insert(transferee, ATTEMPT_TIMEOUTS * self.election_ticks);
             let line = LogLine::warn("the data file is damaged; leadership transfer starting");
-            router.log(line.with_id("transferee-member-id", next.id));
-            self.raft.transfer(next.id);
+            router.log(line.with_id("transferee-member-id", transferee));
+            self.raft.transfer(transferee);
         }
     }
 

@@ -18,8 +18,8 @@ pub(super) const DAMAGED: Check = Check {
             .iter()
             .filter(|member| member.metric(DAMAGED_GAUGE).is_some());
         each(known, |member| {
-            damaged(member)
-                .or_else(|| damaged_wal(member))
+            damaged_wal(member)
+                .or_else(|| damaged(member))
                 .or_else(|| differs(member))
                 .or_else(|| repaired(member))
         })
@@ -41,6 +41,7 @@ pub(super) const NO_GOOD_COPY: Check = Check {
             let finding = Finding::new(Severity::Error, &member.name, text)
                 .causes(Impact::Reduced, "No voter has an intact data file.")
                 .advise("Read the member's log, and go on only if it says that its WAL doesn't reach back that far.")
+.advise("Save the keys that you can still read first, because a stopped member may not serve again.")
                 .control(Action::Stop, "on every machine, starting with this member's")
                 .run(
                     "mainstay recover --dry-run",
@@ -53,26 +54,39 @@ pub(super) const NO_GOOD_COPY: Check = Check {
 
 fn damaged(member: &Member) -> Option<Finding> {
     let name = member.label();
-    let (effect, impact) = match member.has_gauge("mainstay_sidelined") {
-        true => ("it still votes, but serves no data", Impact::Reduced),
-        false => ("requests for that page fail, and its file may grow", Impact::Risk),
+    let (effect, impact, state) = match member.has_gauge("mainstay_sidelined") {
+        true => ("it only votes", Impact::Reduced, "damaged, so it serves no data"),
+        false => (
+            "requests for that page fail, and its file may grow",
+            Impact::Risk,
+            "damaged",
+        ),
     };
     let text = format!(
         "{name} has a damaged page in its data file. Within --auto-repair-limit, it repairs itself once a good copy is \
          available and the cluster can do without it. Until then, {effect}."
     );
     let finding = Finding::new(Severity::Error, &member.name, text)
-        .causes(impact, format!("The data file of {name} is damaged."))
+        .causes(impact, format!("The data file of {name} is {state}."))
         .control(
             Action::Status,
             "on its machine. Its log says what the repair is waiting for",
         )
-        .advise("If it only waits for the sake of the quorum, a restart repairs it at once. See docs/runbooks/corruption.md.");
+        .advise("If that is only the quorum, a restart repairs it at once. Without a good copy, don't restart it, because it may not \
+             serve again. See docs/runbooks/corruption.md.");
     member.has_gauge(DAMAGED_GAUGE).then_some(finding)
 }
 
 fn damaged_wal(member: &Member) -> Option<Finding> {
     let name = member.label();
+    if member.has_gauge("mainstay_wal_damaged") && member.has_gauge("mainstay_sidelined") {
+        let text =
+            format!("Both the WAL and the data file of {name} are damaged, so it can't repair itself.");
+        let finding = Finding::new(Severity::Error, &member.name, &text).causes(Impact::Reduced, text);
+        return Some(
+            finding.advise("It still votes, but wouldn't start again. Follow docs/runbooks/corruption.md."),
+        );
+    }
     let text = format!(
         "{name} has a damaged WAL segment, which it can replace as soon as the cluster accepts writes."
     );

@@ -189,7 +189,7 @@ impl Run {
     fn save_checkpoint(&mut self) {
         self.publish();
         let (view, mut bytes) = (self.source.load(), Vec::new());
-        let checksum = mvcc::write_checkpoint(&view, &mut |block| bytes.write_all(block)).unwrap();
+        let checksum = mvcc::write_checkpoint(&view, None, &mut |block| bytes.write_all(block)).unwrap();
         // Whatever the damage, the checkpoint must be refused.
         let mut damaged = bytes.clone();
         let at = self.random.usize(..bytes.len());

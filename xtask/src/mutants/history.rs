@@ -49,7 +49,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "run a txn before its puts are checked (18679)",
         "crates/core/state-machine/src/txn.rs",
-        "kv::check_put(reader, leases, put, false)?;",
+        "kv::check_put(reader, leases, put)?;",
         "",
         "state-machine/tests txn_model::",
     ),
@@ -196,8 +196,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "ignore the sort order of a range in a txn that writes",
         "crates/core/state-machine/src/kv.rs",
-        "self.txn.range(&range_options(range))?",
-        "self.txn.range(&range_options(&pb::RangeRequest { sort_order: 0, sort_target: 0, ..range.clone() }))?",
+        "self.txn.range(&range_options(range))",
+        "self.txn.range(&range_options(&pb::RangeRequest { sort_order: 0, sort_target: 0, ..range.clone() }))",
         "state-machine/tests stories::, state-machine/tests txn_model::",
     ),
     mutant(

@@ -11,7 +11,7 @@ use api::method::Method;
 use api::version::ReleaseLine;
 use disk::mem::MemDisk;
 use disk::{Disk, Open};
-use member::frontend::{ApplyRequest, Context, Frontend, FrontendEvent, Output, Token};
+use member::frontend::{ApplyRequest, Context, Frontend, FrontendEvent, Outcome, Output, Token};
 use member::{Config, Error, InitialMember};
 use prost::Message;
 use types::{LogIndex, MemberId, Revision, Term};
@@ -433,12 +433,23 @@ fn a_compaction_reports_an_unreadable_page_and_resumes_if_the_disk_recovers() {
 }
 
 #[test]
-fn a_read_of_a_damaged_page_ends_the_member_and_names_the_data_file() {
-    read_a_damaged_row(true, "its checksum is wrong");
-    read_a_damaged_row(false, "its row is missing");
+fn a_read_of_a_damaged_page_fails_but_leaves_the_member_running() {
+    let (outcome, output) = read_a_damaged_row(true);
+    assert!(matches!(outcome, Outcome::Done(Err(status)) if status == api::error::DAMAGED));
+    assert!(output.is_none());
 }
 
-fn read_a_damaged_row(has_checksums: bool, reason: &str) {
+#[test]
+fn a_missing_row_in_a_file_without_checksums_ends_the_member() {
+    let (_, Some(Output::Fatal(fatal))) = read_a_damaged_row(false) else {
+        panic!("the member continues");
+    };
+    for part in ["/data/member/snap/db: ", "its row is missing", "mainstay rejoin"] {
+        assert!(fatal.to_string().contains(part), "{fatal}");
+    }
+}
+
+fn read_a_damaged_row(has_checksums: bool) -> (Outcome, Option<Output>) {
     let disk = MemDisk::new();
     let uncached = Config {
         page_cache_bytes_max: 0,
@@ -468,19 +479,14 @@ fn read_a_damaged_row(has_checksums: bool, reason: &str) {
         key: "key".into(),
         ..RangeRequest::default()
     };
-    let _ = front.call(
+    let outcome = front.call(
         Token(1),
         Method::Range,
         range.encode_to_vec().into(),
         Context::default(),
         driver.now,
     );
-    let Some(Output::Fatal(fatal)) = front.poll() else {
-        panic!("the member continues");
-    };
-    for part in ["/data/member/snap/db: ", reason, "mainstay rejoin"] {
-        assert!(fatal.to_string().contains(part), "{fatal}");
-    }
+    (outcome, front.poll())
 }
 
 fn enable_downgrade(driver: &mut Driver) {
@@ -940,7 +946,7 @@ fn with_unread_pages(disk: &MemDisk) -> u64 {
 }
 
 #[test]
-fn damage_found_by_the_search_for_free_pages_ends_the_member() {
+fn damage_found_by_the_search_for_free_pages_only_ends_a_member_without_checksums() {
     let disk = MemDisk::new();
     let page = with_unread_pages(&disk);
     let mut driver = ready(&disk, &config());
@@ -948,6 +954,12 @@ fn damage_found_by_the_search_for_free_pages_ends_the_member() {
     assert_eq!(*driver.queues.fatal.borrow(), None);
     driver.stop();
     disk.flip(&config().db_path(), page, 1).unwrap();
+    let mut driver = ready(&disk, &config());
+    driver.call(put_sized("key", 1)).unwrap().unwrap();
+    assert!(driver.member.views.peek().db.damage().is_some());
+    driver.stop();
+    let raw = bbolt::raw::RawFile::open(&disk, &config().db_path(), Open::Write);
+    raw.unwrap().drop_checksums().unwrap();
     let mut driver = Driver::open(&disk.shared(), &config(), 1).unwrap();
     driver.advance(Duration::from_secs(1));
     let fatal = driver.queues.fatal.borrow().clone().expect("it ends");

@@ -3,6 +3,7 @@
 //! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
 //! program anew as soon as [`wait_for_turn`] allows.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -268,8 +269,12 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     let is_spared = |answers: &dyn Fn(&MemberId) -> bool| {
         let members = &shared.cluster_info().members;
         let ids = members.iter().map(|member| member.id);
-        let running = ids.filter(|id| shared.active_since(*id).is_some() && answers(id));
-        is_stuck || can_spare(shared.member_id, members, &running.collect())
+        let running = BTreeSet::from_iter(ids.filter(|id| shared.active_since(*id).is_some() && answers(id)));
+        // A cluster of two never has a vote to spare, but must not be left with a member that serves nothing.
+        let awaits_nobody = members
+            .iter()
+            .all(|it| it.is_learner || it.id == shared.member_id || running.contains(&it.id));
+        is_stuck || can_spare(shared.member_id, members, &running) || shared.is_sidelined() && awaits_nobody
     };
     (others.answering, others.one_is_repairing) = (Vec::new(), false);
     // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.

@@ -131,3 +131,20 @@ fn the_scrub_finds_any_lost_sector_and_a_snapshot_gets_rid_of_it() {
         }
     }
 }
+
+#[test]
+fn a_segment_that_was_set_aside_is_read_on_either_side_of_its_damage() {
+    let (memory, mut wal) = sample(1 << 20);
+    wal.cut().unwrap();
+    save(&mut wal, ENTRIES + 1);
+    // This is in the middle of entry 3.
+    memory.flip(&segment(FIRST), 2000, 1).unwrap();
+    memory
+        .rename(&segment(FIRST), &segment(&format!("{FIRST}.broken")))
+        .unwrap();
+    for (first, last, expected) in [(1, 2, Some(2)), (4, 13, Some(10)), (2, 4, None), (3, 13, None)] {
+        let mut reader = wal::CommittedReader::new(memory.shared(), dir().to_owned());
+        let read = reader.read(LogIndex(first), (LogIndex(last), Term(1))).unwrap();
+        assert_eq!(read.map(Iterator::count), expected, "{first} to {last}");
+    }
+}

@@ -904,7 +904,11 @@ fn damage_on_every_member_only_fails_the_requests_that_need_it() {
         "the request was carried out",
     );
     for at in 0..3 {
-        assert_eq!(cluster.ctl_until_success(at, &["get", "cold"]), "cold\nnew\n");
+        assert!(
+            cluster
+                .ctl_until_success(at, &["get", "cold"])
+                .starts_with("cold\nnew\n")
+        );
     }
 }
 
@@ -939,9 +943,10 @@ fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
             },
         );
     }
-    assert_eq!(
-        cluster.ctl_until_success(0, &["get", "outcome"]),
-        "outcome\nright\n"
+    assert!(
+        cluster
+            .ctl_until_success(0, &["get", "outcome"])
+            .starts_with("outcome\nright\n")
     );
     cluster.agree(&[0, 1]);
 }

@@ -236,7 +236,10 @@ impl Loaded {
             && matches!(&loaded, Err(state_machine::Error::Store(error)) if error.is_damaged_page())
             && votes_with_others(&db, identity.member_id);
         let loaded = if is_sidelined { load_members() } else { loaded };
-        let (mut machine, views) = loaded.map_err(|error| Error::damaged(&path, error))?;
+        let (mut machine, views) = loaded.map_err(|error| match error {
+            state_machine::Error::Store(error) => Error::damaged(&path, error),
+            error => Error::damaged(&path, error),
+        })?;
         repair_membership(&mut machine, &identity.repair, log);
         // Publish now, because readers check permissions against the view even before the first entry is applied.
         machine.publish();

@@ -84,7 +84,9 @@ fn damaged_wal(member: &Member) -> Option<Finding> {
             format!("Both the WAL and the data file of {name} are damaged, so it can't repair itself.");
         let finding = Finding::new(Severity::Error, &member.name, &text).causes(Impact::Reduced, text);
         return Some(
-            finding.advise("It still votes, but wouldn't start again. Follow docs/runbooks/corruption.md."),
+            finding
+                .control(Action::Status, "on its machine, to see its log")
+                .advise("It still votes, but wouldn't start again. Follow docs/runbooks/corruption.md."),
         );
     }
     let text = format!(
@@ -103,7 +105,7 @@ fn differs(member: &Member) -> Option<Finding> {
     let name = member.label();
     let (text, impact) = match member.has_gauge("mainstay_outvoted") {
         true => (
-            "has other data than most voters, so it serves none",
+            "has other data than most voters, so it serves no data",
             Impact::Reduced,
         ),
         false => ("has other data than another member", Impact::Risk),

@@ -341,7 +341,14 @@ fn differing_digests(cluster: &crate::Cluster, keys: &str) -> Option<Finding> {
     let text = format!("The members have different data ({sides}). They differ in their {parts}.{keys}");
     let finding =
         Finding::new(Severity::Error, "", text).causes(Impact::Risk, "The members have different data.");
-    Some(finding.advise(CHOOSE_DATA))
+    Some(
+        finding
+            .run(
+                "etcdctl endpoint health --cluster",
+                "to see whether a member has been outvoted, and so has stopped serving",
+            )
+            .advise(CHOOSE_DATA),
+    )
 }
 
 fn name_keys(keys: &[Vec<u8>]) -> String {

@@ -825,6 +825,17 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("data-damaged", Severity::Error, "so it serves no data", |c| {
         c.members[1].metrics = window("mainstay_data_file_damaged 0\nmainstay_outvoted 1")
     }),
+    ("data-damaged", Severity::Error, "it only votes", |c| {
+        c.members[1].metrics = window("mainstay_data_file_damaged 1\nmainstay_sidelined 1")
+    }),
+    ("data-damaged", Severity::Error, "Both the WAL and", |c| {
+        c.members[1].metrics =
+            window("mainstay_data_file_damaged 1\nmainstay_sidelined 1\nmainstay_wal_damaged 1")
+    }),
+    ("data-differs", Severity::Error, "differ in their leases", |c| {
+        c.digests.entry(MemberId(1)).or_default().leases = 1;
+        c.digests.entry(MemberId(2)).or_default().leases = 2;
+    }),
     ("data-damaged", Severity::Warning, "m2 has repaired", |c| {
         c.members[1].metrics = window("mainstay_data_file_damaged 0\nmainstay_data_file_repaired 1")
     }),
@@ -848,7 +859,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             ..Default::default()
         })
     }),
-    ("unprotected", Severity::Note, "checksums for 40%", |c| {
+    ("unprotected", Severity::Note, "m2 isn't protected", |c| {
         c.members[1].metrics = window("mainstay_data_file_protected_ratio 0.4")
     }),
     ("disk-stalled", Severity::Error, "data disk of m1", |c| {

@@ -135,7 +135,7 @@ fn the_scrub_finds_any_lost_sector_and_a_snapshot_gets_rid_of_it() {
 #[test]
 fn a_segment_that_was_set_aside_is_read_on_either_side_of_its_damage() {
     let (memory, mut wal) = sample(1 << 20);
-    wal.cut().unwrap();
+    wal.discard(&segment(FIRST)).unwrap();
     save(&mut wal, ENTRIES + 1);
     // This is in the middle of entry 3.
     memory.flip(&segment(FIRST), 2000, 1).unwrap();

@@ -182,8 +182,11 @@ impl Server {
     pub fn may_repair_at_once(&self) -> bool {
         let config = &self.common.config;
         let dirs = auto_cluster::directories(config, &disk::RealDisk::shared());
+        // An old copy would repair nothing, so the member would start again and again.
+        let applied = self.common.views.load().applied_index;
+        let received = || dirs.end_if_intact(&dirs.received_base().ok()??);
         let has_received_copy =
-            self.common.shared.is_sidelined() && matches!(dirs.received_base(), Ok(Some(_)));
+            self.common.shared.is_sidelined() && received().is_some_and(|(index, _)| index > applied);
         has_received_copy || config.auto_repair_limit > 0 && !self.has_restarted_in_vain()
     }
 

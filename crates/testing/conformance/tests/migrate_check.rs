@@ -93,7 +93,7 @@ fn a_kubernetes_cluster_with_tls_is_ready_before_and_during_the_migration() {
         if release != "3.6.5" {
             continue;
         }
-        let printed = machine.run("mainstay migrate check").1;
+        let printed = machine.run("mainstay migrate check --compare-data=false").1;
         machine.paste(commands_in(&printed), &["snapshot save", "--compare-data"]);
         swap(&mut cluster, 1);
         let report = expect(&machine, "--compare-data", "0 ready:");

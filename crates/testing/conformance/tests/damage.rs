@@ -482,10 +482,12 @@ fn a_file_without_checksums_gets_them_unless_its_member_is_outvoted() {
         let line = ["mainstay_data_file_protected_ratio 1", "mainstay_outvoted 1"][at - 1];
         wait_for_metric(&cluster, at, line);
     }
-    let status = mainstay(&cluster, 0, "status");
-    // The problems are wrapped as one paragraph, and a busy machine may add others.
-    let words = Vec::from_iter(status.split_whitespace()).join(" ");
-    assert!(words.contains("m2 has other data than most voters"), "{status}");
+    eventually("status reports it", || {
+        let status = mainstay(&cluster, 0, "status");
+        // The problems are wrapped as one paragraph, and a busy machine may add others.
+        let words = Vec::from_iter(status.split_whitespace()).join(" ");
+        words.contains("m2 has other data than most voters").then_some(())
+    });
     let args = [
         "doctor",
         "--compare-data",

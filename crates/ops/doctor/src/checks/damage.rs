@@ -41,7 +41,7 @@ pub(super) const NO_GOOD_COPY: Check = Check {
             let finding = Finding::new(Severity::Error, &member.name, text)
                 .causes(Impact::Reduced, "No voter has an intact data file.")
                 .advise("Read the member's log, and go on only if it says that its WAL doesn't reach back that far.")
-.advise("Save the keys that you can still read first, because a stopped member may not serve again.")
+                .advise("Save the keys that you can still read first, because a stopped member may not serve again.")
                 .control(Action::Stop, "on every machine, starting with this member's")
                 .run(
                     "mainstay recover --dry-run",

@@ -182,7 +182,7 @@ impl Db {
                     may_vouch: is_new,
                 }),
                 poisoned: AtomicBool::new(false),
-                confirms: AtomicBool::new(is_new),
+                confirms: AtomicBool::new(is_new || opened.meta.is_confirmed),
                 settled: AtomicBool::new(settled),
                 stamp: AtomicU64::new(opened.stamp.map_or(0, NonZeroU64::get)),
                 next_stamp: AtomicU64::new(0),
@@ -285,6 +285,11 @@ impl Db {
     /// until another program commits, which includes Mainstay 1.2.0.
     pub fn confirm(&self) {
         self.inner.confirms.store(true, Ordering::SeqCst);
+    }
+
+    /// Makes the next commit erase the record of [`Db::confirm`]. The checksums stay.
+    pub fn withdraw_confirmation(&self) {
+        self.inner.confirms.store(false, Ordering::SeqCst);
     }
 
     /// Searches the file for free pages, if it was opened with `find_free_pages_later`. Commits continue
@@ -532,7 +537,7 @@ impl Inner {
             freelist: None,
             high_water: writer.space.high_water(),
             txid: before.txid + 1,
-            is_confirmed: before.is_confirmed || self.confirms.load(Ordering::SeqCst),
+            is_confirmed: self.confirms.load(Ordering::SeqCst),
             ..*before
         };
         Ok((meta, dirty))

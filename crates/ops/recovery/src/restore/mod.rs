@@ -158,6 +158,8 @@ impl Plan {
         {
             return Err(Error::WrongChecksum(options.snapshot.clone(), Box::new(damage)));
         }
+        // The other members may be restored from other snapshots.
+        db.withdraw_confirmation();
         on_event(Event::Trimming);
         new_cluster::clear(&db, &[schema::MEMBERS, schema::MEMBERS_REMOVED])?;
         let mut batch = Batch::new();

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api::version::{ReleaseLine, Version};
+use aside::{Folder, Reason};
 use disk::Disk;
-use gocompat::log::{Log, LogLine};
+use gocompat::log::{Level, Log, LogLine};
 use mvcc::{StoreOptions, schema};
 use state_machine::{Machine, MembershipRepair};
 use types::MemberId;
@@ -73,6 +74,40 @@ pub(crate) fn find_free_pages(db: bbolt::Db, shared: Arc<Shared>) -> Job {
                 .with("error", error.to_string()),
         );
     })
+}
+
+/// Moves the data file, if there is one, into a folder of its own.
+pub(crate) fn set_aside(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    reason: Reason,
+    unix_ms: u64,
+    log: &dyn Log,
+) -> Result<(), Error> {
+    let failed = |error| Error::io(&config.data_dir, error);
+    if disk.metadata(&config.db_path()).map_err(failed)?.is_none() {
+        return Ok(());
+    }
+    let folder = Folder::unused(&**disk, &config.data_dir, None, reason, unix_ms).map_err(failed)?;
+    folder.take_data_file(disk, &config.db_path()).map_err(failed)?;
+    log_kept(&folder, log);
+    Ok(())
+}
+
+pub(crate) fn log_kept(folder: &Folder, log: &dyn Log) {
+    let line = match folder.reason {
+        Reason::LostWrites => LogLine::new(
+            Level::Error,
+            "the journal contradicts this member's data, so the database has lost writes while the member was away, and \
+             their revisions have been used again. The old data file has been kept, and 'mainstay doctor' shows how to \
+             read it. Restart the clients that cache data",
+        ),
+        reason => {
+            LogLine::warn("the old data file has been set aside, and 'mainstay doctor' shows how to read it")
+                .with("reason", reason.text().to_owned())
+        }
+    };
+    log.log(line.with("path", folder.path.display().to_string()));
 }
 
 /// Makes the members in the data file agree with the raft configuration, and logs each repair with etcd's message

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use aside::{Comparison, Folder, History, Reason};
 use disk::{Disk, File, Open};
 use gocompat::human_bytes;
-use gocompat::log::{Level, Log, LogLine};
+use gocompat::log::{Log, LogLine};
 use journal_protocol::{CHUNK_BYTES, Download, Engine, ErrorKind, Located, Position, Snapshot, Upload};
 use mvcc::ViewSource;
 use types::{LogIndex, Lookup};
 
 use crate::config::Config;
-use crate::data_file_opening::open_read_only;
+use crate::data_file_opening::{log_kept, open_read_only};
 use crate::error::Error;
 use crate::message::{JournalTask, Task, ToRaft};
 use crate::router::{Router, Transfer};
@@ -354,22 +354,6 @@ pub(crate) fn compare(
         true => Error::damaged(loaded, error),
         false => Error::io(loaded, std::io::Error::other(error)),
     })
-}
-
-pub(crate) fn log_kept(folder: &Folder, log: &dyn Log) {
-    let line = match folder.reason {
-        Reason::LostWrites => LogLine::new(
-            Level::Error,
-            "the journal contradicts this member's data, so the database has lost writes while the member was away, and \
-             their revisions have been used again. The old data file has been kept, and 'mainstay doctor' shows how to \
-             read it. Restart the clients that cache data",
-        ),
-        reason => {
-            LogLine::warn("the old data file has been set aside, and 'mainstay doctor' shows how to read it")
-                .with("reason", reason.text().to_owned())
-        }
-    };
-    log.log(line.with("path", folder.path.display().to_string()));
 }
 
 #[cfg(test)]

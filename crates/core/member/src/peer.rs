@@ -106,7 +106,7 @@ pub(crate) fn look_at(
         }) {
             Ok(false) => Ok(()),
             Ok(true) => Err(Error::ForeignSnapshot),
-            // The received file has passed its check, so that page is one of ours.
+            // The received file has passed its check, so that page is one of ours. We will set our file aside.
             Err(error) if error.is_damaged_page() => Ok(()),
             Err(error) => Err(Error::damaged(received, error)),
         },

@@ -50,7 +50,10 @@ pub enum Error {
         reason: String,
     },
     /// The entry sets the attributes of a member that was never part of the cluster.
-    #[error("entry {index}: attributes of member {id:x}, which was never part of the cluster")]
+    #[error(
+        "entry {index}: attributes of member {id:x}, which was never part of the cluster. If \
+             the cluster has ever run with another --max-learners, see docs/reference/limits.md"
+    )]
     UnknownMember { index: LogIndex, id: MemberId },
     /// The cluster version is above that of this member: the data may have a format that this release cannot read.
     #[error("invalid downgrade; server version {server} is lower than determined cluster version {cluster}")]

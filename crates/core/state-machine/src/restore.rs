@@ -7,6 +7,7 @@ use mvcc::{Store, schema};
 use crate::auth::Auth;
 use crate::error::Error;
 use crate::kv::RESPONSE_BYTES_MAX;
+use crate::leases::Leases;
 use crate::machine::{Machine, Options, Shared};
 use crate::membership::Membership;
 use crate::membership_repair::MembershipRepair;
@@ -20,16 +21,23 @@ impl Machine {
         for (id, key) in store.take_attached() {
             leases.attach(&key, id);
         }
-        Ok(Machine {
-            leases,
-            ..Machine::restore_without_leases(store, options)?
-        })
+        let auth = Auth::restore(store.backend())?;
+        Machine::restore_with(store, options, leases, auth)
     }
 
-    /// Like [`Machine::restore`], but only good for [`Machine::apply_to_members`].
-    pub fn restore_without_leases(mut store: Store, mut options: Options) -> Result<Machine, Error> {
+    /// Like [`Machine::restore`], but for a damaged file, and only good for [`Machine::apply_to_members`].
+    pub fn restore_members(mut store: Store, options: Options) -> Result<Machine, Error> {
+        let auth = Auth::restore(store.backend()).unwrap_or_else(|_| Auth::admitting_nobody());
+        Machine::restore_with(store, options, Leases::default(), auth)
+    }
+
+    fn restore_with(
+        mut store: Store,
+        mut options: Options,
+        leases: Leases,
+        auth: Auth,
+    ) -> Result<Machine, Error> {
         let backend = store.backend();
-        let auth = Auth::restore(backend)?;
         let alarms = storage::read_alarms(backend)?;
         let mut membership = storage::read_membership(backend)?;
         let seed = options.seed.take().filter(|_| membership.members.is_empty());
@@ -50,7 +58,7 @@ impl Machine {
         let machine = Machine {
             store,
             options,
-            leases: crate::Leases::default(),
+            leases,
             shared: Shared {
                 membership: Arc::new(membership),
                 alarms: Arc::new(alarms),

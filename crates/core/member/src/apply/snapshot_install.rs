@@ -23,7 +23,7 @@ use super::scrubbing::Scrubbing;
 use super::{ApplyStage, VersionWindow};
 use crate::config::Config;
 use crate::data_file_opening::{
-    db_options, find_free_pages, repair_received_membership, storage_version, store_options,
+    db_options, find_free_pages, repair_received_membership, set_aside, storage_version, store_options,
 };
 use crate::error::{ApplyError, Error, Fatal, invariant};
 use crate::message::{JobDone, JobResult, SnapshotTransfer, ToApply, ToFront, ToPeer, ToRaft, ToWal};
@@ -138,8 +138,16 @@ impl ApplyStage {
         let (disk, config) = (self.disk.clone(), self.config.clone());
         let (views, options) = (self.views.clone(), self.replica.machine.options().clone());
         let index = snapshot.index;
+        // A bad page may have kept us from checking that the snapshot includes what our file has.
+        let must_keep = overtaken.is_none() && self.replica.machine.store().db().damage().is_some();
+        let unix_ms = self.shared.unix_ms(self.now);
         router.job(Job::new(JobKind::Install, move |router: &dyn Router| {
-            let machine = replace_data_file(&disk, &config, &views, options, index, overtaken).map(Box::new);
+            let make_way = || match must_keep {
+                true => set_aside(&disk, &config, aside::Reason::Repair, unix_ms, router),
+                false => Ok(()),
+            };
+            let machine =
+                replace_data_file(&disk, &config, &views, options, index, overtaken, make_way).map(Box::new);
             router.to_apply(ToApply::JobDone(JobDone(JobResult::Installed(machine))));
         }));
         self.installing = Installing::Opening { snapshot, next: None };
@@ -256,8 +264,8 @@ impl ApplyStage {
     }
 }
 
-/// Renames the received file over the current data file, and loads its store. Readers that have the old file open can
-/// keep using it.
+/// Calls `make_way`, renames the received file over the current data file, and loads its store. Readers that have the old
+/// file open can keep using it.
 fn replace_data_file(
     disk: &Arc<dyn Disk>,
     config: &Config,
@@ -265,6 +273,7 @@ fn replace_data_file(
     options: state_machine::Options,
     index: LogIndex,
     overtaken: Option<Box<Machine>>,
+    make_way: impl FnOnce() -> Result<(), Error>,
 ) -> Result<Machine, Error> {
     let received = snapfile::db_path(&config.snap_dir(), index);
     let path = config.db_path();
@@ -272,6 +281,7 @@ fn replace_data_file(
     failpoint!("applyBeforeOpenSnapshot");
     // Open and lock the file before renaming it, or another process could claim the data directory in between.
     let db = bbolt::Db::open(disk, &received, db_options(config)).map_err(|error| damaged(&error))?;
+    make_way()?;
     disk.rename(&received, &path)
         .and_then(|()| disk::sync_parent(&**disk, &path))
         .map_err(|error| Error::io(&path, error))?;

@@ -57,6 +57,11 @@ impl Frontend {
         if raft_status.a_disk_is_full() {
             errors.push("a disk of this member is full, so it refuses writes".to_owned());
         }
+        errors.extend(
+            self.shared
+                .distrusts_data()
+                .map(|refusal| refusal.message.into_owned()),
+        );
         let mut response = StatusResponse {
             header: Some(self.header().with_revision(view.revision).to_message()),
             version: line.release().to_string(),

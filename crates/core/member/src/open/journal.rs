@@ -11,7 +11,7 @@ use std::sync::Arc;
 use api::clock::Instant;
 use api::etcdserverpb::AlarmType;
 use api::version::ReleaseLine;
-use aside::{Comparison, Folder, Reason};
+use aside::{Comparison, Reason};
 use disk::Disk;
 use gocompat::log::{Level, Log, LogLine};
 use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
@@ -21,13 +21,13 @@ use types::{LogIndex, Lookup, MemberId};
 use super::{Identity, Loaded, Member, Startup, dirs, start_file};
 use crate::apply::{VersionWindow, defrag};
 use crate::config::Config;
-use crate::data_file_opening::open_read_only;
+use crate::data_file_opening::{open_read_only, set_aside};
 use crate::error::Error;
 use crate::ids::scatter;
 use crate::journal_marker::{Marker, Record, is_cache};
 use crate::journal_stage::{JournalStage, Start};
 use crate::journal_state::State;
-use crate::journal_transfer::{Loader, compare, judge, log_kept};
+use crate::journal_transfer::{Loader, compare, judge};
 use crate::stages::{ConsensusStage, LogStage};
 
 const LOST_AND_DAMAGED: &str = "the database has lost writes that this member had confirmed, and its cache of them is \
@@ -300,24 +300,6 @@ fn reason_to_keep(
         }
         (Ok(_), _) => Some(Reason::Unverified),
     })
-}
-
-/// Moves the data file, if there is one, into a folder of its own.
-fn set_aside(
-    disk: &Arc<dyn Disk>,
-    config: &Config,
-    reason: Reason,
-    unix_ms: u64,
-    log: &dyn Log,
-) -> Result<(), Error> {
-    let failed = |error| Error::io(&config.data_dir, error);
-    if disk.metadata(&config.db_path()).map_err(failed)?.is_none() {
-        return Ok(());
-    }
-    let folder = Folder::unused(&**disk, &config.data_dir, None, reason, unix_ms).map_err(failed)?;
-    folder.take_data_file(disk, &config.db_path()).map_err(failed)?;
-    log_kept(&folder, log);
-    Ok(())
 }
 
 fn index_of_intact_file(disk: &Arc<dyn Disk>, config: &Config) -> Result<LogIndex, Error> {

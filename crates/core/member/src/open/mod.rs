@@ -126,7 +126,7 @@ pub fn open(
     let have_log = !has_joined && wal::exists(&**disk, &config.wal_dir())?;
     let (db, opened_log) = match have_log {
         true => {
-            let (db, newest) = start_file::open_with_log(disk, config, log)?;
+            let (db, newest) = start_file::open_with_log(disk, config, unix_ms, log)?;
             index_checkpoints::refuse_damaged(&**disk, config, &db)?;
             let mut opened_log = wal_dir::open(disk, config, &db, &newest, log)?;
             // An earlier process may have started at the same clock time without leaving a request ID in the WAL. If
@@ -229,7 +229,7 @@ impl Loaded {
         };
         let load_members = || {
             let (store, views) = Store::open_without_keys(db.clone())?;
-            Ok((Machine::restore_without_leases(store, options.clone())?, views))
+            Ok((Machine::restore_members(store, options.clone())?, views))
         };
         let loaded = load_all();
         let is_sidelined = config.expects_damage

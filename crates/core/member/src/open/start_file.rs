@@ -16,7 +16,7 @@ use wal::{SnapshotRecord, snapfile};
 
 use super::snapshot_records::{earlier_snapshot_record, newest_snapshot_record};
 use crate::config::Config;
-use crate::data_file_opening::{db_options, open_read_only};
+use crate::data_file_opening::{db_options, open_read_only, set_aside};
 use crate::error::{Error, REPAIR};
 
 /// Opens the data file in a directory without a WAL, and refuses it unless it is empty.
@@ -40,6 +40,7 @@ pub(super) fn open_new(disk: &Arc<dyn Disk>, config: &Config) -> Result<Db, Erro
 pub(super) fn open_with_log(
     disk: &Arc<dyn Disk>,
     config: &Config,
+    unix_ms: u64,
     log: &dyn Log,
 ) -> Result<(Db, SnapshotRecord), Error> {
     let path = config.db_path();
@@ -100,7 +101,9 @@ pub(super) fn open_with_log(
             });
         }
         check_received(disk, &received, start.index)?;
-        drop(held);
+        if held.is_some_and(|db| !db.check().is_empty()) {
+            set_aside(disk, config, aside::Reason::Repair, unix_ms, log)?;
+        }
         log.log(
             LogLine::info("Recovering from snapshot backend")
                 .with("snapshot-index", start.index)

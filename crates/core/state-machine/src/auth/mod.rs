@@ -98,6 +98,14 @@ impl Auth {
         Ok(auth)
     }
 
+    /// Stands in for users and roles that can't be read.
+    pub(crate) fn admitting_nobody() -> Auth {
+        Auth {
+            enabled: true,
+            ..Auth::default()
+        }
+    }
+
     /// Whether authentication is on.
     pub fn is_enabled(&self) -> bool {
         self.enabled

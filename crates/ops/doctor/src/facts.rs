@@ -313,7 +313,8 @@ impl Member {
         self.has_gauge("mainstay_outvoted") || self.has_gauge("mainstay_sidelined")
     }
 
-    pub(crate) fn has_gauge(&self, name: &str) -> bool {
+    /// Whether the member reports a value above zero for this metric.
+    pub fn has_gauge(&self, name: &str) -> bool {
         self.metric(name) > Some(0.0)
     }
 

@@ -135,11 +135,14 @@ async fn collect_hashes(options: &Options, contacts: &mut [Contact], cluster: &m
     };
     let is_idle = revisions.len() == 1;
     // Hash one member at a time, because etcd accepts no writes while it computes a hash.
-    for member in cluster
-        .members
-        .iter_mut()
-        .filter(|member| !member.awaits_promotion())
-    {
+    for member in &mut cluster.members {
+        if member.awaits_promotion() {
+            if member.status.is_some() && !cluster.digests.contains_key(&member.id) {
+                let text = "the data of this learner can't be compared until it is promoted";
+                member.obstacle.get_or_insert(text.to_owned());
+            }
+            continue;
+        }
         let Some(contact) = contact_of(contacts, member.id).map(|at| &mut contacts[at]) else {
             continue;
         };

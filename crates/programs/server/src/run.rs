@@ -360,6 +360,8 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
             }
             // A halt of the journal also reports this, long after the member was ready.
             Event::Readable if !is_waiting => {}
+            // The member has already said why it serves no data.
+            Event::Readable if server.common.shared.is_sidelined() => server.accept_clients(),
             Event::Readable => {
                 log.warn("not ready yet, but serving status requests and health checks; serializable reads and snapshots need --serve-before-ready")
                     .text("reason", server.why_not_ready())

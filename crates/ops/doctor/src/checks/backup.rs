@@ -6,7 +6,7 @@ use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
 use crate::metrics::value_of;
 
-pub(super) const INTERVAL: &str = "mainstay_backup_interval_seconds";
+const INTERVAL: &str = "mainstay_backup_interval_seconds";
 const LAST: &str = "mainstay_backup_last_timestamp_seconds";
 
 pub(super) const STARTED_EMPTY: Check = Check {

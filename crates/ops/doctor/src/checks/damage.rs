@@ -4,7 +4,7 @@ use super::{Check, each};
 use crate::facts::Member;
 use crate::finding::{Action, Finding, Impact, Severity};
 
-const DAMAGED_GAUGE: &str = "mainstay_data_file_damaged";
+pub(super) const DAMAGED_GAUGE: &str = "mainstay_data_file_damaged";
 const DISK_ERRORS: &str = "dmesg --level=err,warn";
 
 pub(super) const DAMAGED: Check = Check {
@@ -28,26 +28,25 @@ pub(super) const DAMAGED: Check = Check {
 
 pub(super) const NO_GOOD_COPY: Check = Check {
     name: "no-good-copy",
-    about: "Reports an error if the data file of every voter is damaged, and there are no backups to repair them from.",
+    about: "Reports an error if the data file of every voter is damaged, so that none can repair another.",
     run: |cluster| {
-        let has_other_source = cluster.has_journal
-            || (cluster.members.iter()).any(|member| member.metric(super::backup::INTERVAL).is_some());
-        let is_hopeless = !has_other_source && cluster.voters().all(|voter| voter.has_gauge(DAMAGED_GAUGE));
+        let is_everywhere =
+            !cluster.has_journal && cluster.voters().all(|voter| voter.has_gauge(DAMAGED_GAUGE));
         let is_known = cluster.voters().any(|it| it.metric(DAMAGED_GAUGE).is_some());
         let leader = cluster.leader().filter(|_| is_known);
         each(leader.into_iter(), |member| {
-            let text = "Every voter has a damaged data file, and there are no backups. Only a WAL that reaches back to the \
+            let text = "Every voter has a damaged data file. Only the backups or a WAL that reaches back to the \
                         start of the cluster can still repair one, and until then no member can join.";
             let finding = Finding::new(Severity::Error, &member.name, text)
                 .causes(Impact::Reduced, "No voter has an intact data file.")
-                .advise("Read the member's log, and go on only if it says that its WAL doesn't reach back that far.")
+                .advise("Read the member's log, and go on only if it says that neither of them will do.")
                 .advise("Save the keys that you can still read first, because a stopped member may not serve again.")
                 .control(Action::Stop, "on every machine, starting with this member's")
                 .run(
                     "mainstay recover --dry-run",
                     "on this member's machine, to see what remains. See docs/runbooks/corruption.md",
                 );
-            is_hopeless.then_some(finding)
+            is_everywhere.then_some(finding)
         })
     },
 };

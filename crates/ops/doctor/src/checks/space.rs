@@ -173,6 +173,8 @@ pub(super) const QUOTA: Check = Check {
         let share_of = |member: &Member| member.used_share().unwrap_or(0.0);
         let fullest = cluster
             .running()
+            // A damaged member leaves the quota to the others.
+            .filter(|(member, _)| !member.has_gauge(super::damage::DAMAGED_GAUGE))
             .max_by(|one, other| share_of(one.0).total_cmp(&share_of(other.0)));
         let has_alarm = cluster
             .alarms

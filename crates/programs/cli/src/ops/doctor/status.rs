@@ -159,6 +159,8 @@ impl Overview {
     fn state(&self, member: &Member) -> (&'static str, Style) {
         match &member.status {
             Some(status) if status.leader == 0 => ("no leader", WARNING),
+            Some(_) if member.has_gauge("mainstay_sidelined") => ("damaged", BAD),
+            Some(_) if member.has_gauge("mainstay_outvoted") => ("outvoted", BAD),
             Some(_) => ("up", GOOD),
             None if self.cluster.is_waiting(member) => ("waiting", WARNING),
             None if member.silence == doctor::Silence::Repairing => ("repairing", WARNING),

@@ -140,11 +140,9 @@ fn a_data_file_that_has_gone_back_in_time_is_repaired() {
     cluster.agree(&cluster.all());
 }
 
-#[test]
-fn members_that_disagree_are_no_source() {
-    let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-odd", 3, true);
-    // m1 has another value, with valid checksums.
+/// Three stopped members, of which m1 has been restored from a snapshot with another value.
+fn restored_apart<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
+    let mut cluster = start(harness, name, 3, true);
     let (data, odd) = (cluster.members[1].data(), cluster.members[1].dir.join("odd"));
     let [usual, other] =
         ["snapshot", "other"].map(|name| cluster.members[0].dir.join(name).display().to_string());
@@ -160,11 +158,26 @@ fn members_that_disagree_are_no_source() {
     cluster.restore(&other);
     fs::remove_dir_all(&data).expect("removed");
     conformance::copy(&odd, &data);
-    cluster.start_all();
-    cluster.put(2, "before");
-    cluster.stop(2, Stop::Term);
+    cluster
+}
+
+#[test]
+fn restored_members_are_compared_at_their_first_start() {
+    let harness = Harness::find();
+    let mut cluster = restored_apart(&harness, "damage-apart");
+    (0..3).for_each(|at| cluster.spawn(at, &[]));
+    wait_for_metric(&cluster, 1, "mainstay_outvoted 1");
+    wait_for_metric(&cluster, 0, "mainstay_data_file_protected_ratio 1");
+    let status = cluster.ctl(1, &["endpoint", "status", "-w=json"]);
+    assert!(status.contains("other keys"), "{status}");
+}
+
+#[test]
+fn members_that_disagree_are_no_source() {
+    let harness = Harness::find();
+    let mut cluster = restored_apart(&harness, "damage-odd");
     damage(&cluster, 2);
-    cluster.spawn(2, &[]);
+    (0..3).for_each(|at| cluster.spawn(at, &[]));
     wait_for_log(&mut cluster, 2, "its data is in doubt");
     assert_eq!(kept_files(&cluster, 2), 0);
 }
@@ -951,6 +964,38 @@ fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
             .starts_with("outcome\nright\n")
     );
     cluster.agree(&[0, 1]);
+}
+
+#[test]
+fn a_snapshot_from_the_leader_does_not_overwrite_a_damaged_file() {
+    let harness = Harness::find();
+    // Without a checkpoint, the member starts sidelined, and installs the snapshot during another start.
+    for has_checkpoint in [true, false] {
+        let mut cluster = start_beyond_repair(&harness, &format!("damage-kept-{has_checkpoint}"), 1);
+        if has_checkpoint {
+            cluster.try_ctl(0, &["get", "cold", "--command-timeout=1s"], "");
+            wait_for_log(&mut cluster, 0, "saved an index checkpoint");
+        }
+        (0..3).for_each(|at| cluster.stop(at, Stop::Term));
+        (1..3).for_each(|at| cluster.spawn(at, &["--snapshot-count=5", "--snapshot-catchup-entries=1"]));
+        (0..15).for_each(|n| cluster.put(1, &format!("next{n}")));
+        cluster.spawn(0, &[]);
+        assert!(cluster.ctl_until_success(0, &["get", "cold"]).contains(VALUE));
+        assert_eq!(kept_files(&cluster, 0), 1);
+    }
+}
+
+#[test]
+fn a_member_whose_roles_are_damaged_starts_and_votes() {
+    let harness = Harness::find();
+    let mut cluster = start_beyond_repair(&harness, "damage-roles", 0);
+    // A small bucket would share its page with the list of members.
+    cluster.ctl(0, &["role", "add", &format!("long-role-{}", "x".repeat(2000))]);
+    [0, 2].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
+    damage_text(&cluster, 0, "long-role-");
+    cluster.spawn(0, &[]);
+    wait_for_metric(&cluster, 0, "mainstay_sidelined 1");
+    cluster.put(1, "afterwards");
 }
 
 #[test]

@@ -24,6 +24,7 @@ fn start<'a>(harness: &'a Harness, name: &str, members: usize, is_restored: bool
         cluster.ctl(0, &["snapshot", "save", &file]);
         cluster.restore(&file);
         cluster.start_all();
+        (0..members).for_each(|at| wait_for_metric(&cluster, at, "mainstay_data_file_protected_ratio 1"));
     }
     cluster
 }
@@ -198,6 +199,13 @@ fn a_member_that_has_skipped_writes_is_reported_and_never_copied() {
     cluster.restore(&newer);
     fs::remove_dir_all(&data).expect("removed");
     conformance::copy(&odd, &data);
+    // The members have diverged since their last comparison.
+    for member in &cluster.members {
+        let db = bbolt::Db::open(&disk::RealDisk::shared(), &member.db(), Default::default())
+            .expect("a data file");
+        db.confirm();
+        bbolt::Protect::new(&db).step(1000).expect("protected");
+    }
     cluster.start_all();
     let endpoint = cluster.endpoint(0);
     let wait_for_report = |command: &[&str], finding: &str| {

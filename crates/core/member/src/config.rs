@@ -185,6 +185,11 @@ impl Config {
         Some(self.data_check_interval / 144).filter(|after| !after.is_zero())
     }
 
+    /// The file with the IDs of the voters that have other data than the member `id`, as big-endian numbers.
+    pub(crate) fn dispute_file(&self, id: types::MemberId) -> PathBuf {
+        self.member_dir().join(format!("disputed-{id:x}"))
+    }
+
     /// The file that exists while the member with this ID is outvoted.
     pub(crate) fn outvoted_marker(&self, id: MemberId) -> PathBuf {
         self.member_dir().join(wal::outvoted_marker(id))

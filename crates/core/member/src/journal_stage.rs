@@ -302,7 +302,8 @@ impl JournalStage {
                 Task::Expire(request, expiry) => self.take_request(request, Some(expiry), now, router),
                 Task::Pinned(file) => self.pinned(file.map(|file| *file), now, router),
                 Task::Damaged(damage) => {
-                    let advice = "Start this member again, and it will load the data from the journal";
+                    let advice =
+                        "Within --auto-repair-limit, the next start will load the data from the journal";
                     self.fail(
                         &format!("the cached data file is damaged ({damage}). {advice}"),
                         router,

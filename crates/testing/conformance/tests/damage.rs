@@ -174,6 +174,25 @@ fn restored_members_are_compared_at_their_first_start() {
 }
 
 #[test]
+fn a_dispute_outlasts_a_restart() {
+    let harness = Harness::find();
+    let mut cluster = restored_apart(&harness, "damage-dispute");
+    (0..2).for_each(|at| cluster.spawn(at, &[]));
+    cluster.wait(1);
+    let file = cluster.members[1]
+        .data()
+        .join(format!("member/disputed-{}", cluster.id(1)));
+    eventually("the dispute is recorded", || {
+        fs::read(&file).ok().filter(|ids| !ids.is_empty())
+    });
+    (0..2).for_each(|at| cluster.stop(at, Stop::Kill));
+    cluster.spawn(1, &[]);
+    wait_for_metric(&cluster, 1, "mainstay_data_differs 1");
+    [0, 2].into_iter().for_each(|at| cluster.spawn(at, &[]));
+    wait_for_metric(&cluster, 0, "mainstay_data_differs 0");
+}
+
+#[test]
 fn members_that_disagree_are_no_source() {
     let harness = Harness::find();
     let mut cluster = restored_apart(&harness, "damage-odd");

@@ -38,6 +38,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 /// The most clients that may wait for one round.
 const CLIENTS_MAX: usize = 64;
+const DISPUTE_BYTES_MAX: usize = 512;
 
 pub(super) struct Comparison {
     step: Step,
@@ -48,7 +49,9 @@ pub(super) struct Comparison {
     /// Unless the members have agreed, the voters that were connected at the time.
     undecided_among: Option<BTreeSet<MemberId>>,
     /// The voters that have last reported other data than ours, unless a majority has sided with us.
-    opponents: BTreeSet<MemberId>,
+    pub(super) opponents: BTreeSet<MemberId>,
+    /// What [`Config::dispute_file`] says.
+    recorded_opponents: BTreeSet<MemberId>,
     /// The requests that wait for the reports.
     clients: Vec<u64>,
 }
@@ -107,8 +110,30 @@ impl Comparison {
             suspect_since: None,
             undecided_among: None,
             opponents: BTreeSet::new(),
+            recorded_opponents: BTreeSet::new(),
             clients: Vec::new(),
         }
+    }
+
+    /// Continues the dispute of the previous process, or a restart would let a snapshot settle it.
+    pub(super) fn resumed(
+        mut self,
+        disk: &dyn disk::Disk,
+        config: &Config,
+        shared: &Shared,
+        now: Instant,
+    ) -> Comparison {
+        let mut bytes = [0; DISPUTE_BYTES_MAX];
+        let file = disk.open(&config.dispute_file(shared.member_id), disk::Open::Read);
+        let len = file.and_then(|file| file.read_at(&mut bytes, 0)).unwrap_or(0);
+        let (ids, _) = bytes[..len].as_chunks();
+        self.opponents = ids.iter().map(|id| MemberId(u64::from_be_bytes(*id))).collect();
+        self.recorded_opponents.clone_from(&self.opponents);
+        if !self.opponents.is_empty() {
+            shared.counters.data_differs.set(1);
+            self.hurry(now);
+        }
+        self
     }
 
     /// Ends the pause before the next comparison.
@@ -144,6 +169,7 @@ impl ApplyStage {
         let fresh = Comparison::new(&self.config, &self.shared, rows, self.now);
         let old = std::mem::replace(&mut self.comparison, fresh);
         self.comparison.clients = old.clients;
+        self.comparison.recorded_opponents = old.recorded_opponents;
         if !self.comparison.clients.is_empty() {
             self.comparison.hurry(self.now);
         }
@@ -154,7 +180,8 @@ impl ApplyStage {
             return;
         }
         // The data of a journal's member comes from the journal, where no other member has a vote.
-        let is_alone = self.shared.journal.is_some() || self.voters() == [self.shared.member_id].into();
+        let is_alone = self.shared.journal.is_some() && !self.is_disputed()
+            || self.voters() == [self.shared.member_id].into();
         let has_partner = !is_alone && self.connected_voters().iter().any(|id| self.may_report(*id));
         if let Step::Collecting { .. } = self.comparison.step {
             self.judge(router);
@@ -184,7 +211,7 @@ impl ApplyStage {
 
     /// Compares again at once if a voter is back that could settle the matter.
     pub(super) fn note_changed_voters(&mut self) {
-        self.publish_dispute();
+        self.shared.counters.data_differs.set(self.is_disputed().into());
         let (connected, state) = (self.connected_voters(), &mut self.comparison);
         if let Some(before) = &mut state.undecided_among {
             let has_grown = !connected.is_subset(before);
@@ -197,10 +224,39 @@ impl ApplyStage {
     }
 
     /// A dispute lasts until a comparison settles it, or until the other side has left the cluster.
-    pub(super) fn publish_dispute(&self) {
-        let is_disputed =
-            self.key_check.has_differed || !self.comparison.opponents.is_disjoint(&self.voters());
-        self.shared.counters.data_differs.set(is_disputed.into());
+    fn is_disputed(&self) -> bool {
+        !self.comparison.opponents.is_disjoint(&self.voters())
+    }
+
+    /// Tells the other threads and the next start about the opponents.
+    pub(super) fn record_dispute(&mut self, router: &dyn Router) {
+        self.shared.counters.data_differs.set(self.is_disputed().into());
+        let state = &mut self.comparison;
+        // The member of a journal gets a new ID at each start.
+        if state.opponents == state.recorded_opponents || self.shared.journal.is_some() {
+            return;
+        }
+        state.recorded_opponents.clone_from(&state.opponents);
+        let ids = Vec::from_iter(state.opponents.iter().flat_map(|id| id.0.to_be_bytes()));
+        let content = Some(ids).filter(|ids| !ids.is_empty());
+        self.record(self.config.dispute_file(self.shared.member_id), content, router);
+    }
+
+    /// Writes a small file in the background, or removes it.
+    fn record(&self, path: std::path::PathBuf, content: Option<Vec<u8>>, router: &dyn Router) {
+        let disk = self.disk.clone();
+        router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
+            let changed = match content {
+                Some(content) => disk.open(&path, disk::Open::Truncate).and_then(|file| {
+                    file.write_at(&content, 0)?;
+                    file.sync_all()
+                }),
+                None => disk.remove_file(&path),
+            };
+            if let Err(error) = changed.and_then(|()| disk::sync_parent(&*disk, &path)) {
+                router.log(LogLine::warn("failed to record the comparison").with("error", error.to_string()));
+            }
+        }));
     }
 
     /// Whether a running voter has other data. A snapshot would then make ours the majority, right or wrong.
@@ -334,9 +390,11 @@ impl ApplyStage {
         let (Some(round), Some(own)) = (&state.round, own) else {
             return self.conclude(Standing::Unknown, router);
         };
-        let standing = match self.shared.journal {
-            Some(_) => Standing::Agrees,
-            None => round.standing_of(own),
+        let has_journal = self.shared.journal.is_some();
+        let standing = match round.standing_of(own) {
+            Standing::Outvoted if has_journal => Standing::Differs,
+            Standing::Unknown if has_journal => Standing::Agrees,
+            standing => standing,
         };
         for (digest, report) in round.votes() {
             match digest == own || report.is_outvoted {
@@ -366,7 +424,7 @@ impl ApplyStage {
             Standing::Outvoted | Standing::Differs => {}
             Standing::Unknown => self.check_keys(router),
         }
-        self.publish_dispute();
+        self.record_dispute(router);
         self.shared.counters.comparisons.add(1);
         let (connected, state) = (self.connected_voters(), &mut self.comparison);
         let reports = Vec::from_iter(
@@ -414,19 +472,8 @@ impl ApplyStage {
         }
         self.shared.set_outvoted(is_outvoted);
         // The marker keeps a restarted member from serving until it has compared again.
-        let (disk, marker) = (
-            self.disk.clone(),
-            self.config.outvoted_marker(self.shared.member_id),
-        );
-        router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
-            let changed = match is_outvoted {
-                true => disk.open(&marker, disk::Open::WriteOrCreate).map(drop),
-                false => disk.remove_file(&marker),
-            };
-            if let Err(error) = changed.and_then(|()| disk::sync_parent(&*disk, &marker)) {
-                router.log(LogLine::warn("failed to record the comparison").with("error", error.to_string()));
-            }
-        }));
+        let marker = self.config.outvoted_marker(self.shared.member_id);
+        self.record(marker, is_outvoted.then(Vec::new), router);
         if !is_outvoted {
             return router.log(LogLine::info("this member has the same data as the others again"));
         }

@@ -4,7 +4,7 @@
 //! enough to add checksums or to report a difference, but it neither makes the file protected nor outvotes anybody. An
 //! etcd member applies nothing while it hashes, so we only ask until the file has its checksums.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gocompat::log::LogLine;
@@ -23,8 +23,6 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Default)]
 pub(super) struct KeyCheck {
     step: Step,
-    /// Whether the last check that came to a result has found a difference.
-    pub(super) has_differed: bool,
 }
 
 #[derive(Default)]
@@ -38,7 +36,7 @@ enum Step {
         is_stable: bool,
         missing: BTreeSet<MemberId>,
         /// The hashes that answer the same question as ours.
-        hashes: Vec<u32>,
+        hashes: BTreeMap<MemberId, u32>,
     },
     Agreed,
 }
@@ -81,7 +79,7 @@ impl ApplyStage {
             own,
             is_stable: hashed.hash.is_stable(),
             missing,
-            hashes: Vec::from_iter(is_voter.then_some(own.hash)),
+            hashes: BTreeMap::from_iter(is_voter.then_some((self.shared.member_id, own.hash))),
         };
     }
 
@@ -103,25 +101,26 @@ impl ApplyStage {
             theirs.compact_revision == own.compact_revision
                 && (answer.revision == own.revision || theirs.current_revision == own.revision)
         });
-        hashes.extend(comparable.map(|theirs| theirs.hash));
+        hashes.extend(comparable.map(|theirs| (answer.from, theirs.hash)));
         if !missing.is_empty() {
             return;
         }
-        self.key_check.step = match standing(own.hash, hashes, voters) {
+        self.key_check.step = match standing(own.hash, &Vec::from_iter(hashes.values().copied()), voters) {
             Standing::Agrees => {
-                self.key_check.has_differed = false;
+                self.comparison.opponents.retain(|id| !hashes.contains_key(id));
                 self.scrubbing.add_checksums(self.now);
                 Step::Agreed
             }
             Standing::Outvoted | Standing::Differs if *is_stable => {
-                self.key_check.has_differed = true;
+                hashes.retain(|_, hash| *hash != own.hash);
+                self.comparison.opponents.extend(hashes.keys());
                 let line = LogLine::warn("this member's keys differ from those of another member");
                 router.log(line.with("revision", own.revision));
                 Step::Idle
             }
             _ => Step::Idle,
         };
-        self.publish_dispute();
+        self.record_dispute(router);
     }
 }
 

@@ -157,7 +157,12 @@ impl ApplyStage {
     pub(crate) fn new(mut parts: Parts, now: Instant) -> ApplyStage {
         let (shared, config) = (parts.shared, parts.config);
         let revision = parts.machine.store().revision();
-        let comparison = Comparison::new(&config, &shared, &parts.views.peek().db, now);
+        let comparison = Comparison::new(&config, &shared, &parts.views.peek().db, now).resumed(
+            &*parts.disk,
+            &config,
+            &shared,
+            now,
+        );
         let alarms = AlarmChecks::new(&mut parts.machine);
         let mut versions =
             VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);

@@ -51,6 +51,11 @@ impl ApplyStage {
     pub(super) fn send_snapshot(&mut self, message: Box<raft::Message>, router: &dyn Router) {
         let is_damaged = self.shared.counters.data_file_damaged.get() > 0;
         let is_in_doubt = self.shared.is_outvoted() || self.has_running_opponent();
+        if is_in_doubt && self.now >= self.damaged_snapshot_at {
+            self.damaged_snapshot_at = self.now + DAMAGED_SNAPSHOT_PAUSE;
+            let text = "not sending a snapshot, because another voter has other data; run 'mainstay doctor'";
+            router.log(LogLine::warn(text).with_id("to", message.to));
+        }
         if self.stopping || is_in_doubt || (is_damaged && self.now < self.damaged_snapshot_at) {
             return router.to_raft(ToRaft::SnapshotSent {
                 id: message.to,

@@ -204,7 +204,10 @@ impl Frontend {
             return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
         }
         self.check_leader_required(&context)?;
-        if let Some(refusal) = self.shared.withholds_data() {
+        if let (Method::Snapshot, Some(refusal)) = (method, self.shared.distrusts_data()) {
+            // etcdctl only asks one member for a snapshot, and would retry `Unavailable` for ever.
+            return Err(Status::with(Code::FailedPrecondition, refusal.message));
+        } else if let Some(refusal) = self.shared.withholds_data() {
             return Err(refusal);
         }
         let memory = context

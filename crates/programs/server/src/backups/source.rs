@@ -84,8 +84,10 @@ impl Source {
             committed: shared.raft_status.committed_anywhere(),
             durable: shared.durable(),
             data_file_bytes: view.db.size(),
-            // A member that serves no data doesn't back it up either.
-            is_ready: shared.is_ready() && shared.distrusts_data().is_none(),
+            // A backup of data that is in doubt would take the place of the last good one.
+            is_ready: shared.is_ready()
+                && shared.distrusts_data().is_none()
+                && shared.counters.data_differs.get() == 0,
             is_readable: shared.is_readable(),
             is_stopped: shared.raft_status.is_stopped(),
             own: shared.member_id,

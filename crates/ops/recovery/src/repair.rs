@@ -171,7 +171,9 @@ pub fn is_intact(dirs: &Directories) -> bool {
 pub fn recent_repairs(dirs: &Directories, unix_ms: u64) -> Result<usize, Error> {
     let since = gocompat::zap::timestamp(UNIX_EPOCH + Duration::from_millis(unix_ms.saturating_sub(DAY_MS)));
     let copies = aside::list(&dirs.disk, &dirs.data, dirs.wal.as_deref()).map_err(Error::at(&dirs.data))?;
-    let repairs = copies.iter().filter(|copy| copy.reason == aside::Reason::Repair);
+    let repairs = copies
+        .iter()
+        .filter(|copy| matches!(copy.reason, aside::Reason::Repair | aside::Reason::Damaged));
     Ok(repairs.filter(|copy| copy.time.as_ref() >= Some(&since)).count())
 }
 

@@ -239,8 +239,10 @@ pub fn wait_for_turn(
             is_leaving.store(false, Ordering::SeqCst);
             let text = "the repair of the data file has to wait";
             reasons.report(text, &obstacle.to_string(), &thread_log);
+            // The cluster may come to depend on a snapshot from us at any moment.
+            let pause = pause(began).min(STUCK_AFTER / 2);
             // A replay of the WAL can take a while, and must not keep a core busy.
-            std::thread::sleep(pause(began).max(asked.elapsed().min(PAUSE_MAX) * 2));
+            std::thread::sleep(pause.max(asked.elapsed().min(PAUSE_MAX) * 2));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {

@@ -262,8 +262,8 @@ pub(super) const DATA_LOST: Check = Check {
 
 /// The advice for members with different data.
 pub(super) const CHOOSE_DATA: &str = "The majority can be wrong, for example if it started with empty disks. Before \
-    you replace a member, save a snapshot from each side and check which has your keys. See \
-    docs/runbooks/corruption.md.";
+    you replace a member, save a snapshot from each side and check which has your keys. An outvoted member only gives \
+    one after a restart with --data-check-interval=0. See docs/runbooks/corruption.md.";
 
 /// The name of the check that compares the members' revisions and key hashes. The hashes are only collected on request,
 /// because a member that runs etcd accepts no writes while it computes its hash.

@@ -126,10 +126,12 @@ impl Recovery<'_> {
         let mut own = alarms.iter().filter(|alarm| {
             [Some(MemberId::NONE), self.seen.local.member_id].contains(&Some(alarm.member_id))
         });
-        if source == Source::Survivor && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
+        // The backups come from the other side of the dispute, so only the operator can choose.
+        let is_our_choice = source == Source::Survivor || !self.seen.backup_is_selected;
+        if is_our_choice && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
             return Err(Refusal::Corrupt.into());
         }
-        if let (Source::Survivor, Some(id)) = (source, self.seen.local.member_id)
+        if let Some(id) = self.seen.local.member_id.filter(|_| is_our_choice)
             && (self.dirs).exists(&self.dirs.data.join("member").join(wal::outvoted_marker(id)))?
         {
             return Err(Refusal::Outvoted.into());

@@ -137,10 +137,10 @@ pub const MUTANTS: &[Mutant] = &[
         "server/lib large_json",
     ),
     mutant(
-        "limits: overlook the writes of other members",
+        "limits: overlook the writes in flight",
         "crates/core/limits/src/ledger.rs",
-        "used + (view.added - then) + in_flight",
-        "used + (then - then) + in_flight",
+        "account.seen + in_flight,",
+        "account.seen + in_flight - in_flight,",
         "limits/lib",
     ),
 ];

@@ -4,19 +4,46 @@ use std::ops::Range;
 
 /// The API server writes this key before each compaction (k8s.io/apiserver: pkg/storage/etcd3/compact.go).
 pub const COMPACTION_KEY: &[u8] = b"compact_rev_key";
-/// It creates this namespace as soon as it starts, whereas its first compaction takes five minutes, and may be turned off.
-const SYSTEM_NAMESPACES: [&[u8]; 2] = [
-    b"/registry/namespaces/kube-system",
-    b"/kubernetes.io/namespaces/kube-system",
-];
+/// Kubernetes limits the names of groups and resources, and so do we, because errors quote them.
+const PREFIX_BYTES_MAX: usize = 400;
+/// How many lookups we spend on finding the resources under each root.
+const LOOKUPS_MAX: usize = 5000;
 
 /// The key prefixes under which Kubernetes and OpenShift store their objects.
 const ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 
 /// Whether Kubernetes uses this store.
 pub fn uses(reader: &mvcc::Reader<'_>) -> bool {
-    let mut signs = [COMPACTION_KEY].into_iter().chain(SYSTEM_NAMESPACES);
-    signs.any(|key| reader.info(key, reader.revision()).is_some())
+    reader.info(COMPACTION_KEY, reader.revision()).is_some()
+}
+
+/// Whether a key holds the Lease with which a node shows that it is alive.
+pub(crate) fn is_node_lease(key: &[u8]) -> bool {
+    let mut paths = ROOTS.iter().filter_map(|root| key.strip_prefix(*root));
+    paths.any(|path| path.starts_with(b"leases/kube-node-lease/"))
+}
+
+/// The prefix that a key shares with all objects of its resource.
+pub(crate) fn prefix_of(key: &[u8]) -> Option<&[u8]> {
+    Some(&key[..resource(&key[..key.len().min(PREFIX_BYTES_MAX)])?.end])
+}
+
+/// The prefixes of the resources that have objects.
+pub(crate) fn prefixes(reader: &mvcc::Reader<'_>) -> Vec<Vec<u8>> {
+    let mut prefixes = Vec::new();
+    for root in ROOTS {
+        let end = mvcc::after_prefix(root).expect("a root ends with a slash");
+        let mut from = Some(root.to_vec());
+        for _ in 0..LOOKUPS_MAX {
+            let Some(start) = from.take() else { break };
+            reader.visit(&start, &end, reader.revision(), |key, _| {
+                prefixes.extend(prefix_of(key).map(<[u8]>::to_vec));
+                from = prefix_of(key).map_or_else(|| Some([key, &[0]].concat()), mvcc::after_prefix);
+                false
+            });
+        }
+    }
+    prefixes
 }
 
 /// Where the resource is in a key, including its last slash. It is usually one path segment. It has two for custom

@@ -13,30 +13,36 @@ use mutex::lock;
 use mvcc::{Reader, Size, View, ViewSource};
 use smallvec::SmallVec;
 
+use crate::guard::Fullness;
 use crate::kubernetes;
 use crate::report::{Mode, Row, merge};
-use crate::reserve::Refusal;
 use crate::rules::{Rule, Rules};
-use crate::write::{Chance, Write, growth, size};
+use crate::write::{Put, SMALL_GROWTH_BYTES, Write, larger_branch};
 
-/// A full prefix still accepts updates that add at most this many bytes, because Kubernetes marks an object before it
-/// deletes it. Those through one member may add a tenth to the prefix, or [`CLEANUP_BYTES_MIN`] if that is more.
-const SMALL_GROWTH_BYTES: u64 = 1 << 10;
+/// Small updates through one member may add this percentage to a full prefix, or [`CLEANUP_BYTES_MIN`] if that is more.
+const CLEANUP_PERCENT: u64 = 10;
 const CLEANUP_BYTES_MIN: u64 = 4 << 10;
 /// Idle accounts are forgotten whenever new ones have taken this much memory, since clients choose the tenants' names.
 const ACCOUNTS_BYTES_MAX: usize = 16 << 20;
 /// How many tenants a report looks at, and how many of them it keeps for each pattern.
 const TENANTS_MAX: usize = 20_000;
 const TENANT_ROWS_MAX: usize = 20;
+/// For how many Kubernetes resources we remember who was refused.
+const RESOURCES_MAX: usize = 1000;
 /// How much of a prefix an error or a report shows.
 const SHOWN_BYTES_MAX: usize = 200;
 
 /// The limits of one member, which all its threads share.
 #[derive(Default)]
 pub struct Limits {
-    /// Spares writes the lock while there is nothing to check.
-    is_active: AtomicBool,
+    /// These spare writes the locks while there is nothing to check.
+    has_rules: AtomicBool,
+    is_guarding: AtomicBool,
     ledger: Mutex<Ledger>,
+    /// `None` while the quota guard is off.
+    fullness: Mutex<Option<Fullness>>,
+    /// The writes that the guard has admitted, and that `fullness` may not include yet.
+    in_flight: Arc<InFlight>,
     /// Indexed by [`Mode`].
     refusals: [AtomicU64; 3],
 }
@@ -50,8 +56,16 @@ pub struct Client<'a> {
     /// Whether the user may write a key. A write that will be denied must neither use up another tenant's limit nor
     /// learn anything about it.
     pub may_write: &'a dyn Fn(&Bytes) -> bool,
-    /// Whether the user may read a range, given as in a range request.
-    pub may_read: &'a dyn Fn(&Bytes, &Bytes) -> bool,
+    /// Whether the user may read a key.
+    pub may_read: &'a dyn Fn(&Bytes) -> bool,
+}
+
+/// A write that asks to be admitted.
+struct Attempt<'a> {
+    puts: &'a [Put<'a>],
+    client: &'a Client<'a>,
+    views: &'a ViewSource,
+    now: Instant,
 }
 
 /// The room that an admitted write holds. Drop it once the write is visible in the view, or has failed.
@@ -70,17 +84,15 @@ struct Ledger {
     /// For each rule, the accounts by prefix.
     accounts: Vec<BTreeMap<Vec<u8>, Account>>,
     new_accounts_bytes: usize,
-    /// The prefix that the reserve has picked.
-    reserved: Option<(Vec<u8>, Refusals)>,
-    /// See [`Refusal::is_frozen`].
-    is_frozen: bool,
+    /// The refusals of the quota guard, by the prefix of their resource.
+    resources: BTreeMap<Vec<u8>, Refusals>,
 }
 
 #[derive(Default)]
 struct Account {
     in_flight: Arc<InFlight>,
-    /// The size of the prefix when we last looked, and [`View::added`] at that time.
-    seen: Option<(Size, Size)>,
+    /// The size of the prefix when we last looked.
+    seen: Size,
     /// How many bytes small updates may still add. `None` unless the prefix is over its limit.
     cleanup_bytes: Option<u64>,
     refusals: Refusals,
@@ -95,7 +107,7 @@ struct Refusals {
 impl Limits {
     /// Whether there is any limit.
     pub fn is_active(&self) -> bool {
-        self.is_active.load(Ordering::Relaxed)
+        self.has_rules.load(Ordering::Relaxed) || self.is_guarding.load(Ordering::Relaxed)
     }
 
     /// The operator's limits.
@@ -105,52 +117,31 @@ impl Limits {
 
     /// Replaces the operator's limits, and forgets what we know about those that have changed.
     pub fn set_rules(&self, rules: Rules) {
-        self.change(|ledger| {
-            let id = |rule: &Rule| {
-                (
-                    rule.head.clone(),
-                    rule.tail.clone(),
-                    rule.max.keys,
-                    rule.max.bytes,
-                    rule.only_warns,
-                )
-            };
-            let mut old =
-                BTreeMap::from_iter(ledger.rules.sorted.iter().map(id).zip(ledger.accounts.drain(..)));
-            ledger.accounts = Vec::from_iter(
-                rules
-                    .sorted
-                    .iter()
-                    .map(|rule| old.remove(&id(rule)).unwrap_or_default()),
-            );
-            ledger.rules = Arc::new(rules);
-        });
+        let ledger = &mut *lock(&self.ledger);
+        let id = |rule: &Rule| {
+            (
+                rule.head.clone(),
+                rule.tail.clone(),
+                rule.max.keys,
+                rule.max.bytes,
+                rule.only_warns,
+            )
+        };
+        let mut old = BTreeMap::from_iter(ledger.rules.sorted.iter().map(id).zip(ledger.accounts.drain(..)));
+        ledger.accounts = Vec::from_iter(
+            rules
+                .sorted
+                .iter()
+                .map(|rule| old.remove(&id(rule)).unwrap_or_default()),
+        );
+        self.has_rules.store(!rules.sorted.is_empty(), Ordering::Relaxed);
+        ledger.rules = Arc::new(rules);
     }
 
-    /// The name of the Kubernetes resource that may get no new objects.
-    pub fn reserved(&self) -> Option<String> {
-        kubernetes::name(&lock(&self.ledger).reserved.as_ref()?.0)
-    }
-
-    /// Takes the result of [`crate::Reserve::check`]. Returns whether it differs from the previous one.
-    pub fn set_reserved(&self, refusal: Option<Refusal<'_>>) -> bool {
-        self.change(|ledger| {
-            let prefix = refusal.map(|refusal| refusal.prefix);
-            ledger.is_frozen = refusal.is_some_and(|refusal| refusal.is_frozen);
-            let is_new = ledger.reserved.as_ref().map(|(old, _)| &old[..]) != prefix;
-            if is_new {
-                ledger.reserved = prefix.map(|prefix| (prefix.to_vec(), Refusals::default()));
-            }
-            is_new
-        })
-    }
-
-    fn change<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
-        let mut ledger = lock(&self.ledger);
-        let result = change(&mut ledger);
-        let is_active = ledger.reserved.is_some() || !ledger.accounts.is_empty();
-        self.is_active.store(is_active, Ordering::Relaxed);
-        result
+    /// Tells the quota guard how full the store is, or turns it off.
+    pub fn set_fullness(&self, fullness: Option<Fullness>) {
+        *lock(&self.fullness) = fullness;
+        self.is_guarding.store(fullness.is_some(), Ordering::Relaxed);
     }
 
     /// How many writes have run into a limit with this mode since the start.
@@ -170,131 +161,97 @@ impl Limits {
         views: &ViewSource,
         now: Instant,
     ) -> Result<Charge, Status> {
-        let (puts, mut charge) = (write.puts(None), Charge::default());
-        let mut guard = lock(&self.ledger);
-        let ledger = &mut *guard;
-        // Each item has a rule, its prefix, and the position of a put under that prefix.
-        let mut limited = SmallVec::<[(usize, &[u8], usize); 2]>::new();
-        for (at, (put, _)) in puts.iter().enumerate() {
-            limited.extend(
-                ledger
-                    .rules
-                    .matching(&put.key)
-                    .into_iter()
-                    .map(|(rule, prefix)| (rule, prefix, at)),
-            );
-        }
-        let is_reserved = |key: &[u8]| {
-            ledger
-                .reserved
-                .as_ref()
-                .is_some_and(|(prefix, _)| key.starts_with(prefix))
-        };
-        let has_reserved = puts.iter().any(|(put, _)| is_reserved(&put.key));
-        if limited.is_empty() && !has_reserved || !puts.iter().all(|(put, _)| (client.may_write)(&put.key)) {
+        let puts = write.puts(client.may_read);
+        let mut charge = Charge::default();
+        if !puts.iter().all(|put| (client.may_write)(&put.request.key)) {
             return Ok(charge);
         }
-        let refuse = |mode: Mode, refusals: &mut Refusals| {
-            self.refusals[mode as usize].fetch_add(1, Ordering::Relaxed);
-            refusals.count += 1;
-            refusals.last = Some(Box::new((now, client.user.clone(), client.address)));
+        let attempt = Attempt {
+            puts: &puts,
+            client,
+            views,
+            now,
         };
-        let mut chances = None;
-        if let Some((prefix, refusals)) = ledger.reserved.as_mut().filter(|_| has_reserved) {
-            let view = views.peek();
-            let possible = chances
-                .insert(write.puts(Some((&view, client.may_read))))
-                .iter()
-                .filter(|(_, chance)| *chance != Chance::Never);
-            let own = possible.filter(|(put, _)| put.key.starts_with(prefix));
-            let added = own.fold(Size::default(), |sum, (put, _)| sum + growth(put, &view.reader()));
-            if added.keys > 0 || ledger.is_frozen && added.bytes > SMALL_GROWTH_BYTES {
-                refuse(Mode::Reserve, refusals);
-                return Err(reserve_error(prefix, added.keys > 0));
-            }
+        if self.has_rules.load(Ordering::Relaxed) {
+            self.apply_rules(&attempt, &mut charge)?;
         }
-        ledger.forget_idle_accounts();
-        limited.sort_unstable();
-        for group in limited.chunk_by(|one, other| (one.0, one.1) == (other.0, other.1)) {
-            let (rule, prefix, accounts) = (
-                &ledger.rules.sorted[group[0].0],
-                group[0].1,
-                &mut ledger.accounts[group[0].0],
-            );
-            let account = match accounts.get_mut(prefix) {
-                Some(account) => account,
-                None => {
-                    ledger.new_accounts_bytes += 2 * size_of::<Account>() + prefix.len();
-                    accounts.entry(prefix.to_vec()).or_default()
-                }
-            };
-            // A write appears in the view before its charge is dropped, so in this order we can't miss it in both.
-            let (in_flight, view) = (account.in_flight.get(), views.peek());
-            let mut added = group
-                .iter()
-                .fold(Size::default(), |sum, (.., at)| sum + size(puts[*at].0));
-            // Far from the limit, an upper bound will do, and saves us three lookups in the index. It takes every put for a
-            // new key, so such guesses must remain a small part of the limit.
-            let pending = in_flight + added;
-            let bound = account
-                .seen
-                .filter(|_| pending.keys <= rule.max.keys / 64 && pending.bytes <= rule.max.bytes / 64)
-                .map(|(used, then)| used + (view.added - then) + in_flight + added);
-            if bound.is_none_or(|bound| {
-                bound.keys > rule.max.keys / 4 * 3 || bound.bytes > rule.max.bytes / 4 * 3
-            }) {
-                let (reader, chances) = (
-                    view.reader(),
-                    chances.get_or_insert_with(|| write.puts(Some((&view, client.may_read)))),
-                );
-                let growth_of = |wanted: Chance| {
-                    let puts = group
-                        .iter()
-                        .map(|(.., at)| chances[*at])
-                        .filter(|(_, chance)| *chance == wanted);
-                    puts.fold(Size::default(), |sum, (put, _)| sum + growth(put, &reader))
-                };
-                let larger = |one: Size, other: Size| Size {
-                    keys: one.keys.max(other.keys),
-                    bytes: one.bytes.max(other.bytes),
-                };
-                let (used, likely) = (
-                    reader.size(prefix),
-                    larger(growth_of(Chance::Likely), growth_of(Chance::Otherwise)),
-                );
-                (account.seen, added) = (Some((used, view.added)), likely + growth_of(Chance::IfRaced));
-                // A client can win races on purpose, so it gets the benefit of the doubt only until the limit is exceeded.
-                let load = used + in_flight;
-                let is_exceeded = load.keys > rule.max.keys || load.bytes > rule.max.bytes;
-                if let Some(limit) =
-                    account.exceeded_limit(rule, load, if is_exceeded { added } else { likely })
-                {
-                    refuse(mode_of(rule), &mut account.refusals);
-                    if !rule.only_warns {
-                        return Err(limit_error(prefix, &limit));
-                    }
-                }
-            }
-            account.in_flight.keys.fetch_add(added.keys, Ordering::SeqCst);
-            account.in_flight.bytes.fetch_add(added.bytes, Ordering::SeqCst);
-            charge.0.push((account.in_flight.clone(), added));
+        if self.is_guarding.load(Ordering::Relaxed) {
+            self.guard_quota(&attempt, &mut charge)
+                .inspect_err(|_| self.count(Mode::Reserve))?;
         }
         Ok(charge)
+    }
+
+    /// Checks a write against each of the operator's limits that covers one of its keys.
+    fn apply_rules(&self, attempt: &Attempt<'_>, charge: &mut Charge) -> Result<(), Status> {
+        let mut ledger = lock(&self.ledger);
+        let rules = ledger.rules.clone();
+        let mut covered = BTreeMap::<_, Vec<Put<'_>>>::new();
+        for put in attempt.puts {
+            for limit in rules.matching(&put.request.key) {
+                covered.entry(limit).or_default().push(*put);
+            }
+        }
+        for ((position, prefix), puts) in covered {
+            let rule = &rules.sorted[position];
+            let account = ledger.account(position, prefix);
+            // A write appears in the view before its charge is dropped, so in this order we can't miss it in both.
+            let in_flight = account.in_flight.get();
+            let view = attempt.views.peek();
+            account.seen = view.reader().size(prefix);
+            let added = larger_branch(&puts, |put| put.growth(&view.reader()));
+            if let Some(limit) = account.exceeded_limit(rule, account.seen + in_flight, added) {
+                self.count(mode_of(rule));
+                account.refusals.add(attempt);
+                if !rule.only_warns {
+                    return Err(limit_error(prefix, &limit));
+                }
+            }
+            charge.hold(&account.in_flight, added);
+        }
+        Ok(())
+    }
+
+    /// Checks a write against the rule of the quota guard.
+    fn guard_quota(&self, attempt: &Attempt<'_>, charge: &mut Charge) -> Result<(), Status> {
+        let size = larger_branch(attempt.puts, Put::size);
+        let earlier = charge.hold(&self.in_flight, size);
+        let Some(fullness) = lock(&self.fullness).map(|it| it.plus(earlier.stored_bytes())) else {
+            return Ok(());
+        };
+        let view = attempt.views.peek();
+        for put in attempt.puts {
+            let Some(prefix) = fullness.stopped_resource(&put.request.key, &view.reader()) else {
+                continue;
+            };
+            let growth = put.growth(&view.reader());
+            if growth.keys > 0 || growth.bytes > SMALL_GROWTH_BYTES {
+                lock(&self.ledger).resource(prefix).add(attempt);
+                return Err(resource_error(prefix, growth.keys > 0));
+            }
+        }
+        if fullness.has_room_for(size.stored_bytes()) {
+            Ok(())
+        } else {
+            Err(NO_ROOM)
+        }
+    }
+
+    fn count(&self, mode: Mode) {
+        self.refusals[mode as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// The use of every limit, with the most interesting tenants of each pattern. Also returns how many prefixes it has
     /// measured, each of which takes a few microseconds.
     pub fn report(&self, view: &View, now: Instant) -> (Vec<Row>, usize) {
-        let (rules, mut refused, reserved) = {
+        let (rules, mut refused, mut resources) = {
             let ledger = lock(&self.ledger);
             // If a pattern has more tenants than we can look at, we still want those that we know to be in trouble.
             let refused = |(rule, accounts): (&Rule, &BTreeMap<Vec<u8>, Account>)| {
-                let is_large = |(used, _): (Size, Size)| {
-                    used.keys > rule.max.keys / 2 || used.bytes > rule.max.bytes / 2
-                };
+                let is_large = |used: Size| used.keys > rule.max.keys / 2 || used.bytes > rule.max.bytes / 2;
                 let refused = accounts
                     .iter()
-                    .filter(|(_, account)| account.refusals.count > 0 || account.seen.is_some_and(is_large))
+                    .filter(|(_, account)| account.refusals.count > 0 || is_large(account.seen))
                     .take(TENANTS_MAX);
                 BTreeMap::from_iter(
                     refused.map(|(prefix, account)| (prefix.clone(), account.refusals.clone())),
@@ -303,7 +260,7 @@ impl Limits {
             (
                 ledger.rules.clone(),
                 Vec::from_iter(ledger.rules.sorted.iter().zip(&ledger.accounts).map(refused)),
-                ledger.reserved.clone(),
+                ledger.resources.clone(),
             )
         };
         let (reader, mut rows, mut measured) = (view.reader(), Vec::new(), 0);
@@ -356,17 +313,51 @@ impl Limits {
             });
             rows.extend(merge(own).into_iter().take(TENANT_ROWS_MAX));
         }
-        rows.extend(reserved.map(|(prefix, refusals)| Row {
-            limit: kubernetes::name(&prefix).unwrap_or_default(),
-            mode: Mode::Reserve,
-            used: 1.0,
-            ..row(&prefix, refusals)
-        }));
+        let fullness = lock(&self.fullness).filter(|fullness| fullness.stops_growth());
+        if let Some(fullness) = fullness {
+            let mut prefixes = kubernetes::prefixes(&reader);
+            measured += prefixes.len();
+            prefixes.retain(|prefix| fullness.stopped_resource(prefix, &reader).is_some());
+            prefixes.sort_by_cached_key(|prefix| std::cmp::Reverse(reader.size(prefix).bytes));
+            rows.extend(prefixes.iter().take(TENANT_ROWS_MAX).map(|prefix| Row {
+                limit: kubernetes::name(prefix).unwrap_or_default(),
+                mode: Mode::Reserve,
+                used: 1.0,
+                ..row(prefix, resources.remove(prefix).unwrap_or_default())
+            }));
+        }
         (merge(rows), measured)
     }
 }
 
+impl Refusals {
+    fn add(&mut self, attempt: &Attempt<'_>) {
+        self.count += 1;
+        self.last = Some(Box::new((
+            attempt.now,
+            attempt.client.user.clone(),
+            attempt.client.address,
+        )));
+    }
+}
+
 impl Ledger {
+    /// The account of a prefix under the rule at `position`.
+    fn account(&mut self, position: usize, prefix: &[u8]) -> &mut Account {
+        self.forget_idle_accounts();
+        self.accounts[position].entry(prefix.to_vec()).or_insert_with(|| {
+            self.new_accounts_bytes += 2 * size_of::<Account>() + prefix.len();
+            Account::default()
+        })
+    }
+
+    fn resource(&mut self, prefix: &[u8]) -> &mut Refusals {
+        if self.resources.len() >= RESOURCES_MAX {
+            self.resources.clear();
+        }
+        self.resources.entry(prefix.to_vec()).or_default()
+    }
+
     fn forget_idle_accounts(&mut self) {
         if self.new_accounts_bytes > ACCOUNTS_BYTES_MAX {
             self.new_accounts_bytes = 0;
@@ -389,6 +380,15 @@ impl InFlight {
 }
 
 impl Charge {
+    /// Adds `size` to what is in flight, and returns what was there before.
+    fn hold(&mut self, in_flight: &Arc<InFlight>, size: Size) -> Size {
+        self.0.push((in_flight.clone(), size));
+        Size {
+            keys: in_flight.keys.fetch_add(size.keys, Ordering::SeqCst),
+            bytes: in_flight.bytes.fetch_add(size.bytes, Ordering::SeqCst),
+        }
+    }
+
     /// Whether no limit applies to the write.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -415,7 +415,7 @@ impl Account {
         }
         let left = self
             .cleanup_bytes
-            .unwrap_or(CLEANUP_BYTES_MIN.max(load.bytes / 10));
+            .unwrap_or(CLEANUP_BYTES_MIN.max(load.bytes * CLEANUP_PERCENT / 100));
         if added.keys > 0 || added.bytes > SMALL_GROWTH_BYTES.min(left) {
             return Some(human_bytes(rule.max.bytes));
         }
@@ -490,9 +490,14 @@ fn limit_error(prefix: &[u8], limit: &str) -> Status {
     Status::with(Code::ResourceExhausted, text)
 }
 
-fn reserve_error(prefix: &[u8], is_new: bool) -> Status {
+const NO_ROOM: Status = Status::new(
+    Code::ResourceExhausted,
+    "mainstay: the cluster's store only has room for small writes. Try again in a moment, or delete some objects",
+);
+
+fn resource_error(prefix: &[u8], is_new: bool) -> Status {
     let text = format!(
-        "mainstay: no more {} can be {}, because they take up most of the cluster's store, which is nearly full. \
+        "mainstay: no more {} can be {}, because they take up much of the cluster's store, which is nearly full. \
          Stop whatever creates them, and delete those that you don't need",
         kubernetes::name(prefix).unwrap_or_default(),
         if is_new { "created" } else { "enlarged" }

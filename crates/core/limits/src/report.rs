@@ -13,7 +13,7 @@ const RECENT_SECONDS: u64 = 5 * 60;
 pub struct Row {
     /// The prefix, or the pattern if it has no tenant yet.
     pub prefix: String,
-    /// The prefix or pattern in the file. For the reserve, this is the name of the Kubernetes resource.
+    /// The prefix or pattern in the file. For the quota guard, this is the name of the Kubernetes resource.
     pub limit: String,
     /// What happens at the limit.
     pub mode: Mode,
@@ -44,7 +44,7 @@ pub enum Mode {
     Enforce,
     /// It is accepted, and reported.
     Warn,
-    /// It is refused because of the [`crate::Reserve`].
+    /// It is refused by the quota guard, which holds the rest of the quota in reserve.
     Reserve,
 }
 

@@ -36,7 +36,7 @@ impl Member {
             user: &Bytes::from("alice"),
             address: Some([10, 0, 0, 1].into()),
             may_write: &|key| !key.ends_with(b"forbidden"),
-            may_read: &|key, _| key != "secret",
+            may_read: &|key| !key.ends_with(b"secret"),
         };
         (self.limits.admit(write, &client, &self.views, Instant::default()))
             .map_err(|status| status.message.to_string())
@@ -208,14 +208,14 @@ fn a_full_prefix_accepts_small_updates_but_not_without_end() {
 
 #[test]
 fn a_refusal_reveals_nothing_about_a_key_that_the_client_may_not_read() {
-    let mut member = Member::new("/a/ keys=0");
-    member.apply("secret", 20);
+    let mut member = Member::new("/a/ bytes=20");
+    member.apply("/a/secret", 20);
     let admit = |revision| {
         member
-            .admit(Write::Txn(&put_if("secret", revision, put("/a/1", 9))))
+            .admit(Write::Txn(&put_if("/a/secret", revision, put("/a/secret", 9000))))
             .is_ok()
     };
-    assert_eq!([admit(2), admit(3)], [false; 2]);
+    assert_eq!([admit(1), admit(2)], [false; 2]);
 }
 
 #[test]
@@ -231,20 +231,31 @@ fn rewrites_in_flight_and_alternative_branches_take_no_extra_room() {
 }
 
 #[test]
-fn a_transaction_is_charged_for_the_branch_that_would_run() {
-    let mut member = Member::new("/a/ keys=1");
+fn a_transaction_is_charged_for_whatever_it_may_add() {
+    let mut member = Member::new("/a/ keys=1 bytes=10kB");
     member.apply("/a/old", 20);
-    let admit =
-        |compared, revision, key| member.admit(Write::Txn(&put_if(compared, revision, put(key, 9000))));
-    assert!(admit("/a/new", 0, "/a/new").is_err());
-    assert!(admit("/a/old", 2, "/a/old").is_ok() && admit("/a/old", 0, "/a/old").is_ok());
-    // This would create a key if another write changed the flag first, so only one of its kind may be in flight.
-    let raced = admit("flag", 3, "/a/new").unwrap();
-    assert!(admit("flag", 3, "/a/newer").is_err());
-    // The updates of an object that is gone, or that hasn't arrived here yet, can't create it.
-    assert!(admit("/a/gone", 1, "/a/gone").is_ok() && admit("/a/late", 9, "/a/late").is_ok());
-    drop(raced);
-    assert!(admit("flag", 3, "/a/newer").is_ok());
+    // Each row has the compared key, its revision, the written key, its size, and whether that is accepted.
+    for (compared, revision, key, bytes, expected) in [
+        ("/a/new", 0, "/a/new", 20, false),
+        ("/a/old", 0, "/a/old", 9000, true),
+        ("/a/old", 2, "/a/old", 9000, true),
+        ("/a/old", 2, "/a/old", 90_000, false),
+        // These revisions will never come back.
+        ("/a/old", 1, "/a/old", 90_000, true),
+        ("/a/gone", 1, "/a/gone", 90_000, true),
+        // Another write could bring these about first.
+        ("flag", 3, "/a/new", 20, false),
+        ("/a/old", 3, "/a/old", 90_000, false),
+        ("/a/late", 3, "/a/late", 90_000, false),
+        ("/a/late", 3, "/a/late", 9000, true),
+    ] {
+        let admitted = member.admit(Write::Txn(&put_if(compared, revision, put(key, bytes))));
+        assert_eq!(
+            admitted.is_ok(),
+            expected,
+            "{compared} at {revision}, {bytes} bytes"
+        );
+    }
 }
 
 #[test]
@@ -268,50 +279,54 @@ fn a_warning_or_a_write_without_permission_is_not_refused() {
     );
 }
 
+const QUOTA: u64 = 10_000_000;
+
+/// Tells the guard about a store with this much history, and returns the percentage of the quota that is needed.
+fn measure(member: &Member, history_bytes: u64) -> u64 {
+    let needed = member.store.reader().size(b"").stored_bytes();
+    member.limits.set_fullness(Some(Fullness {
+        quota: QUOTA,
+        used: needed + history_bytes,
+        needed,
+    }));
+    needed * 100 / QUOTA
+}
+
 #[test]
-fn the_reserve_only_picks_a_resource_that_is_both_the_largest_and_growing() {
-    const REPORTS: &str = "/registry/kyverno.io/reports/ns/";
-    // The first prefix has 60% of the quota, and then the second grows by 1% at a time.
-    for (is_kubernetes, large, growing, refused_at) in [
-        (true, REPORTS, REPORTS, Some(85)),
-        (false, REPORTS, REPORTS, None),
-        (true, "/registry/pods/ns/", REPORTS, None),
-        (true, "/registry/secrets/ns/", REPORTS, None),
-        (true, "/registry/leases/ns/", "/registry/leases/ns/", None),
-        (true, "/app/a/", "/app/a/", None),
-    ] {
-        let (mut member, mut reserve) = (Member::new(""), Reserve::default());
-        member.apply(if is_kubernetes { "compact_rev_key" } else { "other" }, 20);
-        let mut step = |member: &mut Member, percent: u64| {
-            member.apply(&format!("/registry/secrets/ns/small{percent}"), 40);
-            member
-                .limits
-                .set_reserved(reserve.check(&member.store.reader(), percent * 1000, 100_000));
-            member.put(
-                &format!("{}{percent}", if percent < 60 { large } else { growing }),
-                1000,
-            )
-        };
-        assert_eq!(
-            (0..100).find(|percent| !step(&mut member, *percent)),
-            refused_at,
-            "{growing}"
-        );
-        if refused_at.is_some() {
-            let error = member
-                .admit(Write::Txn(&put_if("x", 0, put(&format!("{REPORTS}x"), 99))))
-                .unwrap_err();
-            assert!(
-                error.contains("no more reports.kyverno.io can be created"),
-                "{error}"
-            );
-            assert!(member.put(&format!("{REPORTS}1"), 5000) && member.put("/registry/pods/ns/new", 99));
-            [81, 79]
-                .iter()
-                .for_each(|percent| member.delete(&format!("{REPORTS}{percent}")));
-            assert!(!step(&mut member, 89) && !member.put(&format!("{REPORTS}2"), 5000));
-            assert!(member.put(&format!("{REPORTS}2"), 1500));
-            assert!(!step(&mut member, 81) && step(&mut member, 79));
+fn no_number_of_resources_fills_the_store() {
+    for (resources, stops_at) in [(1, 85), (3, 85), (19, 90)] {
+        let mut member = Member::new("");
+        let key = |n| format!("/registry/x.io/kind{}/ns/{n}", n % resources);
+        for n in 0..1500 {
+            measure(&member, 0);
+            member.put(&key(n), 10_000);
         }
+        assert_eq!(measure(&member, 0), stops_at);
+        assert_eq!(member.report().len(), resources);
+        let error = member.admit(Write::Put(&put(&key(0), 12_000))).unwrap_err();
+        assert!(error.contains("no more kind0.x.io can be enlarged"), "{error}");
+        assert!(member.put(&key(0), 11_000) && member.put("/registry/pods/ns/new", 9000));
+        (0..30).for_each(|n| member.delete(&key(n)));
+        measure(&member, 0);
+        assert!(member.put(&key(0), 10_000));
     }
+}
+
+#[test]
+fn only_the_leases_of_nodes_are_exempt() {
+    let mut member = Member::new("");
+    (0..90).for_each(|n| member.apply(&format!("/registry/leases/ns/{n}"), 100_000));
+    measure(&member, 0);
+    assert!(!member.put("/registry/leases/ns/new", 500));
+    assert!(member.put("/registry/leases/kube-node-lease/new", 500));
+}
+
+#[test]
+fn a_burst_of_large_writes_leaves_room_for_small_ones() {
+    let member = Member::new("");
+    measure(&member, QUOTA / 100 * 90);
+    let admit = |bytes| member.admit(Write::Put(&put("a", bytes))).ok();
+    let charges = Vec::from_iter((0..100).map_while(|_| admit(99_000)));
+    assert_eq!(charges.len(), 8);
+    assert_eq!(Vec::from_iter((0..20).map_while(|_| admit(1000))).len(), 20);
 }

@@ -1,17 +1,16 @@
-//! Works out what a request would add to the store, without waiting for the disk.
+//! Works out the most that a request can add to the store, without waiting for the disk.
 
 use api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
-use api::etcdserverpb::{PutRequest, TxnRequest};
+use api::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest};
 use bytes::Bytes;
-use mvcc::{Reader, Size, View, Wait};
+use mvcc::{Reader, Size};
 use smallvec::SmallVec;
 use types::Revision;
 
-/// How many bytes of cached values a transaction's comparisons may read before we treat their outcome as unknown.
-const COMPARED_BYTES_MAX: usize = 64 << 10;
-/// The same for the number of keys in a comparison's range.
-const COMPARED_KEYS_MAX: usize = 2000;
+/// An update that adds at most this many bytes may be part of a clean-up, because Kubernetes marks an object before it
+/// deletes it.
+pub(crate) const SMALL_GROWTH_BYTES: u64 = 1 << 10;
 
 /// A request that can add data.
 #[derive(Clone, Copy)]
@@ -22,111 +21,106 @@ pub enum Write<'a> {
     Txn(&'a TxnRequest),
 }
 
-/// Whether the client may read a key or a range.
-pub(crate) type MayRead<'a> = &'a dyn Fn(&Bytes, &Bytes) -> bool;
-
-/// Whether a put will be executed.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Chance {
-    /// It would be on the current view, or we can't tell.
-    Likely,
-    /// We can't tell, but it is in the other branch of the outermost transaction than all likely puts.
-    Otherwise,
-    /// Only if another write changes the outcome of a comparison first.
-    IfRaced,
-    Never,
+/// A put that a request may execute.
+#[derive(Clone, Copy)]
+pub(crate) struct Put<'a> {
+    pub request: &'a PutRequest,
+    /// Whether it is in the `failure` branch of the outermost transaction.
+    is_fallback: bool,
+    /// The revision that its key must have. Kubernetes sends its updates like that, and they can't create the key.
+    replaces: Option<Revision>,
 }
 
+type Puts<'a> = SmallVec<[Put<'a>; 2]>;
+
 impl<'a> Write<'a> {
-    /// The puts in all branches. Without a view, which is cheaper, we can't tell which would run.
-    pub(crate) fn puts(self, view: Option<(&View, MayRead<'_>)>) -> SmallVec<[(&'a PutRequest, Chance); 2]> {
-        let mut puts = SmallVec::new();
+    /// The puts in all branches. `may_read` says whether the client may learn the revision of a key.
+    pub(crate) fn puts(self, may_read: &dyn Fn(&Bytes) -> bool) -> Puts<'a> {
+        let mut puts = Puts::new();
         match self {
-            Write::Put(put) => puts.push((put, Chance::Likely)),
+            Write::Put(request) => puts.push(Put {
+                request,
+                is_fallback: false,
+                replaces: None,
+            }),
             Write::Txn(txn) => {
-                let reader = view
-                    .map(|(view, may_read)| (view.reader().with_file_budget(COMPARED_BYTES_MAX), may_read));
-                visit(txn, reader.as_ref(), None, &mut |put, chance| {
-                    puts.push((put, chance))
-                });
+                collect(&txn.success, &txn.compare, false, &mut puts);
+                collect(&txn.failure, &[], true, &mut puts);
             }
+        }
+        for put in &mut puts {
+            put.replaces = put.replaces.filter(|_| may_read(&put.request.key));
         }
         puts
     }
 }
 
-fn visit<'a>(
-    txn: &'a TxnRequest,
-    source: Option<&(Reader<'_>, MayRead<'_>)>,
-    outer: Option<Chance>,
-    found: &mut dyn FnMut(&'a PutRequest, Chance),
-) {
-    // If a refusal depended on a key that the client may not read, the client could guess its value bit by bit.
-    let reader = source.and_then(|(reader, may_read)| {
-        (txn.compare
-            .iter()
-            .all(|compare| may_read(&compare.key, &compare.range_end)))
-        .then_some(reader)
-    });
-    let is_cheap = |reader: &&Reader<'_>| {
-        let ranges = txn.compare.iter().filter(|compare| !compare.range_end.is_empty());
-        let costs =
-            ranges.map(|compare| reader.visit_cost(&compare.key, &compare.range_end, COMPARED_KEYS_MAX));
-        costs.sum::<usize>() < if outer.is_none() { COMPARED_KEYS_MAX } else { 1 }
-    };
-    let holds = (reader.filter(is_cheap))
-        .and_then(|reader| state_machine::read::compare(reader, txn, Wait::Refuse).ok());
-    for (ops, is_success) in [(&txn.success, true), (&txn.failure, false)] {
-        let chance = match (holds, outer) {
-            (Some(holds), _) if holds != is_success => outer.max(Some(Chance::IfRaced)),
-            (None, None) if !is_success => Some(Chance::Otherwise),
-            _ => outer,
-        };
-        let chance = chance.unwrap_or(Chance::Likely);
-        for op in ops {
-            match &op.request {
-                Some(Request::RequestPut(put)) => {
-                    let is_void = is_success && reader.is_some_and(|reader| misses_its_key(txn, put, reader));
-                    found(put, if is_void { Chance::Never } else { chance });
-                }
-                Some(Request::RequestTxn(nested)) => visit(nested, source, Some(chance), found),
-                _ => {}
+/// Adds the puts of a branch that only runs if all `conditions` hold.
+fn collect<'a>(branch: &'a [RequestOp], conditions: &[Compare], is_fallback: bool, puts: &mut Puts<'a>) {
+    for op in branch {
+        match &op.request {
+            Some(Request::RequestPut(request)) => puts.push(Put {
+                request,
+                is_fallback,
+                replaces: conditions
+                    .iter()
+                    .find_map(|it| required_revision(it, &request.key)),
+            }),
+            Some(Request::RequestTxn(nested)) => {
+                collect(&nested.success, &nested.compare, is_fallback, puts);
+                collect(&nested.failure, &[], is_fallback, puts);
             }
+            _ => {}
         }
     }
 }
 
-/// Whether `put` updates a revision of its key that is gone for good, or a key that we haven't seen yet. Kubernetes sends
-/// such updates, and they must not be mistaken for the creation of an object.
-fn misses_its_key(txn: &TxnRequest, put: &PutRequest, reader: &Reader<'_>) -> bool {
-    txn.compare.iter().any(|compare| {
-        let Some(TargetUnion::ModRevision(wanted @ 1..)) = compare.target_union else {
-            return false;
-        };
-        let is_guard = (compare.target, compare.result)
-            == (CompareTarget::Mod as i32, CompareResult::Equal as i32)
-            && compare.key == put.key
-            && compare.range_end.is_empty();
-        is_guard
-            && (reader.info(&put.key, reader.revision()))
-                .is_none_or(|info| info.modified.main > Revision(wanted))
-    })
+fn required_revision(condition: &Compare, key: &[u8]) -> Option<Revision> {
+    let Some(TargetUnion::ModRevision(revision @ 1..)) = condition.target_union else {
+        return None;
+    };
+    let is_required = condition.target == CompareTarget::Mod as i32
+        && condition.result == CompareResult::Equal as i32
+        && condition.key == key
+        && condition.range_end.is_empty();
+    is_required.then_some(Revision(revision))
 }
 
-/// The most that a put can add.
-pub(crate) fn size(put: &PutRequest) -> Size {
-    let bytes = (put.key.len() + put.value.len()) as u64;
-    Size { keys: 1, bytes }
+impl Put<'_> {
+    /// The size of the key and its new value.
+    pub fn size(&self) -> Size {
+        let bytes = (self.request.key.len() + self.request.value.len()) as u64;
+        Size { keys: 1, bytes }
+    }
+
+    /// What it would add to the current keys. A value that shrinks earns no credit, because it may never be written.
+    pub fn growth(&self, reader: &Reader<'_>) -> Size {
+        let old = reader.info(&self.request.key, reader.revision());
+        let is_too_late = self.replaces.is_some_and(|wanted| {
+            wanted <= reader.revision() && old.is_none_or(|old| old.modified.main != wanted)
+        });
+        if is_too_late || self.request.ignore_value {
+            return Size::default();
+        }
+        Size {
+            keys: u64::from(old.is_none() && self.replaces.is_none()),
+            bytes: self
+                .size()
+                .bytes
+                .saturating_sub(old.map_or(0, |old| old.bytes.into())),
+        }
+    }
 }
 
-/// What a put would add now. A value that shrinks earns no credit, because it may never be written.
-pub(crate) fn growth(put: &PutRequest, reader: &Reader<'_>) -> Size {
-    match reader.info(&put.key, reader.revision()) {
-        _ if put.ignore_value => Size::default(),
-        Some(old) => Size {
-            keys: 0,
-            bytes: size(put).bytes.saturating_sub(old.bytes.into()),
-        },
-        None => size(put),
+/// Adds up the puts of each branch, and returns the larger sum. We don't predict which branch will run, because a client can
+/// change that with another write.
+pub(crate) fn larger_branch(puts: &[Put<'_>], measure: impl Fn(&Put<'_>) -> Size) -> Size {
+    let [success, failure] = [false, true].map(|is_fallback| {
+        let branch = puts.iter().filter(|put| put.is_fallback == is_fallback);
+        branch.fold(Size::default(), |sum, put| sum + measure(put))
+    });
+    Size {
+        keys: success.keys.max(failure.keys),
+        bytes: success.bytes.max(failure.bytes),
     }
 }

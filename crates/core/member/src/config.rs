@@ -132,15 +132,8 @@ pub struct Config {
     pub auto_shrink: bool,
     /// `--auto-disarm`: whether this member removes alarms whose cause is gone.
     pub auto_disarm: bool,
-    /// `--auto-compaction-guard`: whether the leader compacts a store that is almost full.
-    pub auto_compaction_guard: bool,
-    /// Whether `--auto-compaction-retention` was given, even as 0. The guard then leaves the history alone, unless
-    /// Kubernetes uses the store or `auto_compaction_when_full` is set.
-    pub has_retention: bool,
-    /// `--auto-compaction-when-full`: whether the guard treats every store as it treats one of Kubernetes.
-    pub auto_compaction_when_full: bool,
-    /// `--quota-reserve`: whether the end of the quota is kept from the largest Kubernetes resource.
-    pub quota_reserve: bool,
+    /// `--quota-guard`: whether a Kubernetes store is kept from filling up.
+    pub quota_guard: bool,
     /// `--limits-file`.
     pub limits_file: Option<PathBuf>,
     /// `--bootstrap-defrag-threshold-megabytes`; 0 means that the member never defragments at the start.
@@ -278,10 +271,7 @@ impl Default for Config {
             watch_progress_interval: Duration::from_secs(600),
             auto_shrink: true,
             auto_disarm: true,
-            auto_compaction_guard: true,
-            has_retention: false,
-            auto_compaction_when_full: false,
-            quota_reserve: true,
+            quota_guard: true,
             limits_file: None,
             bootstrap_defrag_threshold_megabytes: 0,
             serves_before_ready: false,

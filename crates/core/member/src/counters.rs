@@ -85,7 +85,7 @@ pub struct StageCounters {
     pub snapshots_installed: Counter,
     /// Rows deleted by compactions.
     pub compacted_rows: Counter,
-    /// Compactions that this member has proposed to keep writes going, and that keep less than ten minutes of history.
+    /// The compactions that the quota guard has proposed.
     pub emergency_compactions: Counter,
     /// The auth revision.
     pub auth_revision: Counter,

@@ -23,7 +23,7 @@
 //! - `history` keeps a member from following a leader that has the same cluster ID but different data.
 //! - `apply` runs committed entries through the state machine. It also schedules data file commits, compaction,
 //!   defragmentation and corruption checks, and installs snapshots from the leader.
-//! - `lessor` decides when leases expire, `compactor` and `compaction_guard` decide when to discard history, and
+//! - `lessor` decides when leases expire, `compactor` decides when to discard history, and
 //!   `version_monitor` decides when the cluster version changes.
 //! - `shared` holds the state that every thread can read without asking a stage.
 //!
@@ -48,7 +48,6 @@ mod apply;
 mod availability;
 mod backend_stage;
 mod catch_up_reader;
-mod compaction_guard;
 pub mod compactor;
 mod config;
 mod convert;
@@ -59,6 +58,7 @@ pub mod frontend;
 mod hash_comparison;
 mod heartbeats;
 mod history;
+mod history_size;
 mod ids;
 mod index_checkpoints;
 mod inflight_commit;

@@ -100,6 +100,10 @@ pub struct Shared {
     pub memory: Budget,
     /// Decides which writes are refused because their prefix is too large.
     pub limits: limits::Limits,
+    /// This member's quota in bytes, if it has the quota guard on.
+    pub own_guarded_quota: Option<u64>,
+    /// The same for the other members, as they have last announced it.
+    guarded_quotas: Mutex<BTreeMap<MemberId, Option<u64>>>,
     pub(crate) limits_report: ArcSwap<LimitsReport>,
     /// The number of front threads.
     pub fronts: usize,
@@ -171,6 +175,15 @@ impl Shared {
         support.insert(id, (since, knows));
     }
 
+    /// Records the [`Shared::own_guarded_quota`] of member `id`. It is `None` for etcd.
+    pub fn set_guarded_quota_of(&self, id: MemberId, quota: Option<u64>) {
+        lock(&self.guarded_quotas).insert(id, quota);
+    }
+
+    pub(crate) fn guarded_quota_of(&self, id: MemberId) -> Option<u64> {
+        *lock(&self.guarded_quotas).get(&id)?
+    }
+
     /// Whether this member is a learner other than a read replica. Such a learner refuses most requests, as in etcd.
     pub fn awaits_promotion(&self) -> bool {
         self.raft_status.is_learner() && !self.member_id.is_replica()
@@ -210,6 +223,8 @@ impl Shared {
             counters: StageCounters::default(),
             memory: Budget::default(),
             limits: limits::Limits::default(),
+            own_guarded_quota: None,
+            guarded_quotas: Mutex::default(),
             limits_report: ArcSwap::default(),
             front_counters: (0..fronts).map(|_| FrontCounters::default()).collect(),
             fronts,

@@ -1,4 +1,4 @@
-//! Tests the compaction guard, automatic compaction alongside Kubernetes, and recovery from a full store, in virtual
+//! Tests the quota guard, automatic compaction alongside Kubernetes, and recovery from a full store, in virtual
 //! time.
 
 use std::time::Duration;
@@ -12,12 +12,12 @@ use crate::driver::requests::{compaction, put};
 use crate::driver::trio::Trio;
 
 /// A member with a quota of 2 MiB.
-fn start(auto_compaction: AutoCompaction, auto_compaction_guard: bool) -> Driver {
+fn start(auto_compaction: AutoCompaction, quota_guard: bool) -> Driver {
     let config = Config {
         data_dir: "/data".into(),
         quota_backend_bytes: 2 << 20,
         auto_compaction,
-        auto_compaction_guard,
+        quota_guard,
         ..Config::default()
     };
     let mut driver = Driver::open(&MemDisk::new().shared(), &config, 1).unwrap();
@@ -43,95 +43,53 @@ fn history(driver: &Driver) -> Option<i64> {
 }
 
 #[test]
-fn the_guard_keeps_a_store_writable_that_no_client_compacts() {
-    for (value_bytes, kept) in [(20_000, 60), (60_000, 10)] {
-        let mut driver = start(AutoCompaction::Off, true);
-        let histories = (0..150).filter_map(|at| {
-            assert!(minute(&mut driver, "a", value_bytes), "minute {at}");
-            history(&driver)
-        });
-        let shortest = histories.min().unwrap();
-        assert!((kept..kept + 3).contains(&shortest), "{shortest}");
-        assert!(
-            driver
-                .log_texts()
-                .iter()
-                .any(|text| text.contains("compacting old revisions"))
-        );
-    }
-}
-
-#[test]
-fn the_guard_does_nothing_if_it_is_off_or_there_is_a_retention() {
-    for (retention, guard) in [
-        (AutoCompaction::Off, false),
-        (AutoCompaction::Revision(1000), true),
+fn history_only_goes_when_it_would_fill_a_store_of_kubernetes() {
+    let day = AutoCompaction::Periodic(Duration::from_secs(24 * 3600));
+    for (first_key, retention, guard, is_guarded) in [
+        ("compact_rev_key", day, true, true),
+        ("compact_rev_key", AutoCompaction::Off, true, true),
+        ("compact_rev_key", day, false, false),
+        (
+            "/registry/namespaces/kube-system",
+            AutoCompaction::Off,
+            true,
+            false,
+        ),
     ] {
         let mut driver = start(retention, guard);
-        let refused = (0..70).filter(|_| !minute(&mut driver, "a", 60_000)).count();
-        assert!(refused > 30);
-        assert_eq!(history(&driver), None);
-    }
-}
-
-#[test]
-fn history_never_keeps_a_store_of_kubernetes_full() {
-    let day = AutoCompaction::Periodic(Duration::from_secs(24 * 3600));
-    // The last two columns are the minutes of history that remain, and whether writes are refused.
-    for (first_key, guard, value_bytes, kept, is_refused) in [
-        ("compact_rev_key", true, 60_000, Some(10), false),
-        ("compact_rev_key", true, 400_000, Some(2), false),
-        ("compact_rev_key", false, 60_000, None, true),
-        ("other", true, 60_000, None, true),
-    ] {
-        let mut driver = start(day, guard);
         assert!(minute(&mut driver, first_key, 1));
-        let minutes =
-            Vec::from_iter((0..50).map(|_| (minute(&mut driver, "a", value_bytes), history(&driver))));
-        assert_eq!(
-            minutes.iter().any(|(is_done, _)| !is_done),
-            is_refused,
-            "{minutes:?}"
-        );
-        let shortest = minutes.iter().filter_map(|(_, history)| *history).min();
-        assert!(
-            shortest >= kept && shortest <= kept.map(|kept| kept + 2),
-            "{minutes:?}"
-        );
+        // Thirty of these values take 90% of the quota.
+        assert!((0..30).all(|_| minute(&mut driver, "a", 60_000)));
+        assert_eq!(history(&driver), None);
+        let is_writable = (0..30).all(|_| {
+            assert!(history(&driver).is_none_or(|minutes| is_guarded && minutes >= 15));
+            minute(&mut driver, "a", 60_000)
+        });
+        assert_eq!(is_writable, is_guarded, "{first_key}");
     }
 }
 
 #[test]
-fn the_reserve_stops_a_burst_that_has_just_caused_a_compaction() {
+fn the_guard_sees_a_burst_that_takes_no_time() {
     let mut driver = start(AutoCompaction::Off, true);
-    assert!((0..3).all(|_| minute(&mut driver, "compact_rev_key", 50_000)));
+    assert!((0..3).all(|_| minute(&mut driver, "compact_rev_key", 10_000)));
     // Only front threads refuse writes, and the driver bypasses them. So we wait until the member decides to refuse.
-    let count = (1..50).find(|n| {
-        driver.now = driver.now + Duration::from_millis(50);
-        let key: &str = format!("/registry/secrets/default/{n}").leak();
-        driver.call(put(key, vec![0; 70_000])).unwrap().unwrap();
-        driver.member.shared.limits.reserved().is_some()
-    });
-    assert!(history(&driver).is_some());
-    // Twenty-seven objects take 90% of the quota.
-    assert!(count.is_some_and(|count| count < 27), "{count:?}");
-}
-
-#[test]
-fn the_reserve_stops_a_burst_that_takes_no_time() {
-    let mut driver = start(AutoCompaction::Off, true);
-    assert!(minute(&mut driver, "compact_rev_key", 1));
     let count = (1..28).find(|n| {
         let key: &str = format!("/registry/secrets/default/{n}").leak();
         driver.call(put(key, vec![0; 70_000])).unwrap().unwrap();
-        driver.member.shared.limits.reserved().is_some()
+        let (rows, _) = driver
+            .member
+            .shared
+            .limits
+            .report(&driver.member.views.load(), driver.now);
+        !rows.is_empty()
     });
     // Twenty-seven objects take 90% of the quota.
-    assert!(count.is_some_and(|count| count < 27), "{count:?}");
+    assert!(count.is_some_and(|count| (24..27).contains(&count)), "{count:?}");
 }
 
 #[test]
-fn a_full_store_of_kubernetes_recovers_within_30_seconds_even_after_a_restart() {
+fn a_full_store_of_kubernetes_recovers_once_its_last_voter_has_the_guard() {
     let mut trio = Trio::start(|config| config.quota_backend_bytes = 1 << 20);
     trio.call(0, put("compact_rev_key", "0"));
     for _ in 0..30 {
@@ -143,7 +101,19 @@ fn a_full_store_of_kubernetes_recovers_within_30_seconds_even_after_a_restart() 
     let alarms = |trio: &Trio| trio.members[0].member.shared.cluster_info().alarms.len();
     assert!(alarms(&trio) > 0);
     (0..3).for_each(|at| trio.restart(at));
-    trio.pass(Duration::from_secs(29));
+    // The first member stands for etcd, which never acts, and at first announces nothing.
+    for announcing in [1..3, 0..3] {
+        assert!(alarms(&trio) > 0);
+        for other in &trio.members[announcing] {
+            for driver in &trio.members[1..] {
+                driver
+                    .member
+                    .shared
+                    .set_guarded_quota_of(other.member.shared.member_id, Some(1 << 20));
+            }
+        }
+        trio.pass(Duration::from_secs(29));
+    }
     assert_eq!(alarms(&trio), 0);
 }
 

@@ -24,15 +24,7 @@ pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
         .filter(|name| config.gates.is_on(name))
         .collect();
     let settings = [
-        (
-            "auto-compaction-guard",
-            (config.auto_compaction_guard && !config.has_retention).to_string(),
-        ),
         ("auto-compaction-retention", retention),
-        (
-            "auto-compaction-when-full",
-            config.auto_compaction_when_full.to_string(),
-        ),
         ("auto-disarm", config.auto_disarm.to_string()),
         ("auto-shrink", config.auto_shrink.to_string()),
         ("election-timeout", config.election_ms.to_string()),
@@ -44,7 +36,7 @@ pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
         ("max-txn-ops", config.max_txn_ops.to_string()),
         ("pre-vote", config.pre_vote.to_string()),
         ("quota-backend-bytes", config.quota_backend_bytes.to_string()),
-        ("quota-reserve", config.quota_reserve.to_string()),
+        ("quota-guard", config.quota_guard.to_string()),
         ("snapshot-count", config.snapshot_count.to_string()),
         ("strict-reconfig-check", config.strict_reconfig_check.to_string()),
         ("unsafe-no-fsync", config.unsafe_no_fsync.to_string()),

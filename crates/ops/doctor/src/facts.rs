@@ -17,16 +17,14 @@ use crate::metrics::{SOME_LEADER, Window};
 
 /// The server flags that the checks may look up, besides [`SWITCHES`]. A test makes sure that members report them all.
 pub const SETTINGS: &[&str] = &[
-    "auto-compaction-guard",
     "auto-compaction-retention",
-    "auto-compaction-when-full",
     "election-timeout",
     "feature-gates",
     "heartbeat-interval",
     "limits-file",
     "max-request-bytes",
     "max-txn-ops",
-    "quota-reserve",
+    "quota-guard",
 ];
 
 /// The quota of a member without `--quota-backend-bytes`.

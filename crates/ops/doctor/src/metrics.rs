@@ -181,9 +181,9 @@ impl Metrics {
             })
     }
 
-    /// The Kubernetes resource whose new objects the member refuses.
-    pub(crate) fn reserved_resource(&self) -> Option<&str> {
-        self.labels("mainstay_quota_reserve_refusing", "resource").next()
+    /// The Kubernetes resources whose new objects the member refuses.
+    pub(crate) fn refused_resources(&self) -> impl Iterator<Item = &str> {
+        self.labels("mainstay_quota_reserve_refusing", "resource")
     }
 
     /// Whether these are the metrics of a journal's member.

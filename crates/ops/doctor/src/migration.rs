@@ -104,15 +104,6 @@ fn not_checked(cluster: &Cluster, report: &Report) -> Vec<Finding> {
             ),
         );
     }
-    let is_kubernetes_only = (cluster.migration.as_ref()).is_some_and(|facts| facts.is_kubernetes_only);
-    let may_start_compacting = |member: &Member| member.setting("auto-compaction-guard") != Some("false");
-    if !is_kubernetes_only && cluster.etcd_members().any(may_start_compacting) {
-        let text = "Whether your application needs every old revision. If nothing else compacts, Mainstay discards old \
-                    history once 90% of the quota is used, whereas etcd eventually refuses writes.";
-        items.push(
-            item("history", text).advise("If it does, start Mainstay with --auto-compaction-guard=false."),
-        );
-    }
     let is_before_3_7 = |member: &Member| member.release().is_some_and(|it| it < Version::new(3, 7, 0));
     if cluster.etcd_members().any(is_before_3_7) {
         let text = "Whether your scripts parse the text that etcdctl prints. Mainstay's etcdctl prints what etcdctl \

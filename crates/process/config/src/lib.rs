@@ -134,11 +134,7 @@ pub struct Config {
     pub auto_shrink: bool,
     pub auto_disarm: bool,
     pub serve_before_ready: bool,
-    pub auto_compaction_guard: bool,
-    /// Whether `--auto-compaction-retention` was given, even as 0.
-    pub has_retention: bool,
-    pub auto_compaction_when_full: bool,
-    pub quota_reserve: bool,
+    pub quota_guard: bool,
     pub limits_file: Option<PathBuf>,
     /// Empty if there is none.
     pub audit_log: String,

@@ -43,6 +43,9 @@ pub fn find(name: &str) -> Option<&'static Flag> {
 /// Mainstay's own flags that have been removed, each with its syntax and with what to do instead.
 #[rustfmt::skip]
 pub const DROPPED: &[(&str, Kind, &str)] = &[
+    ("auto-compaction-guard", BOOL, "Use --quota-guard instead"),
+    ("auto-compaction-when-full", BOOL, "Outside Kubernetes, use --auto-compaction-retention to keep history from filling the store"),
+    ("quota-reserve", BOOL, "Use --quota-guard instead"),
     ("auto-restore", BOOL, "Members that have lost all their disks now wait until you run 'mainstay recover' beside one of them"),
     ("auto-restore-key-file", TEXT, "Use --backup-key-file instead"),
     ("backup-compress", BOOL, "Backups are always compressed, and 'mainstay backup snapshot' or 'zstd -d' gives you a plain snapshot"),
@@ -425,7 +428,7 @@ const CONSOLE: [Flag; 8] = section("Console", [
 ]);
 
 #[rustfmt::skip]
-const FEATURES: [Flag; 28] = section("Features", [
+const FEATURES: [Flag; 26] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "How often to check that all members have the same data. 0 turns the check off."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "How often to compare the members' compaction hashes, if the CompactHashCheck feature gate is on."),
     ("compaction-batch-limit", INT, "0", USED, "Maximum number of revisions that a compaction deletes in one batch. 0 means 1000."),
@@ -437,9 +440,7 @@ const FEATURES: [Flag; 28] = section("Features", [
     ("auto-repair-limit", UINT, "2", USED, "How many times a day the member may replace its damaged data file by itself. 0 leaves all repairs to the operator."),
     ("auto-shrink", BOOL, "true", USED, "Shrink the data file in the background when more than half of it is free."),
     ("auto-disarm", BOOL, "true", USED, "Clear a NOSPACE alarm once usage has stayed below 90% of the quota for 10 seconds. Also clear alarms left by a removed member or a restored snapshot."),
-    ("auto-compaction-guard", BOOL, "true", USED, "Compact old revisions when the quota is nearly used up. Outside Kubernetes, this applies only if --auto-compaction-retention isn't set and no client has compacted for an hour."),
-    ("auto-compaction-when-full", BOOL, "false", USED, "Discard as much history as it takes to keep a nearly full store writable, whatever the retention. This is always the case in a store that Kubernetes uses."),
-    ("quota-reserve", BOOL, "true", USED, "In a store that Kubernetes uses, refuse new objects of a growing resource that holds most of the data once 85% of the quota is needed."),
+    ("quota-guard", BOOL, "true", USED, "Keep a store that Kubernetes uses from filling up, by discarding history and by refusing new objects of its large resources. It only acts if all voters run Mainstay and have it on."),
     ("audit-log", TEXT, "", USED, "Write a line of JSON for each change, login, refusal and administrative action to this file, or to 'stdout', 'stderr' or 'systemd/journal'. --enable-log-rotation rotates the file."),
     ("audit-log-reads", BOOL, "false", USED, "Also write reads and new watches to the audit log."),
     ("audit-log-ignore", Kind::List, "", USED, "Users or certificate names of whom the audit log only records refusals, separated by commas."),

@@ -1,4 +1,5 @@
-//! Finds out whether all members follow Mainstay's rules for locks and elections, and whether they know read replicas.
+//! Finds out whether all members follow Mainstay's rules for locks and elections, whether they know read replicas, and
+//! which quota they guard.
 //!
 //! When a lock or campaign call is cancelled, we delete its key if that is safe. If some members may be running etcd,
 //! it is safe in fewer cases (see [`recipes::Cluster`]), so we need to know.
@@ -22,6 +23,8 @@ pub const LOCK_RULES_HEADER: &str = "x-mainstay-lock-rules";
 pub const BACKUP_TARGET_HEADER: &str = "x-mainstay-backup-target";
 /// The header with which a member announces that it knows read replicas. etcd doesn't send it.
 pub const REPLICAS_HEADER: &str = "x-mainstay-replicas";
+/// The header with a member's [`Shared::own_guarded_quota`], or `off`.
+pub const QUOTA_GUARD_HEADER: &str = "x-mainstay-quota-guard";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -78,6 +81,10 @@ impl PeerKinds {
                 ) {
                     (Some(peer), Ok(response)) => {
                         peer.follows_rules = Some(response.header(LOCK_RULES_HEADER).is_some());
+                        let quota = response
+                            .header(QUOTA_GUARD_HEADER)
+                            .and_then(|text| text.parse().ok());
+                        shared.set_guarded_quota_of(id, quota);
                         if let Some(since) = since {
                             shared.set_knows_replicas(id, since, response.header(REPLICAS_HEADER).is_some());
                         }

@@ -901,10 +901,7 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         auto_shrink: config.auto_shrink,
         auto_disarm: config.auto_disarm,
         serves_before_ready: config.serve_before_ready,
-        auto_compaction_guard: config.auto_compaction_guard,
-        has_retention: config.has_retention,
-        auto_compaction_when_full: config.auto_compaction_when_full,
-        quota_reserve: config.quota_reserve,
+        quota_guard: config.quota_guard,
         limits_file: config.limits_file.clone(),
         bootstrap_defrag_threshold_megabytes: config.bootstrap_defrag_threshold_megabytes,
         unsafe_no_fsync: config.unsafe_no_fsync,
@@ -1130,18 +1127,6 @@ mod tests {
         assert_eq!(drain(&events, 2, far).unwrap(), Drained::Fronts);
         until_stopped(&events, far).unwrap();
         assert!(until_stopped(&events, Instant::now()).is_err());
-    }
-
-    #[test]
-    fn a_retention_of_zero_counts_as_a_retention() {
-        for (flag, expected) in [
-            ("--auto-compaction-mode=periodic", false),
-            ("--auto-compaction-retention=0", true),
-        ] {
-            let config = config_of(&[flag]);
-            let member = member_config(&config, 1, &Log::start(&config.log).unwrap());
-            assert_eq!(member.unwrap().has_retention, expected, "{flag}");
-        }
     }
 
     /// Covers `--auth-token`, `--bcrypt-cost` and `--auth-token-ttl`.

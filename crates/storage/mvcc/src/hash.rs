@@ -347,7 +347,6 @@ pub fn hash_kv_of_file(db: &Snapshot, revision: Revision) -> Result<KeyValueHash
         db: db.clone(),
         extra: std::sync::Arc::new(()),
         hashes: std::sync::Arc::default(),
-        added: crate::Size::default(),
         index: restored.index,
         recent: RecentRevisions::empty(),
         committed_revision: restored.revision,

@@ -120,12 +120,6 @@ impl Reader<'_> {
         self.index.size_before(range::after_prefix(prefix).as_deref()) - self.index.size_before(Some(prefix))
     }
 
-    /// The existing key that divides the [stored bytes](Size::stored_bytes) of all keys into two halves. Any prefix that
-    /// holds more than half of them is a prefix of this key.
-    pub fn middle_key(&self) -> Option<Vec<u8>> {
-        self.index.middle_key()
-    }
-
     /// An upper bound on the number of keys that [`Reader::visit`] has to examine. Counting stops at `keys_max`.
     pub fn visit_cost(&self, key: &[u8], range_end: &[u8], keys_max: usize) -> usize {
         self.index

@@ -18,7 +18,7 @@ use crate::recent::RecentWriter;
 use crate::restore::{Restored, restore, restore_without_keys};
 use crate::{
     Backend, CommitDone, CommitJob, CompactionDone, CompactionNext, CompactionScan, Error, Event, EventBatch,
-    Extra, KeyValueHash, OpCounts, Reader, Size, View, ViewSource, WriteTxn,
+    Extra, KeyValueHash, OpCounts, Reader, View, ViewSource, WriteTxn,
 };
 
 /// Settings of a store.
@@ -65,6 +65,8 @@ struct InFlight {
     consistent: (LogIndex, Term),
     schedule: Option<Revision>,
     pending: Pending,
+    /// The bytes that were in use when the commit began, or `None` if the free pages weren't known yet.
+    size_before: Option<u64>,
     is_stamp_due: bool,
 }
 
@@ -98,8 +100,6 @@ pub struct Store {
     extra: Extra,
     attached: Vec<(LeaseId, Bytes)>,
     pub(crate) counts: OpCounts,
-    /// See [`View::added`].
-    pub(crate) added: Size,
     bytes_since_checkpoint: u64,
     /// Whether the data file needs a commit to record a new stamp.
     is_stamp_due: bool,
@@ -181,11 +181,7 @@ impl Store {
         let recent = RecentWriter::new(revision);
         let extra: Extra = Arc::new(());
         let hashes = Arc::new(Vec::new());
-        let added = source.map_or_else(Size::default, |source| {
-            source.peek().added + index.size_before(None)
-        });
         let view = View {
-            added,
             revision,
             compact_revision,
             applied_index: consistent.0,
@@ -220,7 +216,6 @@ impl Store {
             extra,
             attached,
             counts: OpCounts::default(),
-            added,
             bytes_since_checkpoint: scanned_bytes,
             is_stamp_due: false,
             options,
@@ -324,7 +319,6 @@ impl Store {
             db: self.snapshot.clone(),
             extra: self.extra.clone(),
             hashes: self.hashes.clone(),
-            added: self.added,
             index: self.index.clone(),
             recent: self.recent.reader().clone(),
             committed_revision: self.committed_revision,
@@ -346,6 +340,14 @@ impl Store {
             ops: self.pending.ops + self.backend.pending_len(),
             ..self.pending
         }
+    }
+
+    /// About how many bytes of the data file will be in use once all changes so far are committed.
+    pub fn size_in_use(&self) -> u64 {
+        // A commit changes the file's size before we hear of its end.
+        let committing =
+            (self.in_flight.as_ref()).and_then(|it| Some(it.size_before? + it.pending.bytes as u64));
+        committing.unwrap_or_else(|| self.db.size_in_use()) + self.pending.bytes as u64
     }
 
     /// Returns a job that writes all pending changes to the data file. Call this only between raft entries, never while
@@ -380,6 +382,7 @@ impl Store {
             consistent,
             schedule,
             pending,
+            size_before: self.db.size_occupied().map(|_| self.db.size_in_use()),
             is_stamp_due: std::mem::take(&mut self.is_stamp_due),
         });
         Some(job)

@@ -112,9 +112,6 @@ impl<'a> WriteTxn<'a> {
             ..Record::default()
         });
         let previous = self.store.index.put(key, index_rev(rev), newest);
-        self.store.added.keys += u64::from(previous.is_none());
-        self.store.added.bytes +=
-            u64::from(newest.bytes.saturating_sub(previous.map_or(0, |info| info.bytes)));
         let (create, version) = previous.map_or((rev.main, 1), |info| (info.create, info.version + 1));
         let record = Record {
             key,

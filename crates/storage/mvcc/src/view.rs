@@ -14,7 +14,7 @@ use crate::index::KeyIndex;
 use crate::recent::RecentRevisions;
 use crate::{
     Error, Event, Hash, HashKv, History, HistoryLimits, KeyValueHash, RangeOptions, RangeResult, Reader, Rev,
-    RevKey, Size, Wait, events,
+    RevKey, Wait, events,
 };
 
 /// Data that an upper layer publishes together with a view, such as leases and members.
@@ -37,9 +37,6 @@ pub struct View {
     pub extra: Extra,
     /// The store hashes computed by the last ten compactions, oldest first.
     pub hashes: Arc<Vec<KeyValueHash>>,
-    /// A counter of all growth, which deletions don't reduce. Between two views from one [`ViewSource`], no range of keys
-    /// has grown by more than this counter.
-    pub added: Size,
     pub(crate) index: KeyIndex,
     pub(crate) recent: RecentRevisions,
     /// The newest revision that is in the data file snapshot `db`.

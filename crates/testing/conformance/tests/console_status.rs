@@ -139,7 +139,6 @@ fn the_steps_for_a_full_store_make_it_writable() {
     let harness = Harness::find();
     let flags = [
         "--quota-backend-bytes=4000000",
-        "--auto-compaction-guard=false",
         "--auto-disarm=false",
         "--bcrypt-cost=4",
     ];

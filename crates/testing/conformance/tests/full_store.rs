@@ -129,7 +129,8 @@ fn fill_as_kubernetes(harness: &Harness) {
     let put = |key: &str| {
         eventually("the store has room", || {
             let result = cluster.try_ctl(0, &["put", key], &"x".repeat(200_000));
-            Some(result).filter(|(_, text)| !text.contains("space exceeded"))
+            assert!(!result.1.contains("space exceeded"), "{}", result.1);
+            Some(result).filter(|(_, text)| !text.contains("room for small writes"))
         })
     };
     assert!((0..60).all(|_| put("/registry/configmaps/default/status").0));
@@ -177,9 +178,10 @@ struct Outcome {
     has_recovered: bool,
 }
 
-/// Runs two runaway controllers against a real API server, while a node renews its Lease and pods are created.
+/// Runs two controllers against a real API server, while a node renews its Lease and pods are created. One creates objects
+/// of three resources without end, and the other rewrites a large one.
 fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
-    const REPORTS: &str = "/apis/example.com/v1/namespaces/default/reports";
+    const GROUPS: [&str; 3] = ["example.com", "example.net", "example.org"];
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     // However slow the machine is, we go on until the reports would have filled the quota with room to spare.
     const REPORTS_MIN: u64 = 1200;
@@ -204,20 +206,32 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
         &cluster.endpoint(0),
         &[&interval, "--disable-admission-plugins=ServiceAccount"],
     );
-    let definition = json!({"metadata": {"name": "reports.example.com"}, "spec": {
-        "group": "example.com", "scope": "Namespaced", "names": {"plural": "reports", "kind": "Report"},
-        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema":
-            {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}});
-    api.write(
-        "POST",
-        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
-        &definition,
-    );
-    let report = json!({"apiVersion": "example.com/v1", "kind": "Report", "metadata": {"generateName": "r-"}, "text": "x".repeat(100_000)});
+    let reports = |group: &str| format!("/apis/{group}/v1/namespaces/default/reports");
+    let report = |group: &str| json!({"apiVersion": format!("{group}/v1"), "kind": "Report", "metadata": {"generateName": "r-"}, "text": "x".repeat(100_000)});
     let is_stored = |response: Value| response["metadata"]["uid"].is_string();
-    eventually("the custom resource is served", || {
-        is_stored(api.send("POST", REPORTS, &report)).then_some(())
-    });
+    for group in GROUPS {
+        let definition = json!({"metadata": {"name": format!("reports.{group}")}, "spec": {
+            "group": group, "scope": "Namespaced", "names": {"plural": "reports", "kind": "Report"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema":
+                {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]}});
+        api.write(
+            "POST",
+            "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+            &definition,
+        );
+        eventually("the custom resource is served", || {
+            is_stored(api.send("POST", &reports(group), &report(group))).then_some(())
+        });
+    }
+    // The API server only writes this key when its first compaction is due.
+    let deadline = Instant::now() + Duration::from_secs(600);
+    while cluster
+        .ctl_until_success(0, &["get", "compact_rev_key"])
+        .is_empty()
+    {
+        assert!(Instant::now() < deadline, "the API server doesn't compact");
+        std::thread::sleep(Duration::from_secs(1));
+    }
     let mut lease = api.write("POST", LEASE, &json!({"metadata": {"name": "node"}}));
     let large = |step: u64| json!({"metadata": {"name": "large"}, "data": {"text": format!("{step}{}", "x".repeat(500_000))}});
     api.write("POST", "/api/v1/namespaces/default/configmaps", &large(0));
@@ -239,8 +253,8 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
         let (sender, rewrites) = mpsc::sync_channel(1);
         scope.spawn(|| {
             let sender = sender; // This thread must own it, so that the other one ends when it is dropped.
-            while goes_on() {
-                api.create_many(REPORTS, &report, REPORTS_PER_REWRITE);
+            for group in GROUPS.iter().cycle().take_while(|_| goes_on()) {
+                api.create_many(&reports(group), &report(group), REPORTS_PER_REWRITE);
                 let step = attempts.fetch_add(REPORTS_PER_REWRITE, Ordering::SeqCst) + 1;
                 sender.send(step).expect("the other controller runs");
                 std::thread::sleep(Duration::from_millis(200));
@@ -268,7 +282,7 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
         });
     });
 
-    fs::write(dir.join("report.json"), report.to_string()).expect("written");
+    fs::write(dir.join("report.json"), report(GROUPS[0]).to_string()).expect("written");
     let kubectl = |line: &str| {
         let mut command = Command::new("kubectl");
         command.args([
@@ -289,7 +303,7 @@ fn run_away(harness: &Harness, programs: &[Program]) -> Outcome {
     };
     outcome.refusal = kubectl("create --filename=report.json --validate=false").1;
     // The API server gives up on a request after a minute, so a busy machine needs several.
-    let mut deletions = (0..5).map(|_| kubectl(&format!("delete --raw={REPORTS}")));
+    let mut deletions = (0..5).map(|_| kubectl(&format!("delete --raw={}", reports(GROUPS[0]))));
     if deletions.any(|(is_done, error)| {
         eprint!("{error}");
         is_done
@@ -327,9 +341,26 @@ fn runaway_controllers_do_not_stop_a_real_api_server() {
 }
 
 #[test]
-#[ignore = "needs etcd, kube-apiserver, kubectl, curl and openssl"]
-fn runaway_controllers_do_not_stop_a_mixed_cluster() {
-    assert_unharmed(&run_away(&Harness::find(), &[OURS, OURS, Program::Etcd("3.7")]));
+#[ignore = "needs etcd"]
+fn the_guard_waits_until_the_last_voter_has_left_etcd() {
+    let harness = Harness::find();
+    let programs = [OURS, OURS, Program::Etcd("3.7")];
+    let mut cluster = Cluster::start(&harness, "guard-mixed", &programs, &[]);
+    // Only our first member has a small quota, so that the free pages in etcd's file don't matter.
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &["--quota-backend-bytes=8000000"]);
+    cluster.put(0, "compact_rev_key");
+    for n in 0..36 {
+        let key = format!("/registry/secrets/default/{n}");
+        let (is_done, text) = cluster.try_ctl(0, &["put", &key], &"x".repeat(200_000));
+        assert!(is_done, "{text}");
+    }
+    cluster.programs[2] = OURS;
+    cluster.restart(2, Stop::Term);
+    eventually("the smallest quota is guarded everywhere", || {
+        let metrics = cluster.members[2].metrics();
+        metrics.contains("refusing{resource=\"secrets\"} 1").then_some(())
+    });
 }
 
 /// This is the control, which shows that the load is enough.

@@ -362,7 +362,11 @@ impl Client {
         let request = |request| pb::RequestOp {
             request: Some(request),
         };
-        let second = Bytes::from(format!("t{:02}", rng.u8(0..KEYS)));
+        let second = match rng.u8(0..KEYS) {
+            // The quota guard only acts in a store with this key.
+            0 => Bytes::from_static(limits::kubernetes::COMPACTION_KEY),
+            number => Bytes::from(format!("t{number:02}")),
+        };
         Op::Txn(pb::TxnRequest {
             compare: vec![pb::Compare {
                 result: CompareResult::Equal as i32,

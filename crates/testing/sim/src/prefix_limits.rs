@@ -32,6 +32,10 @@ pub(crate) fn set_up(running: &Running, plan: &Plan, node_index: usize) {
 }
 
 pub(crate) fn is_refusal(status: &api::error::Status) -> bool {
+    is_over_limit(status) || status.message.contains("only has room for small writes")
+}
+
+fn is_over_limit(status: &api::error::Status) -> bool {
     status.message.contains("over its limit")
 }
 
@@ -83,7 +87,7 @@ impl Simulation {
             Outcome::Pending if is_new && size.keys >= keys_max && is_proposed => {
                 Err(format!("accepts a new key on top of {size:?}"))
             }
-            Outcome::Done(Err(status)) if is_refusal(status) && !is_new => {
+            Outcome::Done(Err(status)) if is_over_limit(status) && !is_new => {
                 Err("refuses an update".to_owned())
             }
             _ => Ok(()),
@@ -109,7 +113,7 @@ impl Simulation {
                 user: &Bytes::new(),
                 address: None,
                 may_write: &|_| true,
-                may_read: &|_, _| true,
+                may_read: &|_| true,
             };
             let charges = (0..keys_max).map_while(|_| {
                 shared

@@ -333,12 +333,12 @@ impl Simulation {
         let mut crash_points = set_up(&mut nodes, &mut rng);
         let mut guard_rng = plan.rng("compaction when full");
         // With so small a quota, the history of a few seconds is enough to fill the store.
-        if let (0, quota) = (guard_rng.u8(..12), guard_rng.i64(40_000..120_000)) {
-            for node in &mut nodes {
-                (
-                    node.config.auto_compaction_when_full,
-                    node.config.quota_backend_bytes,
-                ) = (true, quota);
+        let is_guarded = guard_rng.u8(..12) == 0;
+        let quota = guard_rng.i64(40_000..120_000);
+        for node in &mut nodes {
+            node.config.quota_guard = is_guarded;
+            if is_guarded {
+                node.config.quota_backend_bytes = quota;
             }
         }
         crash_points.in_wal_write &= !faults.has_slow_member;
@@ -850,6 +850,7 @@ impl Simulation {
         for (id, other) in &self.node_of_member {
             let (shared, is_mainstay) = (&running.member.shared, !self.leads_like_etcd(*other));
             shared.set_knows_replicas(*id, Instant::default(), is_mainstay);
+            shared.set_guarded_quota_of(*id, shared.own_guarded_quota);
         }
     }
 

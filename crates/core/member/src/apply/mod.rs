@@ -23,6 +23,7 @@ mod leader_requests;
 mod leases;
 mod membership;
 mod proposals;
+mod quota_guard;
 mod readiness;
 mod replica;
 mod replies;
@@ -115,6 +116,7 @@ pub struct ApplyStage {
     journal: JournalProgress,
     compactor: Option<Compactor>,
     retention: Retention,
+    quota_guard: quota_guard::QuotaGuard,
     corruption: CorruptionCheck,
     comparison: Comparison,
     key_check: KeyCheck,
@@ -194,6 +196,7 @@ impl ApplyStage {
                 AutoCompaction::Revision(count) => Some(Compactor::revision(count, revision, now)),
             },
             retention: Retention::new(now),
+            quota_guard: Default::default(),
             corruption: CorruptionCheck::new(&config, now),
             comparison,
             key_check: KeyCheck::default(),
@@ -692,6 +695,7 @@ impl ApplyStage {
                 }
             }
             router.to_raft(ToRaft::Applied { index });
+            self.guard_quota(router);
         }
         self.replies.send(router);
     }
@@ -706,6 +710,7 @@ impl ApplyStage {
         self.step_leases(router);
         self.step_compactor(router);
         self.step_retention(router);
+        self.guard_quota(router);
         self.step_defragment(router);
         self.step_comparison(router);
         self.step_scrubbing(router);

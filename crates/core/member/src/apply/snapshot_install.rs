@@ -218,7 +218,7 @@ impl ApplyStage {
         );
         router.measure(crate::Measure::Installed(self.position()));
         self.checkpoints.replaced();
-        self.retention.store_replaced();
+        self.quota_guard = Default::default();
         self.scrubbing = Scrubbing::new(&self.config, self.now);
         self.restart_comparison(&db.snapshot());
         router.job(find_free_pages(db, self.shared.clone()));

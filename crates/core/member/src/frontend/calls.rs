@@ -295,23 +295,17 @@ impl Frontend {
 
     fn put(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let request: PutRequest = decode(raw)?;
-        if !self.has_space(state_machine::put_cost(&request)) {
-            return self.raise_no_space(token, context);
-        }
-        validate::check_put(&request)?;
-        self.within_limits(limits::Write::Put(&request), context, |this| {
+        let validity = validate::check_put(&request);
+        self.if_room(token, limits::Write::Put(&request), validity, context, |this| {
             this.write(token, field::PUT, &request, 1, context)
         })
     }
 
     fn txn(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {
         let request: TxnRequest = decode(raw)?;
-        if !self.has_space(state_machine::txn_cost(&request)) {
-            return self.raise_no_space(token, context);
-        }
-        validate::check_txn(&request, self.config.txn_ops_max)?;
-        if !validate::is_read_only(&request) {
-            return self.within_limits(limits::Write::Txn(&request), context, |this| {
+        let validity = validate::check_txn(&request, self.config.txn_ops_max);
+        if validity.is_err() || !validate::is_read_only(&request) {
+            return self.if_room(token, limits::Write::Txn(&request), validity, context, |this| {
                 this.write(token, field::TXN, &request, operations_of(&request), context)
             });
         }
@@ -446,16 +440,36 @@ impl Frontend {
         self.finish(id, result);
     }
 
-    /// Calls `propose` unless a limit refuses the write, and holds the write's room under the limits while it is pending.
-    fn within_limits(
+    /// Calls `propose` if a write is valid and fits, and holds its room under the limits while it is pending. A write that a
+    /// limit refuses raises no alarm. An invalid one does, as in etcd.
+    fn if_room(
         &mut self,
+        token: Token,
         write: limits::Write<'_>,
+        validity: Result<(), Status>,
         context: &Context,
         propose: impl FnOnce(&mut Frontend) -> Answer,
     ) -> Answer {
-        if !self.shared.limits.is_active() {
-            return propose(self);
+        let is_limited = validity.is_ok() && self.shared.limits.is_active();
+        let charge = is_limited.then(|| self.admit(write, context)).transpose()?;
+        let cost = match write {
+            limits::Write::Put(put) => state_machine::put_cost(put),
+            limits::Write::Txn(txn) => state_machine::txn_cost(txn),
+        };
+        if !self.has_space(cost) {
+            return self.raise_no_space(token, context);
         }
+        validity?;
+        let outcome = propose(self)?;
+        if let Some(charge) = charge
+            && let Some(waiting) = self.waiting.get_mut(&self.last_wait)
+        {
+            waiting.charge = charge;
+        }
+        Ok(outcome)
+    }
+
+    fn admit(&mut self, write: limits::Write<'_>, context: &Context) -> Result<limits::Charge, Status> {
         self.writes.forget_lost(self.now);
         let (view, caller) = (self.views.peek(), &context.caller);
         let auth = auth_of(&view)?;
@@ -463,14 +477,9 @@ impl Frontend {
             user: &caller.user,
             address: context.client,
             may_write: &|key| auth.check_write(caller, key).is_ok(),
-            may_read: &|key, end| auth.check_read(caller, key, end).is_ok(),
+            may_read: &|key| auth.check_read(caller, key, &Bytes::new()).is_ok(),
         };
-        let charge = self.shared.limits.admit(write, &client, &self.views, self.now)?;
-        let outcome = propose(self)?;
-        if let Some(waiting) = self.waiting.get_mut(&self.last_wait) {
-            waiting.charge = charge;
-        }
-        Ok(outcome)
+        self.shared.limits.admit(write, &client, &self.views, self.now)
     }
 
     fn has_space(&self, cost: u64) -> bool {

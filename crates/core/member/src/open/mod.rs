@@ -261,6 +261,7 @@ impl Loaded {
             config.auth_token_ttl(),
         );
         shared.memory = budget::Budget::new(config.client_memory_bytes);
+        shared.own_guarded_quota = options.quota.bytes_max().filter(|_| config.quota_guard);
         shared.evicted = identity.evicted;
         shared.raft_status.set_election_timeout(config.election_timeout());
         shared.set_wall_clock(startup.now, startup.unix_ms);

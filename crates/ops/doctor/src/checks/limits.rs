@@ -1,4 +1,6 @@
-//! Checks of the limits on prefixes, and of the reserve at the end of the quota.
+//! Checks of the limits on prefixes, and of the quota guard.
+
+use std::collections::BTreeSet;
 
 use limits::{Mode, Row};
 
@@ -15,12 +17,12 @@ pub(super) const RESERVE: Check = Check {
         cluster.measured().next()?;
         let refused = cluster
             .measured()
-            .find_map(|(_, metrics)| metrics.after.reserved_resource());
-        let finding = refused.map(|resource| {
-            let row = cluster.limits.iter().find(|row| row.mode == Mode::Reserve);
+            .flat_map(|(_, metrics)| metrics.after.refused_resources());
+        let findings = BTreeSet::from_iter(refused).into_iter().map(|resource| {
+            let row = cluster.limits.iter().find(|row| row.mode == Mode::Reserve && row.limit == resource);
             let text = format!(
-                "New {resource} are being refused, because they take up most of the store and it is nearly full. \
-                 Updates, deletions and other resources still work.{}",
+                "New {resource} are being refused, because they take up much of the store and it is nearly full. \
+                 Updates, deletions and small resources still work.{}",
                 row.map_or_else(String::new, refusals)
             );
             Finding::new(Severity::Error, "", text)
@@ -31,7 +33,7 @@ pub(super) const RESERVE: Check = Check {
                 )
                 .advise("If you need them all, raise --quota-backend-bytes. See docs/runbooks/full-database.md.")
         });
-        Some(finding.into_iter().collect())
+        Some(findings.collect())
     },
 };
 

@@ -10,7 +10,7 @@ const LIMIT: &str = "A request that one member accepts may be refused by another
 const HISTORY: &str = "How much history is kept depends on which member is the leader.";
 
 /// The flags that should be equal on all members, each with the consequence of a mismatch.
-const SHARED: [(&str, &str); 11] = [
+const SHARED: [(&str, &str); 9] = [
     (
         QUOTA,
         "The member with the smallest quota will stop writes for the whole cluster.",
@@ -20,10 +20,8 @@ const SHARED: [(&str, &str); 11] = [
     ("max-request-bytes", LIMIT),
     ("max-txn-ops", LIMIT),
     ("auto-compaction-retention", HISTORY),
-    ("auto-compaction-guard", HISTORY),
-    ("auto-compaction-when-full", HISTORY),
     ("limits-file", LIMIT),
-    ("quota-reserve", LIMIT),
+    ("quota-guard", "The guard only acts if all voters have it on."),
     (
         "feature-gates",
         "The cluster's behaviour depends on which member leads or responds.",

@@ -113,11 +113,11 @@ fn write_limits(text: &mut Text, shared: &member::Shared, with_names: bool) {
         text.labelled("mainstay_limits_refusals_total", &format!("mode=\"{name}\""), shared.limits.refusals(mode));
     }
     text.gauge("mainstay_limits_file_invalid", "Whether --limits-file can't be used, so that the previous limits stay in force.", u8::from(report.problem.is_some()));
-    text.head("mainstay_quota_reserve_refusing", "gauge", "The Kubernetes resource whose new objects are refused.");
-    if let Some(resource) = shared.limits.reserved() {
-        text.labelled("mainstay_quota_reserve_refusing", &format!("resource=\"{}\"", label(&resource)), 1);
+    text.head("mainstay_quota_reserve_refusing", "gauge", "The Kubernetes resources whose new objects are refused.");
+    for row in report.rows.iter().filter(|row| row.mode == Mode::Reserve) {
+        text.labelled("mainstay_quota_reserve_refusing", &format!("resource=\"{}\"", label(&row.limit)), 1);
     }
-    text.counter("mainstay_emergency_compactions_total", "Compactions that kept less than ten minutes of history, so that writes could go on.", shared.counters.emergency_compactions.get());
+    text.counter("mainstay_emergency_compactions_total", "Compactions that the quota guard has proposed, so that writes could go on.", shared.counters.emergency_compactions.get());
 }
 
 #[rustfmt::skip]

@@ -43,7 +43,16 @@ pub async fn respond(front: Rc<Front>, request: HttpRequest, responder: Responde
                 .backups
                 .as_ref()
                 .and_then(|status| mutex::lock(status).guard.digest_if_used());
+            let quota = front
+                .common
+                .shared
+                .own_guarded_quota
+                .map(|bytes| bytes.to_string());
             typed(JSON, version_text(&front.common.shared))
+                .with(
+                    crate::peer_kinds::QUOTA_GUARD_HEADER,
+                    quota.as_deref().unwrap_or("off"),
+                )
                 .with(crate::peer_kinds::LOCK_RULES_HEADER, "1")
                 .with(crate::peer_kinds::REPLICAS_HEADER, "1")
                 .with(crate::fencing::STANDING_HEADER, &front.common.fencing.header())

@@ -385,29 +385,6 @@ pub(super) fn size_before(node: &Node, key: &[u8]) -> Size {
     }
 }
 
-/// The key that has the byte `offset`, if the existing keys are laid end to end with their [`Size::stored_bytes`].
-pub(super) fn key_at(node: &Node, mut offset: u64) -> Option<Vec<u8>> {
-    let mut has_offset = |size: Size| match offset.checked_sub(size.stored_bytes()) {
-        Some(rest) => {
-            offset = rest;
-            false
-        }
-        None => true,
-    };
-    match node {
-        Node::Leaf(leaf) => {
-            Some(leaf.key((0..leaf.len()).find(|position| has_offset(leaf.size(*position)))?))
-        }
-        Node::Branch(branch) => {
-            let child = branch
-                .children
-                .iter()
-                .find(|child| has_offset(child.totals.size()))?;
-            key_at(&child.node, offset)
-        }
-    }
-}
-
 /// Calls `each` with the positions of the range in each leaf that has a revision above `newer_than`, until it returns
 /// `false`. Returns `false` then, and when the range ends.
 pub(super) fn walk(

@@ -192,11 +192,6 @@ impl KeyIndex {
         )
     }
 
-    /// See [`crate::Reader::middle_key`].
-    pub(crate) fn middle_key(&self) -> Option<Vec<u8>> {
-        branch::key_at(&self.root, self.size_before(None).stored_bytes() / 2)
-    }
-
     /// The state of a key at revision `at`, if it existed.
     pub fn get(&self, key: &[u8], at: Revision) -> Option<KeyInfo> {
         let leaf = self.leaf_of(key);

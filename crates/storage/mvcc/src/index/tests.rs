@@ -183,15 +183,6 @@ fn compare_sizes(index: &KeyIndex, model: &Model, end: &[u8]) {
     };
     assert_eq!(index.size_before(Some(end)), size_before(Some(end)));
     assert_eq!(index.size_before(None), size_before(None));
-    let half = size_before(None).stored_bytes() / 2;
-    match index.middle_key() {
-        Some(key) => {
-            let [before, with] =
-                [&key, &[&key[..], &[0]].concat()].map(|end| size_before(Some(end)).stored_bytes());
-            assert!((before..with).contains(&half));
-        }
-        None => assert_eq!(half, 0),
-    }
 }
 
 /// Compares the results of all queries for random keys and revisions.

@@ -22,5 +22,5 @@ pub use config::{LogConfig, Rotation, parse_level};
 pub use gocompat::log::Level;
 pub use gocompat::zap::{Style, timestamp};
 pub use log::{Line, Log};
-pub use sink::Output;
+pub use sink::{Followed, Output};
 pub use systemd::{notify_systemd, notify_systemd_status};

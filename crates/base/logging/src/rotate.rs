@@ -64,6 +64,10 @@ impl RotatedFile {
         Ok(())
     }
 
+    pub(super) fn file(&self) -> Option<&File> {
+        self.open.as_ref().map(|(file, _)| file)
+    }
+
     pub(super) fn sync(&self) -> io::Result<()> {
         self.open.iter().try_for_each(|(file, _)| file.sync_data())
     }

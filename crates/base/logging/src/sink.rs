@@ -3,7 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 
 use gocompat::of_system;
 
@@ -27,6 +27,16 @@ pub struct Output {
     /// `None` until a pipe has a reader.
     place: Option<Place>,
     name: String,
+    rotation: Option<Rotation>,
+}
+
+/// What has become of the file of an [`Output`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Followed {
+    /// It still exists, perhaps under another name.
+    Kept,
+    /// It is gone with its lines.
+    Deleted,
 }
 
 impl Output {
@@ -59,7 +69,41 @@ impl Output {
             }
         };
         let name = name.to_owned();
-        Ok(Output { place, name })
+        Ok(Output {
+            place,
+            name,
+            rotation,
+        })
+    }
+
+    /// Opens the name again if it no longer leads to our file, as after logrotate.
+    ///
+    /// # Errors
+    /// If that fails. The next call tries again.
+    pub fn follow_name(&mut self) -> io::Result<Followed> {
+        let file = match &self.place {
+            Some(Place::File(file)) => Some(file),
+            Some(Place::Rotated(rotated)) => rotated.file(),
+            _ => None,
+        };
+        let Some(ours) = file
+            .map(File::metadata)
+            .transpose()?
+            .filter(|ours| ours.is_file())
+        else {
+            return Ok(Followed::Kept);
+        };
+        if std::fs::metadata(&self.name)
+            .is_ok_and(|named| (named.dev(), named.ino()) == (ours.dev(), ours.ino()))
+        {
+            return Ok(Followed::Kept);
+        }
+        *self = Output::open_private(&self.name, self.rotation)?;
+        Ok(if ours.nlink() == 0 {
+            Followed::Deleted
+        } else {
+            Followed::Kept
+        })
     }
 
     /// Writes whole lines, of at most a mebibyte in all.

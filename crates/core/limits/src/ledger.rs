@@ -214,7 +214,7 @@ impl Limits {
 
     /// Checks a write against the rule of the quota guard.
     fn guard_quota(&self, attempt: &Attempt<'_>, charge: &mut Charge) -> Result<(), Status> {
-        let size = larger_branch(attempt.puts, Put::size);
+        let size = larger_branch(attempt.puts, |put| put.size());
         let earlier = charge.hold(&self.in_flight, size);
         let Some(fullness) = lock(&self.fullness).map(|it| it.plus(earlier.stored_bytes())) else {
             return Ok(());

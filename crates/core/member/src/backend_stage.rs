@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use gocompat::log::LogLine;
 use types::LogIndex;
 
 use crate::error::invariant;
@@ -67,11 +66,10 @@ impl BackendStage {
             member: self.shared.member_id,
             position,
         };
-        if let Err(error) = marker.write(&record) {
-            router.log(
-                LogLine::warn("failed to record the position in the journal")
-                    .with("error", error.to_string()),
-            );
-        }
+        self.shared.chores.report(
+            "record the position in the journal",
+            &marker.write(&record),
+            router,
+        );
     }
 }

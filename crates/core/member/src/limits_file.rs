@@ -65,15 +65,13 @@ impl LimitsFile {
             let found = Some(read(disk, path));
             if std::mem::replace(&mut self.last, found) == self.last && self.last != self.judged {
                 self.judged.clone_from(&self.last);
-                report.problem = self
+                let adopted = self
                     .adopt(disk, config, shared, log)
-                    .err()
-                    .map(|problem| format!("{}: {problem}", path.display()));
-                if let Some(problem) = &report.problem {
-                    let line =
-                        LogLine::warn("cannot use --limits-file, so the previous limits stay in force");
-                    log.log(line.with("error", problem.clone()));
-                }
+                    .map_err(|problem| format!("{}: {problem}", path.display()));
+                shared
+                    .chores
+                    .report("take new limits from --limits-file", &adopted, log);
+                report.problem = adopted.err();
                 self.report_at = now;
             }
         }

@@ -24,12 +24,14 @@ pub use state_machine::Member as MemberInfo;
 use types::{LogIndex, MemberId};
 
 use crate::availability::Availability;
+use crate::chores::Chores;
 use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
 use crate::inflight_commit::InflightCommit;
 use crate::interest::Interest;
 use crate::password_sources::PasswordSources;
 use crate::raft_status::RaftStatus;
+use crate::request_failures::RequestFailures;
 use crate::tokens::Tokens;
 use crate::version_monitor;
 use crate::void_entries::VoidEntries;
@@ -100,6 +102,10 @@ pub struct Shared {
     pub memory: Budget,
     /// Decides which writes are refused because their prefix is too large.
     pub limits: limits::Limits,
+    /// The kinds of request that are failing.
+    pub request_failures: RequestFailures,
+    /// The background jobs that are failing.
+    pub chores: Chores,
     /// This member's quota in bytes, if it has the quota guard on.
     pub own_guarded_quota: Option<u64>,
     /// The same for the other members, as they have last announced it.
@@ -223,6 +229,8 @@ impl Shared {
             counters: StageCounters::default(),
             memory: Budget::default(),
             limits: limits::Limits::default(),
+            request_failures: RequestFailures::default(),
+            chores: Chores::default(),
             own_guarded_quota: None,
             guarded_quotas: Mutex::default(),
             limits_report: ArcSwap::default(),

@@ -62,7 +62,6 @@ pub struct WalStage {
     /// When to next check that the WAL's segment files haven't been moved or deleted. Each sync does this check too.
     check_at: Instant,
     scrubbing: scrubbing::Scrubbing,
-    failures: Failures,
     /// The sequence number of the last write that has been appended but not yet synced.
     unsynced: Option<u64>,
     /// Peer messages to send after the next sync.
@@ -73,14 +72,10 @@ pub struct WalStage {
     received: LogIndex,
 }
 
-/// Records which failures have already been logged. The failing actions are retried often, so we log a failure once and
-/// then stay quiet until that action has succeeded.
-#[derive(Debug, Default)]
-struct Failures {
-    segment: bool,
-    spare: bool,
-    snapshot: bool,
-}
+/// See [`crate::Chores`].
+const BEGIN_SEGMENT: &str = "begin a new WAL segment";
+const PREALLOCATE: &str = "preallocate a WAL segment";
+const SAVE_SNAPSHOT: &str = "save a snapshot file";
 
 impl WalStage {
     pub(crate) fn new(
@@ -104,7 +99,6 @@ impl WalStage {
             segment_at: Instant::default(),
             check_at: Instant::default(),
             scrubbing: scrubbing::Scrubbing::default(),
-            failures: Failures::default(),
             unsynced: None,
             messages: Vec::new(),
             snapshot: None,
@@ -366,16 +360,14 @@ impl WalStage {
         match cut {
             Ok(false) => {}
             Ok(true) => {
-                self.failures.segment = false;
+                self.shared.chores.succeeded(BEGIN_SEGMENT, router);
                 router.log(LogLine::info("created a new WAL segment"));
             }
             Err(error) if error.is_poison() => return self.fail(&error, router),
             // Keep appending to the old segment for now. We try to start a new segment again after a later batch.
             Err(error) => {
                 self.segment_at = now + SPARE_RETRY;
-                warn_once(&mut self.failures.segment, router, || {
-                    LogLine::warn("failed to begin a new WAL segment").with("error", error.to_string())
-                });
+                self.shared.chores.failed(BEGIN_SEGMENT, &error, router);
             }
         }
         let Some(wal) = &mut self.wal else { return };
@@ -395,15 +387,13 @@ impl WalStage {
         let Some(wal) = &mut self.wal else { return };
         match made {
             Ok(spare) => {
-                self.failures.spare = false;
+                self.shared.chores.succeeded(PREALLOCATE, router);
                 wal.put_spare(spare);
             }
             Err(error) => {
                 wal.spare_failed();
                 self.spare_at = now + SPARE_RETRY;
-                warn_once(&mut self.failures.spare, router, || {
-                    LogLine::warn("failed to preallocate a WAL segment").with("error", error.to_string())
-                });
+                self.shared.chores.failed(PREALLOCATE, &error, router);
             }
         }
     }
@@ -435,19 +425,11 @@ impl WalStage {
         let saved = result.is_ok();
         match result {
             Ok(()) => {
-                self.failures.snapshot = false;
+                self.shared.chores.succeeded(SAVE_SNAPSHOT, router);
                 router.log(LogLine::info("saved snapshot to disk").with("snapshot-index", file.index));
             }
             Err(error) if error.is_no_space() || error.is_no_descriptor() => {
-                let what = match error.is_no_space() {
-                    true => "no space for a snapshot; it is tried again later",
-                    false => "no file descriptor for a snapshot; it is tried again later",
-                };
-                warn_once(&mut self.failures.snapshot, router, || {
-                    LogLine::warn(what)
-                        .with("snapshot-index", file.index)
-                        .with("error", error.to_string())
-                });
+                self.shared.chores.failed(SAVE_SNAPSHOT, &error, router);
             }
             Err(error) => return self.fail(&error, router),
         }
@@ -524,13 +506,6 @@ impl WalStage {
         router.log(LogLine::new(Level::Error, "failed to write the WAL").with("error", error.to_string()));
         let fatal = Fatal::new(&self.wal_dir.display().to_string(), error).with_repair(error.is_damage());
         fail(&self.shared, router, fatal);
-    }
-}
-
-/// Logs a failure unless it was logged before.
-fn warn_once(was_logged: &mut bool, router: &dyn Router, line: impl FnOnce() -> LogLine) {
-    if !std::mem::replace(was_logged, true) {
-        router.log(line());
     }
 }
 

@@ -288,7 +288,7 @@ fn a_failure_on_a_full_disk_is_logged_once() {
         snapshot_count: 5,
         ..config()
     };
-    let snapshot = "no space for a snapshot; it is tried again later";
+    let snapshot = "failed to save a snapshot file";
     check_logged_once(&snapshots, 0, 10, snapshot, "saved snapshot to disk");
 }
 

@@ -7,10 +7,12 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod allowances;
 mod authors;
 pub mod history;
 mod line;
 mod log;
+mod txn;
 
 pub use authors::{Authors, Cut, Seen};
 pub use line::{Call, Outcome};

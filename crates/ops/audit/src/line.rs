@@ -6,14 +6,16 @@ use std::io::Write;
 use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
-use api::etcdserverpb as pb;
 use api::method::Method;
 use api::raftpb::ConfChange;
 use console_values::{SECRET_NAME_PREFIXES, is_deceptive};
 use mvcc::EventKind;
 use prost::Message;
+use prost::bytes::Bytes;
 use state_machine::EntryKind;
 use state_machine::author::{Change, Proposal, fields};
+
+use crate::txn;
 
 /// Longer keys and names are cut off.
 const TEXT_BYTES_MAX: usize = 512;
@@ -21,8 +23,8 @@ const TEXT_BYTES_MAX: usize = 512;
 const KEYS_MAX: usize = 128;
 /// A list also ends once it has this many bytes, so that a line fits into a datagram for systemd's journal.
 const LIST_BYTES_MAX: usize = 32 << 10;
-/// How deep we look into nested transactions for a request's keys.
-const DEPTH_MAX: usize = 3;
+/// The keys and ranges of a transaction take as many lines as they need, with this many in each.
+const TOUCHED_PER_LINE: usize = 8;
 
 /// A client's request, as the member that received it sees it.
 #[derive(Clone, Copy)]
@@ -31,7 +33,7 @@ pub struct Call<'a> {
     pub name: Option<&'a str>,
     /// The method.
     pub method: Method,
-    /// The encoded request.
+    /// The encoded request. For a watch, it is the `WatchCreateRequest`.
     pub request: &'a [u8],
     /// The user, or the common name of the certificate. May be empty.
     pub user: &'a str,
@@ -44,8 +46,8 @@ pub struct Call<'a> {
 /// How a call has ended.
 #[derive(Clone, Copy)]
 pub enum Outcome<'a> {
-    /// It has succeeded.
-    Done,
+    /// It has succeeded, with this encoded response. Only that of a transaction is used.
+    Done(&'a [u8]),
     /// A permission, a password or a limit stood in its way.
     Refused(&'a str),
     /// It has failed for another reason.
@@ -172,6 +174,23 @@ impl<'a> Line<'a> {
         self.0.push(b'"');
     }
 
+    /// Adds the single keys among `touched` as `keys`, and the others as `ranges`, which are pairs of a start and an end.
+    fn touched(&mut self, touched: &[(Bytes, Bytes)]) {
+        let (keys, ranges): (Vec<_>, Vec<_>) = touched.iter().partition(|(_, end)| end.is_empty());
+        self.list("keys", keys.iter().map(|(key, _)| &key[..]));
+        if !ranges.is_empty() {
+            self.name("ranges");
+            for (at, (start, end)) in ranges.into_iter().enumerate() {
+                self.0.extend_from_slice(if at == 0 { b"[[" } else { b",[" });
+                self.string(start);
+                self.0.push(b',');
+                self.string(end);
+                self.0.push(b']');
+            }
+            self.0.push(b']');
+        }
+    }
+
     fn list<'k>(&mut self, name: &str, keys: impl Iterator<Item = &'k [u8]>) {
         let mut keys = keys.take(KEYS_MAX).peekable();
         if keys.peek().is_some() {
@@ -234,7 +253,9 @@ pub(crate) fn change(
 ) {
     let is_membership = change.entry.kind == EntryKind::ConfChange;
     let method = method_of(proposal.field).filter(|method| !lists_alarms(*method, proposal.request));
-    if change.is_refused || method.is_none() && !is_membership {
+    // Even a stranger may send a transaction without keys.
+    let is_void = matches!(method, Some(Method::Txn | Method::DeleteRange)) && change.events.is_empty();
+    if change.is_refused || is_void || method.is_none() && !is_membership {
         return;
     }
     let unix_ms = proposal.stamp.map_or(now, |stamp| stamp.unix_ms);
@@ -277,27 +298,36 @@ pub(crate) fn change(
     line.end();
 }
 
-/// Appends the line for a call.
+/// Appends the lines for a call.
 pub(crate) fn call(out: &mut Vec<u8>, times: &mut Times, call: &Call<'_>, now: u64) {
-    let line = &mut Line::begin(out, times, now, call.name.unwrap_or(name_of(call.method)));
-    line.text("user", call.user.as_bytes()).address(call.address);
-    // A client can repeat and split nested fields, so we let the decoder decide what it has asked for.
-    let normal = match call.method {
-        Method::Txn => pb::TxnRequest::decode(call.request)
-            .map(|txn| txn.encode_to_vec())
-            .ok(),
-        Method::Watch => pb::WatchRequest::decode(call.request)
-            .map(|watch| watch.encode_to_vec())
-            .ok(),
-        _ => None,
+    let mut write = |add_subject: &dyn Fn(&mut Line<'_>)| {
+        let line = &mut Line::begin(out, times, now, call.name.unwrap_or(name_of(call.method)));
+        line.text("user", call.user.as_bytes()).address(call.address);
+        add_subject(line);
+        match call.outcome {
+            Outcome::Done(_) => line,
+            Outcome::Refused(why) => line.text("refused", why.as_bytes()),
+            Outcome::Failed(why) => line.text("error", why.as_bytes()),
+        }
+        .end();
     };
-    subject(line, call.method, normal.as_deref().unwrap_or(call.request));
-    match call.outcome {
-        Outcome::Done => line,
-        Outcome::Refused(why) => line.text("refused", why.as_bytes()),
-        Outcome::Failed(why) => line.text("error", why.as_bytes()),
+    match (call.method, call.outcome) {
+        (Method::Txn, Outcome::Done(response)) => {
+            for part in Vec::from_iter(txn::touched(call.request, Some(response))).chunks(TOUCHED_PER_LINE) {
+                write(&|line| line.touched(part));
+            }
+        }
+        // The client has learned nothing, so a sample will do.
+        (Method::Txn, _) => {
+            let first = Vec::from_iter(
+                txn::touched(call.request, None)
+                    .into_iter()
+                    .take(TOUCHED_PER_LINE),
+            );
+            write(&|line| line.touched(&first));
+        }
+        (method, _) => write(&|line| subject(line, method, call.request)),
     }
-    .end();
 }
 
 /// Adds what a request is about. The numbers are those of the fields in etcd's rpc.proto.
@@ -312,17 +342,8 @@ fn subject(line: &mut Line<'_>, method: Method, request: &[u8]) {
         |names: [&'static str; 3], at: u64| names.get(at as usize).map_or(&[][..], |name| name.as_bytes());
     match method {
         Method::Put => line.text("key", text(1)),
-        Method::Range | Method::RangeStream | Method::DeleteRange => {
+        Method::Range | Method::RangeStream | Method::DeleteRange | Method::Watch => {
             line.text("key", text(1)).text("range_end", text(2))
-        }
-        Method::Watch => line
-            .text("key", bytes(text(1), 1))
-            .text("range_end", bytes(text(1), 2)),
-        Method::Txn => {
-            let mut keys = Vec::new();
-            keys_of_txn(request, DEPTH_MAX, &mut keys);
-            line.list("keys", keys.into_iter());
-            line
         }
         Method::Compact => line.number("compact_revision", number(1)),
         Method::LeaseGrant => line.id("lease", number(2)).number("ttl", number(1)),
@@ -363,27 +384,10 @@ fn subject(line: &mut Line<'_>, method: Method, request: &[u8]) {
     };
 }
 
-/// Collects the first key of each comparison and operation of a transaction.
-fn keys_of_txn<'a>(txn: &'a [u8], depth: usize, keys: &mut Vec<&'a [u8]>) {
-    for (list, _, item) in fields(txn).take(3 * KEYS_MAX) {
-        let (message, field) = match (list, fields(item).next()) {
-            (1, _) => (item, 3),
-            (2 | 3, Some((4, _, nested))) if depth > 0 && keys.len() < KEYS_MAX => {
-                keys_of_txn(nested, depth - 1, keys);
-                continue;
-            }
-            (2 | 3, Some((1..=3, _, operation))) => (operation, 1),
-            _ => continue,
-        };
-        let key = fields(message)
-            .find(|found| found.0 == field)
-            .map(|(.., key)| key);
-        keys.extend(key.filter(|key| keys.len() < KEYS_MAX && !keys.contains(key)));
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use api::etcdserverpb as pb;
+
     use super::*;
 
     #[test]

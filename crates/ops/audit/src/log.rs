@@ -13,11 +13,12 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::method::Method;
-use logging::{Output, Rotation};
+use logging::{Followed, Output, Rotation};
 use mutex::lock;
 use state_machine::author::{Change, Proposal};
 use types::LogIndex;
 
+use crate::allowances::Allowances;
 use crate::line::{self, Call, Line, Outcome, Times};
 
 /// The most bytes that wait in memory. Calls may only use half of them.
@@ -29,8 +30,6 @@ const GATHERING: Duration = Duration::from_millis(200);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long the data file waits for the log.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Token buckets for the failed calls of strangers and of users: the burst in bytes, and the bytes per second.
-const FAILURE_RATES: [(u64, u64); 2] = [(64 << 10, 250), (1 << 20, 5000)];
 
 /// The flags that begin with `--audit-log`.
 #[derive(Clone, Debug, Default)]
@@ -80,8 +79,7 @@ struct State {
     synced: LogIndex,
     /// Dropped calls that no line has reported yet.
     unreported_calls: u64,
-    /// For each of [`FAILURE_RATES`], the time at which the bucket will be full again.
-    full_at_ms: [u64; 2],
+    allowances: Allowances,
     status: Status,
     is_urgent: bool,
     is_closed: bool,
@@ -196,16 +194,19 @@ impl Log {
         if state.bytes == 0 {
             self.changed[0].notify_one();
         }
-        let bucket = (!matches!(call.outcome, Outcome::Done)).then_some(usize::from(!call.user.is_empty()));
-        if state.bytes >= QUEUE_BYTES_MAX / 2 || bucket.is_some_and(|bucket| !state.has_tokens(bucket, now)) {
+        let has_failed = !matches!(call.outcome, Outcome::Done(_));
+        let client = has_failed
+            .then(|| state.allowances.admit(call.user, call.address, now))
+            .flatten();
+        if state.bytes >= QUEUE_BYTES_MAX / 2 || has_failed && client.is_none() {
             state.unreported_calls += 1;
             state.status.lost_calls += 1;
             return;
         }
         let before = state.bytes;
         state.push(|out, times| line::call(out, times, call, now));
-        if let Some(bucket) = bucket {
-            state.full_at_ms[bucket] += (state.bytes - before) as u64 * 1000 / FAILURE_RATES[bucket].1;
+        if let Some(client) = client {
+            state.allowances.charge(&client, state.bytes - before);
         }
     }
 
@@ -285,6 +286,13 @@ impl Log {
 
             let (began, mut written) = (std::time::Instant::now(), 0);
             let mut write = || {
+                if output.follow_name()? == Followed::Deleted {
+                    let mut gap = Vec::new();
+                    Line::begin(&mut gap, &mut Times::default(), now, "Gap")
+                        .text("file", b"deleted")
+                        .end();
+                    output.append(&gap)?;
+                }
                 while let Some(chunk) = chunks.front() {
                     output.append(chunk)?;
                     written += chunks.pop_front().map_or(0, |chunk: Vec<u8>| chunk.len());
@@ -343,14 +351,6 @@ impl State {
             });
             self.queued = self.seen;
         }
-    }
-
-    fn has_tokens(&mut self, bucket: usize, now: u64) -> bool {
-        let ((burst, rate), full_at) = (FAILURE_RATES[bucket], &mut self.full_at_ms[bucket]);
-        let empty_at = now + burst * 1000 / rate;
-        // The upper limit leaves room for the debt of a long line, and matters if the clock is set back.
-        *full_at = (*full_at).clamp(now, empty_at + burst * 1000 / rate);
-        *full_at < empty_at
     }
 }
 

@@ -3,7 +3,7 @@
 //! Every handler receives a [`Context`], which is its only way to reach the member. The only way to get a context is
 //! [`Context::authorize`], so a handler can't forget the check that its route requires.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use ::state_machine::{Auth, Caller};
@@ -65,7 +65,11 @@ pub(crate) struct Context<'a> {
     /// The `Set-Cookie` header of the response.
     pub new_cookie: OnceLock<String>,
     right: Right,
+    /// The smallest range with all the keys that the handler has looked at. Its end is as in [`Context::readable`].
+    read: Mutex<Option<KeyRange>>,
 }
+
+type KeyRange = (Vec<u8>, Option<Vec<u8>>);
 
 impl<'a> Context<'a> {
     /// Identifies the user, and fails unless the user has `right`. This is the only way to create a context.
@@ -110,6 +114,7 @@ impl<'a> Context<'a> {
             session,
             editing_token: header(headers, EDITING_HEADER).unwrap_or_default(),
             new_cookie: OnceLock::new(),
+            read: Mutex::default(),
             right,
         };
         context.caller = context.caller_of(context.user().as_deref());
@@ -146,6 +151,16 @@ impl<'a> Context<'a> {
                 self.editing().map(drop).ok_or_else(off)
             }
         }
+    }
+
+    /// Checks that there is memory for a large response. Status pages and edits don't ask, as they must work under any load.
+    pub fn check_memory(&self) -> Result<(), Error> {
+        let text = "The member is short of memory for large responses right now. Try again later.";
+        self.connection
+            .memory
+            .has_room()
+            .then_some(())
+            .ok_or_else(|| Error::new(Kind::Busy, text))
     }
 
     /// Checks that the settings and the state of the cluster allow editing.
@@ -195,9 +210,7 @@ impl<'a> Context<'a> {
     /// Adds a line to the audit log, as if the user had called `method` with `request`.
     pub fn audit(&self, name: &str, method: Method, request: &impl Message, outcome: audit::Outcome<'_>) {
         let is_wanted = |log: &&audit::Log| {
-            method == Method::Authenticate
-                || matches!(outcome, audit::Outcome::Refused(_))
-                || log.wants(method)
+            method != Method::Range || matches!(outcome, audit::Outcome::Refused(_)) || log.wants(method)
         };
         if let Some(log) = self.member.audit_log().filter(is_wanted) {
             let certificate = self
@@ -216,18 +229,36 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Records in the audit log that the user has read keys, or has tried to.
-    pub fn audit_read<T>(&self, name: &str, (key, range_end): (Bytes, Bytes), result: &Result<T, Error>) {
+    /// Notes that the handler looks at the keys from `start` up to `end`, or to the last one.
+    pub fn note_read(&self, start: &[u8], end: Option<&[u8]>) {
+        let mut read = lock(&self.read);
+        let (start, end) = match &*read {
+            Some((first, last)) => (
+                start.min(first),
+                end.zip(last.as_deref()).map(|(one, other)| one.max(other)),
+            ),
+            None => (start, end),
+        };
+        *read = Some((start.to_vec(), end.map(<[u8]>::to_vec)));
+    }
+
+    /// Records in the audit log which keys the user has read, or has tried to.
+    pub fn audit_read<T>(&self, name: &str, result: &Result<T, Error>) {
         let outcome = match result {
-            Ok(_) => audit::Outcome::Done,
+            Ok(_) => audit::Outcome::Done(&[]),
             Err(error) if matches!(error.kind, Kind::Denied | Kind::SignIn) => {
                 audit::Outcome::Refused(&error.message)
             }
-            Err(_) => return,
+            Err(_) => audit::Outcome::Failed("the request has failed"),
+        };
+        let (key, range_end) = match lock(&self.read).take() {
+            Some((key, Some(end))) if end.strip_suffix(&[0]) == Some(&key) => (key, Vec::new()),
+            Some((key, end)) => (key, end.unwrap_or(vec![0])),
+            None => Default::default(),
         };
         let request = api::etcdserverpb::RangeRequest {
-            key,
-            range_end,
+            key: key.into(),
+            range_end: range_end.into(),
             ..Default::default()
         };
         self.audit(name, Method::Range, &request, outcome);
@@ -244,9 +275,12 @@ impl<'a> Context<'a> {
     }
 
     fn checked(self) -> Result<Context<'a>, Error> {
+        if !self.caller.user.is_empty() {
+            self.connection.memory.log_in();
+        }
         let checked = self.check_right();
         if checked.is_err() {
-            self.audit_read("Console", Default::default(), &checked);
+            self.audit_read("Console", &checked);
         }
         checked.map(|()| self)
     }

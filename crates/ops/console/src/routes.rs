@@ -31,7 +31,7 @@ macro_rules! route {
 
 pub(crate) const ROUTES: &[Route] = &[
     route!("session", Right::Nothing, sign_in::session, Lane::Quick),
-    route!("sign-in", Right::Nothing, sign_in::sign_in, Lane::Password),
+    route!("sign-in", Right::Nothing, sign_in::sign_in, Lane::Quick),
     route!("sign-out", Right::Nothing, sign_in::sign_out, Lane::Quick),
     route!("health", Right::SignedIn, status::health, Lane::Status),
     route!("overview", Right::SignedIn, status::overview, Lane::Status),
@@ -92,6 +92,11 @@ pub(crate) const PEER_ROUTES: &[(&str, PeerHandler)] = &[
 
 type PeerHandler = fn(&State, &dyn Member) -> serde_json::Value;
 
+/// The names of all API calls.
+pub fn route_names() -> impl Iterator<Item = &'static str> {
+    ROUTES.iter().map(|route| route.name)
+}
+
 pub(crate) struct Route {
     pub name: &'static str,
     pub right: Right,
@@ -99,7 +104,7 @@ pub(crate) struct Route {
     pub run: fn(&Context<'_>, &[u8]) -> Result<Vec<u8>, Error>,
 }
 
-/// A class of requests. Each class runs on its own threads, so that heavy searches or password guessing can't delay the
+/// A class of requests. Each class runs on its own threads, so that heavy searches can't delay the
 /// Overview page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
@@ -110,8 +115,6 @@ pub enum Lane {
     Status,
     /// Requests that read or modify the store.
     Data,
-    /// Password checks.
-    Password,
 }
 
 fn run<Q: DeserializeOwned, R: Serialize>(

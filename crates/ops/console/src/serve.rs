@@ -3,7 +3,9 @@
 
 use std::time::Instant;
 
+use api::etcdserverpb::AuthenticateRequest;
 use bytes::Bytes;
+use doctor::Access;
 use http::header::{LOCATION, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
@@ -16,8 +18,7 @@ use crate::series::Period;
 use crate::source::{Connection, Member, PeerState};
 use crate::state::State;
 use crate::status::{self, Observer};
-use crate::wire::Key;
-use crate::{assets, guard};
+use crate::{assets, guard, sign_in};
 
 const BODY_BYTES_MAX: usize = 64 << 10;
 
@@ -25,23 +26,6 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 #[derive(Default)]
 pub struct Console {
     state: State,
-}
-
-/// The keys that a request is about.
-#[derive(serde::Deserialize)]
-struct Subject {
-    key: Option<Key>,
-    prefix: Option<Key>,
-}
-
-impl Subject {
-    fn range(self) -> (Bytes, Bytes) {
-        let end = self.prefix.as_ref().map(|prefix| client::prefix_end(&prefix.0));
-        (
-            self.key.or(self.prefix).unwrap_or_default().0,
-            end.unwrap_or_default().into(),
-        )
-    }
 }
 
 /// Whether a path belongs to the console.
@@ -58,6 +42,14 @@ impl Console {
     /// The class of a request, which determines the threads that should run it.
     pub fn lane(request: &Parts) -> Lane {
         route(request).map_or(Lane::Quick, |route| route.lane)
+    }
+
+    /// The password that the server has to check for [`Connection::login`], if this request is a sign-in.
+    pub fn password(connection: &Connection, request: &Parts, body: &[u8]) -> Option<AuthenticateRequest> {
+        route(request).filter(|route| route.name == "sign-in")?;
+        guard::check_origin(request, connection.tls).ok()?;
+        let sign_in::SignIn { user, password } = serde_json::from_slice(body).ok()?;
+        Some(AuthenticateRequest { name: user, password })
     }
 
     /// The size limit for a request's body, in bytes. Only a client with editing turned on may send a large value. This
@@ -93,23 +85,12 @@ impl Console {
             };
             guard::check_origin(request, connection.tls)?;
             let context = Context::authorize(&self.state, member, connection, &request.headers, route.right)?;
-            if context.user().is_some() {
-                connection.memory.log_in();
-            }
-            // When memory is short, we refuse only requests that read data. Status pages and edits must work under any
-            // load.
-            if route.lane == Lane::Data && route.right != Right::Editing && !connection.memory.has_room() {
-                return Err(Error::new(
-                    Kind::Busy,
-                    "The member is short of memory for large responses right now. Try again later.",
-                ));
+            if route.lane == Lane::Data && route.right != Right::Editing {
+                context.check_memory()?;
             }
             let result = (route.run)(&context, body);
-            if route.lane == Lane::Data && route.right != Right::Editing && member.audit_log().is_some() {
-                let range = serde_json::from_slice(body)
-                    .map(Subject::range)
-                    .unwrap_or_default();
-                context.audit_read(&format!("Console/{}", route.name), range, &result);
+            if route.lane == Lane::Data {
+                context.audit_read(&format!("Console/{}", route.name), &result);
             }
             let mut response = guard::json(result?);
             if let Some(Ok(cookie)) = context.new_cookie.get().map(HeaderValue::try_from) {
@@ -120,23 +101,51 @@ impl Console {
         result.map_or_else(|error| guard::refusal(&error), guard::protect)
     }
 
-    /// Authenticates a client of `mainstay doctor` and returns how much it may see. This needs no quorum, but may take
-    /// as long as hashing a password.
-    ///
-    /// # Errors
-    /// If the password is wrong, or too many attempts have failed.
-    pub fn access(
+    /// Runs `work` for the caller of one of our own gRPC methods, who must have `right`.
+    fn as_caller<T>(
         &self,
         member: &dyn Member,
         connection: &Connection,
-        authorization: &str,
-    ) -> Result<doctor::Access, Error> {
+        right: Right,
+        work: impl FnOnce(&Context<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let headers = http::HeaderMap::new();
         let context = Context::authorize(&self.state, member, connection, &headers, Right::Nothing)?;
-        crate::sign_in::access(&context, authorization)
+        let caller = sign_in::caller(&context)?;
+        work(&context.with_caller(caller, right)?)
     }
 
-    /// Answers `mainstay history`, whose client authenticates as for [`Console::access`].
+    /// How much a client of `mainstay doctor` may see. This needs no quorum.
+    ///
+    /// # Errors
+    /// If the password is wrong.
+    pub fn access(&self, member: &dyn Member, connection: &Connection) -> Result<Access, Error> {
+        self.as_caller(member, connection, Right::Nothing, |context| {
+            Ok(match context.auth.check_user(&context.caller) {
+                Ok(()) if context.is_root() => Access::Root,
+                Ok(()) => Access::User,
+                Err(_) => Access::Anonymous,
+            })
+        })
+    }
+
+    /// Checks that the client may carry out the administrative action `name`, and records that in the audit log.
+    ///
+    /// # Errors
+    /// Unless the client has the root role.
+    pub fn permit(&self, member: &dyn Member, connection: &Connection, name: &str) -> Result<(), Error> {
+        self.as_caller(member, connection, Right::Nothing, |context| {
+            let permitted = context.auth.check_root(&context.caller);
+            let outcome = match &permitted {
+                Ok(()) => audit::Outcome::Done(&[]),
+                Err(status) => audit::Outcome::Refused(&status.message),
+            };
+            context.audit(name, api::method::Method::Status, &(), outcome);
+            Ok(permitted?)
+        })
+    }
+
+    /// Answers `mainstay history`.
     ///
     /// # Errors
     /// If the client isn't a user, or the data can't be read. Keys that the user may not read are left out.
@@ -144,20 +153,14 @@ impl Console {
         &self,
         member: &dyn Member,
         connection: &Connection,
-        authorization: &str,
         query: &audit::history::Query,
     ) -> Result<audit::history::Page, Error> {
-        let headers = http::HeaderMap::new();
-        let context = Context::authorize(&self.state, member, connection, &headers, Right::Nothing)?;
-        let caller = crate::sign_in::caller(&context, authorization)?;
-        let context = context.with_caller(caller, Right::SignedIn)?;
-        let page = crate::keys::log::page(&context, query);
-        context.audit_read(
-            "History",
-            (query.key.clone().into(), query.range_end.clone().into()),
-            &page,
-        );
-        page
+        self.as_caller(member, connection, Right::SignedIn, |context| {
+            context.check_memory()?;
+            let page = crate::keys::log::page(context, query);
+            context.audit_read("History", &page);
+            page
+        })
     }
 
     /// Records events and time series. Call this periodically, waiting for [`Observer::PAUSE`] between calls.

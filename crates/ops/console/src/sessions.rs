@@ -1,10 +1,8 @@
-//! Keeps track of session tokens and editing tokens, and rate-limits sign-in attempts.
+//! Keeps track of session tokens and editing tokens.
 //!
 //! These tokens live only in this member's memory, and no other part of the server accepts them.
 
-use std::collections::{HashMap, VecDeque};
-use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,18 +17,10 @@ const TOKENS_MAX: usize = 4096;
 /// A limit per user keeps one user from evicting everyone else's tokens.
 const TOKENS_PER_USER_MAX: usize = 64;
 
-const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
-/// The limit on recent failed sign-in attempts for one user. It is counted separately for each client address, so that
-/// an attacker on another machine can't lock the user out.
-const ATTEMPTS_PER_USER_MAX: usize = 5;
-const ATTEMPTS_PER_ADDRESS_MAX: usize = 30;
-const ATTEMPTS_MAX: usize = 4096;
-
 #[derive(Default)]
 pub(crate) struct Sessions {
     pub signed_in: Tokens,
     pub editing: Tokens,
-    pub attempts: Attempts,
 }
 
 /// What a token stands for.
@@ -102,49 +92,6 @@ impl Tokens {
     }
 }
 
-/// The recent sign-in attempts that have failed or are still in progress. For each one, we keep its time, the client's
-/// network address and a hash of the user name.
-#[derive(Default)]
-pub(crate) struct Attempts {
-    recent: VecDeque<(Instant, Option<IpAddr>, u64)>,
-    hasher: RandomState,
-}
-
-impl Attempts {
-    /// Counts an attempt. Returns false if it exceeds a limit.
-    pub fn admit(&mut self, address: Option<IpAddr>, user: &str, now: Instant) -> bool {
-        let address = address.map(network_of);
-        self.recent.retain(|(at, ..)| now - *at < ATTEMPT_WINDOW);
-        let user = self.hasher.hash_one(user);
-        let of_address = self.recent.iter().filter(|(_, from, _)| *from == address);
-        let of_user = of_address.clone().filter(|(.., name)| *name == user);
-        if of_user.count() >= ATTEMPTS_PER_USER_MAX || of_address.count() >= ATTEMPTS_PER_ADDRESS_MAX {
-            return false;
-        }
-        if self.recent.len() == ATTEMPTS_MAX {
-            self.recent.pop_front();
-        }
-        self.recent.push_back((now, address, user));
-        true
-    }
-
-    pub fn succeeded(&mut self, address: Option<IpAddr>, user: &str) {
-        let address = address.map(network_of);
-        let user = self.hasher.hash_one(user);
-        self.recent
-            .retain(|(_, from, name)| (*from, *name) != (address, user));
-    }
-}
-
-/// The address under which a client's sign-in attempts are counted. For IPv6 this is the /64 network, because a host
-/// can usually choose the last 64 bits of its address.
-pub(crate) fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
-    }
-}
-
 /// 192 random bits in base64url.
 pub fn random_token() -> String {
     let mut bytes = [0; 24];
@@ -184,34 +131,10 @@ mod tests {
                 Some("eve".into()),
                 Bytes::new(),
                 SESSION_MAX,
-                start + ATTEMPT_WINDOW,
+                start + Duration::from_secs(60),
             );
         }
         assert!(tokens.find(&token, false, start).is_some());
         assert_eq!(tokens.0.len(), TOKENS_PER_USER_MAX + 1);
-    }
-
-    #[test]
-    fn the_addresses_of_an_ipv6_network_share_their_attempts() {
-        let (mut attempts, now) = (Attempts::default(), Instant::now());
-        let mut admit = |address: String| attempts.admit(address.parse().ok(), "root", now);
-        assert_eq!((0..99).filter(|n| admit(format!("2001:db8::{n}"))).count(), 5);
-        assert!(admit("2001:db8:0:1::1".to_owned()));
-        assert!((0..99).all(|n| admit(format!("::ffff:10.0.0.{n}"))));
-    }
-
-    #[test]
-    fn attempts_are_limited_by_user_and_by_address() {
-        let (mut attempts, now) = (Attempts::default(), Instant::now());
-        assert_eq!((0..99).filter(|_| attempts.admit(None, "root", now)).count(), 5);
-        attempts.succeeded(None, "eve");
-        assert_eq!(
-            (0..99)
-                .filter(|n| attempts.admit(None, &n.to_string(), now))
-                .count(),
-            25
-        );
-        assert!(attempts.admit(Some([10, 0, 0, 1].into()), "root", now));
-        assert!(attempts.admit(None, "root", now + ATTEMPT_WINDOW));
     }
 }

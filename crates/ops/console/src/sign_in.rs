@@ -1,14 +1,14 @@
 //! Handles signing in and out, and enabling editing for a session. Passwords are checked against this member's own copy
 //! of the user database, so that an operator can sign in without a quorum.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::auth::Claims;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use api::error::Code;
+use api::etcdserverpb::AuthenticateRequest;
 use bytes::Bytes;
 use config::ConsoleMode;
-use doctor::Access;
 use gocompat::log::LogLine;
 use mutex::lock;
 use serde::Deserialize;
@@ -19,12 +19,13 @@ use crate::commands::Ctl;
 use crate::context::{Context, cookie_name};
 use crate::error::{Error, Kind};
 use crate::sessions::{EDITING_MAX, Grant, SESSION_MAX};
+use crate::source::Login;
 use crate::wire::{Id, escape};
 
 #[derive(Deserialize)]
 pub(crate) struct SignIn {
-    user: String,
-    password: String,
+    pub user: String,
+    pub password: String,
 }
 
 #[derive(Deserialize)]
@@ -40,7 +41,7 @@ pub(crate) fn session(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Err
     ))
 }
 
-pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, Error> {
+pub(crate) fn sign_in(context: &Context<'_>, _: SignIn) -> Result<Value, Error> {
     if !context.auth.is_enabled() {
         return Ok(describe(context, None, None));
     }
@@ -51,13 +52,10 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
              the member with --console-insecure-sign-in.",
         ));
     }
-    let (hash, sessions) = (check_password(context, &request)?, &context.state.sessions);
-    let name = request.user.as_str();
-    let (mut sessions, now) = (lock(sessions), Instant::now());
+    let (user, hash) = accept_password(context)?;
+    let (mut sessions, now) = (lock(&context.state.sessions), Instant::now());
     sessions.signed_in.revoke(context.session_token);
-    let token = sessions
-        .signed_in
-        .grant(Some(name.into()), hash, SESSION_MAX, now);
+    let token = sessions.signed_in.grant(Some(user), hash, SESSION_MAX, now);
     set_cookie(context, &token);
     Ok(describe(
         context,
@@ -66,106 +64,79 @@ pub(crate) fn sign_in(context: &Context<'_>, request: SignIn) -> Result<Value, E
     ))
 }
 
-/// Determines how much a client of `mainstay doctor` may see. `authorization` is the value of the `Authorization`
-/// header. It holds a user name and password, or a signed token, or is empty.
-pub(crate) fn access(context: &Context<'_>, authorization: &str) -> Result<Access, Error> {
-    let caller = caller(context, authorization)?;
-    Ok(
-        match (context.auth.check_root(&caller), context.auth.check_user(&caller)) {
-            (Ok(()), _) => Access::Root,
-            (_, Ok(())) => Access::User,
-            _ => Access::Anonymous,
-        },
-    )
-}
-
-/// The user behind an `Authorization` header, or else behind the connection's certificate.
-pub(crate) fn caller(context: &Context<'_>, authorization: &str) -> Result<::state_machine::Caller, Error> {
-    let mut caller = context.caller.clone();
-    if context.auth.is_enabled() {
-        if let Some(encoded) = authorization.strip_prefix("Basic ") {
-            let pair = String::from_utf8(STANDARD.decode(encoded).unwrap_or_default()).unwrap_or_default();
-            let (user, password) = pair.split_once(':').unwrap_or_default();
-            check_password(
-                context,
-                &SignIn {
-                    user: user.to_owned(),
-                    password: password.to_owned(),
-                },
-            )?;
-            caller = context.caller_of(Some(user));
-        } else if let Some(token) = authorization.strip_prefix("Bearer ") {
-            let claims = context.member.shared().secrets().verify(token);
-            let current = claims.filter(|claims| claims.revision >= context.auth.revision());
-            caller = context.caller_of(current.as_ref().map(|claims| claims.user.as_str()));
+/// The caller of one of our own methods: the user behind its password or token, or else behind its certificate.
+pub(crate) fn caller(context: &Context<'_>) -> Result<::state_machine::Caller, Error> {
+    match context
+        .connection
+        .login
+        .as_ref()
+        .filter(|_| context.auth.is_enabled())
+    {
+        None => Ok(context.caller.clone()),
+        Some(Login::Password { .. }) => Ok(context.caller_of(Some(&accept_password(context)?.0))),
+        // As for a range request, the token must be as new as the users and roles.
+        Some(Login::Token(caller)) => {
+            let is_current =
+                caller.revision >= context.auth.revision() && context.auth.roles_of(&caller.user).is_ok();
+            Ok(if is_current {
+                caller.clone()
+            } else {
+                Default::default()
+            })
         }
     }
-    Ok(caller)
 }
 
-/// Checks a password, with a limit on failed attempts, and returns its stored hash.
-fn check_password(context: &Context<'_>, request: &SignIn) -> Result<Bytes, Error> {
-    let (sessions, address) = (&context.state.sessions, context.connection.address);
-    if !lock(sessions)
-        .attempts
-        .admit(address, &request.user, Instant::now())
-    {
-        let outcome = audit::Outcome::Refused("too many failed attempts");
-        context.audit("ConsoleSignIn", api::method::Method::Authenticate, &(), outcome);
-        return Err(Error::new(
-            Kind::Busy,
-            "Too many failed sign-in attempts. Try again in a minute.",
-        ));
-    }
+/// Returns the user and the stored hash if the request has come with the right password, and logs the attempt.
+fn accept_password(context: &Context<'_>) -> Result<(Arc<str>, Bytes), Error> {
+    let incorrect = || Error::new(Kind::SignIn, "Incorrect user name or password.");
+    let Some(Login::Password { user, hash }) = &context.connection.login else {
+        return Err(incorrect());
+    };
     // Don't log an unknown user name, because it may be a password that was typed into the wrong field.
-    let name = context
-        .auth
-        .roles_of(request.user.as_bytes())
-        .map_or("", |_| &request.user);
+    let name = context.auth.roles_of(user.as_bytes()).map_or("", |_| user);
     let log = |line: LogLine| {
         context
             .member
             .log(line.with("user", name).with("remote-addr", context.address()))
     };
-    let audit = |outcome| {
-        let login = api::etcdserverpb::AuthenticateRequest {
-            name: name.to_owned(),
-            ..Default::default()
-        };
-        context.audit(
-            "ConsoleSignIn",
-            api::method::Method::Authenticate,
-            &login,
-            outcome,
-        );
-    };
-    let Some(hash) = verify(context, request) else {
-        log(LogLine::warn("console sign-in failed"));
-        audit(audit::Outcome::Refused("incorrect user name or password"));
-        return Err(Error::new(Kind::SignIn, "Incorrect user name or password."));
-    };
-    log(LogLine::info("console sign-in"));
-    audit(audit::Outcome::Done);
-    lock(sessions).attempts.succeeded(address, name);
-    Ok(hash)
+    match hash {
+        Err(status) if matches!(status.code, Code::ResourceExhausted | Code::Unavailable) => Err(Error::new(
+            Kind::Busy,
+            "The member has too many passwords to check. Try again later.",
+        )),
+        Ok(hash)
+            if context.auth.password_hash(user.as_bytes()).as_ref() == Ok(hash) && issues_tokens(context) =>
+        {
+            log(LogLine::info("console sign-in"));
+            let login = AuthenticateRequest {
+                name: name.to_owned(),
+                ..Default::default()
+            };
+            context.audit(
+                "ConsoleSignIn",
+                api::method::Method::Authenticate,
+                &login,
+                audit::Outcome::Done(&[]),
+            );
+            Ok((user.clone(), hash.clone()))
+        }
+        _ => {
+            log(LogLine::warn("console sign-in failed"));
+            Err(incorrect())
+        }
+    }
 }
 
-/// Returns the user's stored password hash if the `Authenticate` RPC would accept the password.
-fn verify(context: &Context<'_>, request: &SignIn) -> Option<Bytes> {
+/// `Authenticate` refuses every password if this member's `--auth-token` can't issue tokens.
+fn issues_tokens(context: &Context<'_>) -> bool {
     let secrets = context.member.shared().secrets();
-    let Ok(hash) = context.auth.password_hash(request.user.as_bytes()) else {
-        // Take as long as a real comparison would, so that the response time doesn't reveal which users exist.
-        let _ = secrets.hash_password("");
-        return None;
-    };
-    // Like `Authenticate`, refuse every password if this member's `--auth-token` can't issue tokens.
     let claims = Claims {
-        user: request.user.clone(),
-        revision: context.auth.revision(),
+        user: String::new(),
+        revision: 0,
         binding: None,
     };
-    let makes_tokens = || secrets.token_prefix().is_some() || secrets.sign(&claims).is_ok();
-    (secrets.is_password(&request.password, &hash) && makes_tokens()).then_some(hash)
+    secrets.token_prefix().is_some() || secrets.sign(&claims).is_ok()
 }
 
 pub(crate) fn sign_out(context: &Context<'_>, _: IgnoredAny) -> Result<Value, Error> {

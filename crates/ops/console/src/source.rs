@@ -118,6 +118,22 @@ pub struct Connection {
     pub common_name: Option<Arc<str>>,
     /// The memory budget of the connection. The server charges it for each response.
     pub memory: budget::Budget,
+    /// What the member has made of the password or token in the current request.
+    pub login: Option<Login>,
+}
+
+/// Credentials that the member has checked, with the code and the limits of the etcd API.
+#[derive(Clone, Debug)]
+pub enum Login {
+    /// A password.
+    Password {
+        /// The name that the client has given.
+        user: Arc<str>,
+        /// The stored hash that the password has matched.
+        hash: Result<Bytes, Status>,
+    },
+    /// The caller that a token stands for. A refused token stands for nobody.
+    Token(::state_machine::Caller),
 }
 
 impl Connection {
@@ -166,6 +182,7 @@ mod tests {
             ("::ffff:127.0.0.1", false, true),
         ] {
             let connection = Connection {
+                login: None,
                 tls,
                 address: Some(address.parse().unwrap()),
                 common_name: None,

@@ -47,8 +47,8 @@ pub struct Host {
     pub takes_clients_for_peers: bool,
     /// Selected settings, by the names of their flags.
     pub settings: BTreeMap<String, String>,
-    /// Why the member can't use its `--limits-file`, with the path and the line.
-    pub limits_problem: Option<String>,
+    /// The background jobs that are failing, with their errors. Each completes the sentence "It fails to ...".
+    pub failing_jobs: BTreeMap<String, String>,
     /// `--doctor-ignore`.
     pub ignored: Vec<String>,
     /// What starts and stops the member.

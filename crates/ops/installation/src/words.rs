@@ -85,11 +85,18 @@ pub(crate) fn server_args(words: &[String]) -> Option<&[String]> {
     let name = program.rsplit('/').next()?;
     let args = match args.first() {
         Some(word) if word == "server" && name.starts_with("mainstay") => &args[1..],
-        _ if name == "etcd" || name.starts_with("mainstay") => args,
+        _ if name == "etcd" || name.starts_with("mainstay") && !has_command(args) => args,
         _ => return None,
     };
     let is_flag = |word: &String| word.starts_with('-');
     args.first().is_none_or(is_flag).then_some(args)
+}
+
+/// Whether some word is neither a flag nor the value of a server's flag, as in `mainstay --endpoints=a watch`.
+fn has_command(args: &[String]) -> bool {
+    let takes_value = |word: &str| word.starts_with('-') && config::is_flag(word.trim_start_matches('-'));
+    args.windows(2)
+        .any(|pair| !pair[1].starts_with('-') && !takes_value(&pair[0]))
 }
 
 /// Extracts the server's flags from a command. The command may run the server directly, through a wrapper such as

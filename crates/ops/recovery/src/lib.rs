@@ -29,6 +29,7 @@ pub mod inspect;
 mod local;
 mod members;
 pub mod new_cluster;
+mod owner;
 mod rebuild;
 mod recover;
 mod refusal;

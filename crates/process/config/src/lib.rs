@@ -470,6 +470,11 @@ fn not_yet(given: &Given) -> Option<&'static str> {
     }
 }
 
+/// Whether the server has a flag of this name, or has had one.
+pub fn is_flag(name: &str) -> bool {
+    flags::Target::find(name).is_some()
+}
+
 /// The smallest `--client-memory-limit`, in bytes, with which a member can serve a request of `max_request_bytes`, even
 /// if that request is encoded as JSON.
 pub fn client_memory_min(max_request_bytes: usize) -> usize {

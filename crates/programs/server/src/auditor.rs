@@ -1,7 +1,7 @@
 //! Connects the `audit` crate to a running member.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -31,7 +31,6 @@ pub struct Auditor {
     log: Log,
     /// Until this Unix time in milliseconds, the entries that the member applies are known to be fresh.
     prompt_until: AtomicU64,
-    are_authors_failing: AtomicBool,
 }
 
 impl Auditor {
@@ -84,7 +83,6 @@ impl Auditor {
             views: member.views.clone(),
             log: log.clone(),
             prompt_until: AtomicU64::new(0),
-            are_authors_failing: AtomicBool::new(false),
         });
         let view = member.views.load();
         auditor.authors.add_bound(view.revision, unix_ms());
@@ -123,15 +121,9 @@ impl Auditor {
     }
 
     /// Call this before the data file commits, since its entries won't be applied again after a crash.
-    pub fn before_commit(&self) {
+    pub fn before_commit(&self, chores: &member::Chores) {
         let flushed = self.authors.flush(self.views.load().compact_revision);
-        let was_failing = self.are_authors_failing.swap(flushed.is_err(), Ordering::Relaxed);
-        if let (Err(error), false) = (flushed, was_failing) {
-            self.log
-                .warn("failed to record the authors of new revisions")
-                .error(error)
-                .emit();
-        }
+        chores.report("record the authors of new revisions", &flushed, &self.log);
         self.audit_log.iter().for_each(|log| log.wait_for_sync());
     }
 
@@ -141,14 +133,14 @@ impl Auditor {
         client: &usage_stats::Client,
         method: Method,
         request: &[u8],
-        result: Result<(), &Status>,
+        result: Result<&[u8], &Status>,
     ) {
         let Some(log) = &self.audit_log else { return };
         let outcome = match result {
             Err(status) if is_refusal(status) => Outcome::Refused(&status.message),
             _ if !log.wants(method) => return,
             Err(status) => Outcome::Failed(&status.message),
-            Ok(()) => Outcome::Done,
+            Ok(response) => Outcome::Done(response),
         };
         log.call(&Call {
             name: None,
@@ -179,7 +171,14 @@ fn is_refusal(status: &Status) -> bool {
     matches!(
         status.code,
         Code::PermissionDenied | Code::Unauthenticated | Code::ResourceExhausted
-    ) || [error::AUTH_FAILED, error::USER_EMPTY].contains(status)
+    ) || [
+        error::AUTH_FAILED,
+        error::USER_EMPTY,
+        error::USER_NOT_FOUND,
+        error::AUTH_OLD_REVISION,
+        error::NO_PASSWORD_USER,
+    ]
+    .contains(status)
 }
 
 /// Keeps the member's stamps in step with the system's clock, which may be set at any time. It also notices when the

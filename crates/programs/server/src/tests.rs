@@ -1,5 +1,6 @@
 //! Tests of a complete server in this process, over real sockets.
 
+mod access;
 mod advisories;
 mod cancelled;
 mod compression;
@@ -157,7 +158,7 @@ impl Client {
     ) -> (Vec<Bytes>, Option<End>) {
         let mut requests = self.requests.clone();
         let content_type = match request.uri().path() {
-            doctor::EXAMINE_METHOD => "application/grpc+json",
+            path if crate::http::own_methods::PATHS.contains(&path) => "application/grpc+json",
             _ => "application/grpc",
         };
         let talk = async move {

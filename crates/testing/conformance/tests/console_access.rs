@@ -177,9 +177,10 @@ fn a_session_follows_the_changes_of_its_user() {
     ctl(&cluster, &["user add robot --no-password"]);
     let attempt = |user, password| tab.call("sign-in", json!({"user": user, "password": password}));
     assert_eq!(attempt("robot", ""), attempt("SECRET", ""));
+    // Nobody can lock root out by guessing, not even from the same address.
     assert_eq!(
         ["SECRET", "", "a", "b", "c", "pw"].map(|password| attempt("root", password).0),
-        [401, 401, 401, 401, 401, 429]
+        [401, 401, 401, 401, 401, 200]
     );
     let log = eventually("the failures are logged", || {
         Some(cluster.server(0).log()).filter(|log| log.matches("sign-in failed").count() == 7)

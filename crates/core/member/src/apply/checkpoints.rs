@@ -22,6 +22,7 @@ use crate::router::{Job, JobKind, Router};
 const SCAN_FACTOR: u64 = 8;
 /// The usual reason for a failure is a nearly full disk, which each attempt fills up for a moment.
 const RETRY_AFTER: Duration = Duration::from_secs(3600);
+const TASK: &str = "save an index checkpoint";
 
 #[derive(Default)]
 pub(super) struct Checkpoints {
@@ -189,6 +190,7 @@ impl ApplyStage {
             CheckpointDone::Saved(Ok(saved)) => {
                 (state.current, state.is_swept) = (Some(saved), false);
                 self.replica.machine.store().set_stamp(saved.stamp());
+                self.shared.chores.succeeded(TASK, router);
                 router.log(
                     LogLine::info("saved an index checkpoint")
                         .with("revision", saved.revision)
@@ -201,10 +203,7 @@ impl ApplyStage {
             CheckpointDone::Saved(Err(error)) => {
                 state.due_at.get_or_insert(self.now + RETRY_AFTER);
                 state.is_swept = false;
-                router.log(
-                    LogLine::warn("failed to save an index checkpoint; the next start may take longer")
-                        .with("error", error.to_string()),
-                );
+                self.shared.chores.failed(TASK, &error, router);
             }
         }
         Ok(())

@@ -738,8 +738,9 @@ impl ApplyStage {
         let (disk, config, shared) = (self.disk.clone(), self.config.clone(), self.shared.clone());
         let data_file_bytes = self.replica.machine.store().db().size();
         router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
-            let log = |removed: Result<Vec<std::path::PathBuf>, wal::Error>| match removed {
+            let log = |task, removed: Result<Vec<std::path::PathBuf>, wal::Error>| match removed {
                 Ok(paths) => {
+                    shared.chores.succeeded(task, router);
                     for path in paths {
                         router.log(LogLine::info("purged").with("path", path.display().to_string()));
                     }
@@ -749,15 +750,14 @@ impl ApplyStage {
                 Err(error @ wal::Error::Poisoned { .. }) => {
                     fail(&shared, router, Fatal::new("purge", &error))
                 }
-                Err(error) => {
-                    router.log(LogLine::warn("failed to purge files").with("error", error.to_string()));
-                }
+                Err(error) => shared.chores.failed(task, &error, router),
             };
             if shared.is_ready() {
                 crate::history::remove_markers(&*disk, &config);
             }
             if config.wals_max > 0 {
                 log(
+                    "purge files of the WAL",
                     wal::Segments::list(&*disk, &config.wal_dir()).and_then(|segments| {
                         let free_bytes = disk.free_bytes(&config.wal_dir());
                         let needed = shared.needed_segments(&segments, data_file_bytes, free_bytes);
@@ -765,11 +765,10 @@ impl ApplyStage {
                     }),
                 );
             }
-            log(wal::snapfile::purge(
-                &*disk,
-                &config.snap_dir(),
-                config.snapshots_max,
-            ));
+            log(
+                "purge files of old snapshots",
+                wal::snapfile::purge(&*disk, &config.snap_dir(), config.snapshots_max),
+            );
         }));
     }
 

@@ -28,6 +28,7 @@ const PROTECT_PAUSE: Duration = Duration::from_millis(50);
 /// A pause is at least this many times as long as its step, so that a slow disk is mostly left to the clients.
 const PAUSE_FACTOR: u32 = 9;
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+const TASK: &str = "check the data file";
 
 pub(super) struct Scrubbing {
     /// The pass that continues at `step_at`. Without one, a new scrub begins then.
@@ -139,13 +140,16 @@ impl ApplyStage {
     ) -> Result<(), ApplyError> {
         let took = self.now - self.scrubbing.stepping_since.take().unwrap_or(self.now);
         let (counters, interval) = (&self.shared.counters, self.config.data_check_interval);
+        if is_done.is_ok() {
+            self.shared.chores.succeeded(TASK, router);
+        }
         let pause = match (is_done, &*pass) {
             (Err(bbolt::Error::Corrupt { .. }), _) => {
                 self.report_damage(router);
                 return Ok(());
             }
             (Err(error @ bbolt::Error::Io { .. }), _) => {
-                router.log(LogLine::warn("failed to check the data file").with("error", error.to_string()));
+                self.shared.chores.failed(TASK, &error, router);
                 RETRY_AFTER
             }
             (Err(error), _) => return Err(mvcc::Error::Backend(error).into()),

@@ -101,6 +101,8 @@ pub(super) enum PasswordRequest {
     Change(pb::AuthUserChangePasswordRequest, Caller),
     /// Authenticate: checks the password.
     Check(LoginAttempt),
+    /// See [`Context::only_checks_password`].
+    OnlyCheck(LoginAttempt),
     /// An `Authenticate` call that is waiting for its token to be signed. Holds the response, which is complete except
     /// for the token.
     Sign(pb::AuthenticateResponse),
@@ -149,6 +151,14 @@ impl Frontend {
             Method::RoleRevokePermission => propose!(ROLE_REVOKE_PERMISSION, AuthRoleRevokePermissionRequest),
             Method::Authenticate => {
                 let request: pb::AuthenticateRequest = decode(raw)?;
+                if context.only_checks_password {
+                    let (attempt, secret) = self.attempt(request, context.client)?;
+                    let source = attempt.source.clone();
+                    let what = WaitFor::PasswordRequest(Box::new(PasswordRequest::OnlyCheck(attempt)));
+                    let id = self.wait(token, what, self.consensus_deadline(context));
+                    self.queue_password(&source, id, secret);
+                    return Ok(Outcome::Pending);
+                }
                 let read = Read::Authenticate(Box::new(request), context.client);
                 Ok(self.read_linearizable(token, read, context))
             }
@@ -203,6 +213,20 @@ impl Frontend {
         request: pb::AuthenticateRequest,
         client: Option<IpAddr>,
     ) -> Result<(), Status> {
+        let (attempt, secret) = self.attempt(request, client)?;
+        let source = attempt.source.clone();
+        if let Some(waiting) = self.waiting.get_mut(&id) {
+            waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Check(attempt)));
+        }
+        self.queue_password(&source, id, secret);
+        Ok(())
+    }
+
+    fn attempt(
+        &self,
+        request: pb::AuthenticateRequest,
+        client: Option<IpAddr>,
+    ) -> Result<(LoginAttempt, Secret), Status> {
         let view = self.views.peek();
         let auth = auth_of(&view)?;
         let found = auth.password_hash(request.name.as_bytes());
@@ -219,19 +243,14 @@ impl Frontend {
             Some(_) => request.name.clone(),
             None => String::new(),
         };
-        let source = Source::new(client, user);
         let attempt = LoginAttempt {
             name: request.name,
             hash: hash.clone().unwrap_or_default(),
-            source: source.clone(),
+            source: Source::new(client, user),
         };
-        if let Some(waiting) = self.waiting.get_mut(&id) {
-            waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Check(attempt)));
-        }
         // Truncate the password to bound memory use, because it stays in the queue even after its call has ended.
         let password = request.password.chars().take(PASSWORD_CHARS_MAX).collect();
-        self.queue_password(&source, id, Secret::Check { password, hash });
-        Ok(())
+        Ok((attempt, Secret::Check { password, hash }))
     }
 
     /// Starts the next password job unless one is already running, skipping requests whose clients have gone.
@@ -284,6 +303,10 @@ impl Frontend {
                 };
                 waiting.what = WaitFor::Granted(Box::new(attempt));
                 self.propose_waiting(id, field::AUTHENTICATE, &request, &Caller::default())
+            }
+            (PasswordRequest::OnlyCheck(attempt), SecretResult::Checked(Some(_))) => {
+                self.shared.password_sources.succeeded(&attempt.source);
+                return self.finish(id, Ok(attempt.hash));
             }
             (PasswordRequest::Sign(mut answer), SecretResult::Signed(Ok(token))) => {
                 answer.token = token;

@@ -102,13 +102,13 @@ impl Frontend {
             // Ignore the credentials, because clients keep sending their old token while they ask for a new one.
             context.credentials = None;
         }
-        self.last_user.clear();
         let checked = self.check_context(method, &message, &context);
         let answer = match checked.and_then(|()| self.identify(&context, waited != Waited::No)) {
             Ok(Identity::GrantedAt(index)) => {
                 return self.postpone_call(token, method, message, context, index);
             }
             Ok(Identity::Known(caller)) => {
+                self.attribute_to(token, &caller);
                 context.caller = caller;
                 let answer = match self.authorize(method, &message, &context.caller) {
                     Ok(()) if member_calls::changes_members(method) && self.shared.journal.is_some() => {
@@ -127,7 +127,6 @@ impl Frontend {
                     Ok(()) => self.dispatch(token, method, message, &context),
                     Err(status) => Err(self.first_error(method, &message).unwrap_or(status)),
                 };
-                self.last_user = context.caller.user;
                 if let Ok(Outcome::Pending) = answer
                     && let Some(waiting) = self.waiting.get_mut(&self.last_wait)
                     && waiting.caller == token
@@ -164,6 +163,9 @@ impl Frontend {
 
     /// The checks that apply to all methods (etcd: v3rpc/interceptor.go).
     fn check_context(&self, method: Method, message: &Bytes, context: &Context) -> Result<(), Status> {
+        if context.only_checks_password && method == Method::Authenticate {
+            return Ok(());
+        }
         if self.shared.awaits_promotion() && !context.is_health_check && !serves_as_learner(method, message) {
             return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
         }

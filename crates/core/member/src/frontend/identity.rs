@@ -19,7 +19,7 @@ use state_machine::{Auth, Caller};
 use types::LogIndex;
 
 use super::preliminary_read::PreliminaryRead;
-use super::{Context, Ending, Frontend, Outcome, Output, Token, WaitFor};
+use super::{Attribution, Context, Ending, Frontend, Outcome, Output, Token, WaitFor};
 
 /// The credentials of a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -209,6 +209,21 @@ impl Frontend {
         Ok(verified)
     }
 
+    pub(super) fn attribute_to(&mut self, token: Token, caller: &Caller) {
+        if !caller.user.is_empty() {
+            self.attribute(|| Attribution::User(token, caller.user.clone()));
+        }
+    }
+
+    /// The caller that a request would run as, unless its token is refused.
+    pub fn caller_of(&mut self, context: &Context, now: Instant) -> Option<Caller> {
+        self.set_time(now);
+        match self.identify(context, true) {
+            Ok(Identity::Known(caller)) => Some(caller),
+            _ => None,
+        }
+    }
+
     /// The name of the user whose valid token a request carries, if authentication is on.
     pub fn user_of(&mut self, context: &Context) -> Option<Arc<str>> {
         match self.identify(context, true) {
@@ -272,8 +287,6 @@ impl Frontend {
         let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));
         self.wait_for_grant(id, index);
         self.resume();
-        // `resume` may have handled other clients' requests, so don't attribute their user to this one.
-        self.last_user.clear();
     }
 
     /// Returns the next index that a postponed request should wait for, or `None` if the request should continue now. A

@@ -26,6 +26,7 @@ mod jobs;
 mod linearizable;
 mod maintenance;
 mod member_calls;
+mod outcomes;
 mod password_queue;
 mod peer_calls;
 mod pieces;
@@ -102,6 +103,9 @@ pub struct Context {
     /// Metadata `mainstay-compare: true`: the caller compares the members. It wants even an outvoted member's keys, and
     /// [`api::comparison::Reports`] in place of a hash.
     pub is_comparing: bool,
+    /// Makes `Authenticate` check the password against this member's own copy of the users, in any state of the cluster.
+    /// It then issues no token, and responds with the stored hash, which must not reach the client.
+    pub only_checks_password: bool,
     /// `None` if the client does not authenticate.
     pub credentials: Option<Arc<Credentials>>,
     /// The name in a certificate that isn't among the `credentials`. It only says who the author of a write is.
@@ -143,6 +147,15 @@ pub enum Ending {
     Unanswered,
     /// Anything else.
     Other,
+}
+
+/// What the frontend has found out about a request when it carried it out, which may be well after its arrival.
+#[derive(Debug)]
+pub enum Attribution {
+    /// A call or a stream runs as this user.
+    User(Token, Bytes),
+    /// A stream has asked for a watcher, and was permitted to create it or not.
+    Watcher(Token, api::etcdserverpb::WatchCreateRequest, Result<(), Status>),
 }
 
 /// Something that the front thread must do.
@@ -398,8 +411,8 @@ pub struct Frontend {
     streams_opened: u64,
     /// The ID of the most recently registered pending request.
     last_wait: u64,
-    last_user: Bytes,
-    last_watch: Option<Result<(), Status>>,
+    /// `None` unless somebody takes them.
+    attributions: Option<VecDeque<Attribution>>,
     hub: watch::Hub,
     outputs: VecDeque<Output>,
     to_raft: Vec<RaftRequest>,
@@ -459,8 +472,7 @@ impl Frontend {
             streams: IdMap::default(),
             streams_opened: 0,
             last_wait: 0,
-            last_user: Bytes::new(),
-            last_watch: None,
+            attributions: None,
             hub,
             outputs: VecDeque::new(),
             to_raft: Vec::new(),
@@ -519,15 +531,21 @@ impl Frontend {
         identity::auth_of(&self.views.peek()).is_ok_and(state_machine::Auth::is_enabled)
     }
 
-    /// The user who sent the last call or stream message. Empty if the request was anonymous, or if this member doesn't
-    /// know its auth token yet.
-    pub fn last_user(&self) -> &[u8] {
-        &self.last_user
+    /// Begins to record who sends which request. The caller must then drain [`Frontend::next_attribution`] before it
+    /// handles any result or output.
+    pub fn attribute_requests(&mut self) {
+        self.attributions = Some(VecDeque::new());
     }
 
-    /// If the last stream message asked for a new watcher, whether the client was permitted to create it.
-    pub fn last_watch(&self) -> Option<&Result<(), Status>> {
-        self.last_watch.as_ref()
+    /// See [`Frontend::attribute_requests`].
+    pub fn next_attribution(&mut self) -> Option<Attribution> {
+        self.attributions.as_mut()?.pop_front()
+    }
+
+    fn attribute(&mut self, attribution: impl FnOnce() -> Attribution) {
+        if let Some(attributions) = &mut self.attributions {
+            attributions.push_back(attribution());
+        }
     }
 
     /// Returns the total number of watchers, and details of up to `count_max` of them. If `key` is given, only watchers
@@ -536,12 +554,17 @@ impl Frontend {
         self.hub.list(key, count_max)
     }
 
+    /// Sets the time for the methods that don't take it.
+    pub fn set_time(&mut self, now: Instant) {
+        self.now = self.now.max(now);
+    }
+
     /// Cancels a pending call whose client has gone. If its entry has already reached a leader, it may still be
     /// applied.
     pub fn cancel(&mut self, token: Token) {
         if let Some(id) = self.calls.remove(&token) {
             self.withdraw(id);
-            self.forget(id);
+            self.abandon(id);
         }
     }
 
@@ -901,6 +924,7 @@ impl Frontend {
         let Some(waiting) = self.forget(id) else {
             return;
         };
+        self.count_outcome(&waiting, result.as_ref().err());
         let token = waiting.caller;
         let ending = match (&waiting.what, waiting.proposal.is_some(), applied) {
             (_, true, true) | (WaitFor::Compacted { .. }, false, true) => Ending::Applied,
@@ -1019,6 +1043,7 @@ impl Frontend {
     fn leader_changed(&mut self) {
         let leader = self.shared.raft_status.leader();
         if leader != MemberId::NONE {
+            self.shared.request_failures.forget();
             self.leader.elected_at = Some(self.now);
             self.leader.absent_checks = 0;
         }

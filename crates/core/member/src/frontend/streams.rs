@@ -277,8 +277,6 @@ impl Frontend {
     /// Handles a message from the client. Any error is reported later, by `stream_poll`.
     pub fn stream_message(&mut self, token: Token, message: Bytes, now: Instant) {
         self.begin(now);
-        self.last_user.clear();
-        self.last_watch = None;
         self.take_message(token, message, false);
     }
 
@@ -305,7 +303,7 @@ impl Frontend {
                 return self.postpone_message(token, memory.attach(message), index);
             }
             Ok(Identity::Known(caller)) => {
-                self.last_user = caller.user.clone();
+                self.attribute_to(token, &caller);
                 self.authorize(method, &message, &caller).map(|()| caller)
             }
             Err(status) => Err(status),
@@ -417,7 +415,7 @@ impl Frontend {
                     // A renewal that waited for a leader would extend the lease of a client that is gone.
                     let withdrawal = ApplyRequest::Withdraw { id: renewal.id };
                     self.to_apply.extend(renewal.ttl.is_none().then_some(withdrawal));
-                    self.forget(renewal.id);
+                    self.abandon(renewal.id);
                 }
             }
             // Nothing to clean up. A job that is still running drops its result when it finds that the stream is gone.
@@ -483,7 +481,9 @@ impl Frontend {
                     auth_of(&view)?.check_read(&caller, &watched_key(&create.key), &create.range_end)?;
                     Ok(caller)
                 });
-                self.last_watch = Some(permitted.as_ref().map(drop).map_err(Status::clone));
+                self.attribute(|| {
+                    super::Attribution::Watcher(token, create.clone(), permitted.clone().map(drop))
+                });
                 match permitted {
                     Ok(caller) => {
                         if let Some(stream) = self.streams.get_mut(&token) {
@@ -583,6 +583,7 @@ impl Frontend {
         let Some(waiting) = self.forget(id) else {
             return;
         };
+        self.count_outcome(&waiting, result.as_ref().err());
         let token = waiting.caller;
         let Some(Stream {
             kind: Kind::KeepAlive(keep_alive),

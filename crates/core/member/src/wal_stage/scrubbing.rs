@@ -19,6 +19,7 @@ use crate::router::{Job, JobKind, Router};
 const STEP_BYTES: u64 = 2 << 20;
 const STEP_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+const TASK: &str = "check or repair the WAL";
 
 #[derive(Default)]
 pub(super) struct Scrubbing {
@@ -122,6 +123,7 @@ impl WalStage {
             }
             Err(error) => return self.scrub_failed(&error, now, router),
         };
+        self.shared.chores.succeeded(TASK, router);
         (self.scrubbing.step, self.scrubbing.step_at) = (step, Some(now + pause));
     }
 
@@ -129,7 +131,7 @@ impl WalStage {
         if error.is_poison() {
             return self.fail(error, router);
         }
-        router.log(LogLine::warn("failed to check or repair the WAL").with("error", error.to_string()));
+        self.shared.chores.failed(TASK, error, router);
         self.scrubbing.step_at = Some(now + RETRY_AFTER);
     }
 }

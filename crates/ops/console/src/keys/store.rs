@@ -77,7 +77,8 @@ impl<'a> Store<'a> {
         // Keys whose names are secrets are hidden entirely. If we only masked them, a user could guess the names from
         // prefixes, cursors and counts.
         let mut public = Vec::new();
-        let mut start = Vec::new();
+        // The empty key is only the row with which a recovery has raised the revision.
+        let mut start = vec![0];
         for prefix in SECRET_NAME_PREFIXES {
             public.push(Span {
                 start,
@@ -148,10 +149,15 @@ impl<'a> Store<'a> {
             .is_some_and(|span| span.contains(key))
     }
 
+    fn note_read(&self, key: &[u8]) {
+        self.context.note_read(key, Some(&[key, &[0]].concat()));
+    }
+
     pub fn check_key(&self, key: &[u8]) -> Result<(), Error> {
         if key.is_empty() {
             return Err(Error::new(Kind::Invalid, "Enter a name for the key."));
         }
+        self.note_read(key);
         if self.may_read(key) {
             return Ok(());
         }
@@ -165,6 +171,7 @@ impl<'a> Store<'a> {
 
     fn readable_parts(&self, span: &Span) -> impl Iterator<Item = Span> {
         self.spend(self.readable.len());
+        self.context.note_read(&span.start, span.end.as_deref());
         self.readable
             .iter()
             .filter_map(|readable| readable.intersect(span))
@@ -340,6 +347,10 @@ impl<'a> Store<'a> {
             .context
             .view
             .history(from, to, HISTORY_LIMITS, &mut wanted, Wait::Block)?;
+        history
+            .events
+            .iter()
+            .for_each(|event| self.note_read(event.key()));
         let changes = history.events.iter().map(|event| Change::decode(event.kv()));
         Ok((changes.collect::<Result<_, _>>()?, history.next))
     }

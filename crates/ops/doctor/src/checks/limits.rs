@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use limits::{Mode, Row};
 
-use super::{Check, each, quoted};
+use super::{Check, quoted};
 use crate::finding::{Finding, Impact, Severity};
 
 /// How many prefixes get a finding of their own.
@@ -40,20 +40,11 @@ pub(super) const RESERVE: Check = Check {
 pub(super) const LIMITS: Check = Check {
     name: "limits",
     about: "Reports a note if a prefix uses 80 % of its limit in --limits-file, and a warning if a write has run into a \
-            limit in the last five minutes, or if a member can't use the file.",
+            limit in the last five minutes.",
     run: |cluster| {
-        let mut findings = each(cluster.hosts(), |(member, host)| {
-            let text = format!(
-                "{} keeps its previous limits, because it can't use {}.",
-                member.label(),
-                host.limits_problem.as_ref()?
-            );
-            let finding = Finding::new(Severity::Warning, &member.name, text)
-                .advise("Correct the file. The member needs no restart.");
-            Some(finding.run("mainstay ctl top limits", "shows the limits that are in force"))
-        })?;
+        cluster.hosts().next()?;
         let rows = cluster.limits.iter().filter(|row| row.mode != Mode::Reserve);
-        findings.extend(
+        let findings = Vec::from_iter(
             rows.filter(|row| row.is_hit() || row.used >= 0.8)
                 .take(PREFIXES_MAX)
                 .map(|row| {

@@ -25,6 +25,7 @@ mod settings;
 mod space;
 mod split;
 mod stopped;
+mod symptoms;
 mod usage;
 
 #[cfg(test)]
@@ -101,10 +102,12 @@ pub const CHECKS: &[Check] = &[
     disk::FULL,
     disk::STALLED,
     limits::RESERVE,
+    symptoms::REQUESTS,
     space::QUOTA,
     space::FORECAST,
     limits::LIMITS,
     audit::LOG,
+    symptoms::JOBS,
     machine::FREE,
     machine::MEMORY,
     settings::FORCE_NEW,

@@ -848,9 +848,24 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("audit-log", Severity::Warning, "m2 is falling behind", |c| {
         c.members[1].metrics = window("mainstay_audit_log_behind 1")
     }),
-    ("limits", Severity::Warning, "keeps its previous limits", |c| {
-        c.members[1].host.as_mut().unwrap().limits_problem = Some("/limits: line 2".into())
-    }),
+    (
+        "requests-failing",
+        Severity::Error,
+        "large writes of clients of m2 keep",
+        |c| c.members[1].metrics = window(r#"mainstay_requests_failing{kind="large writes"} 2"#),
+    ),
+    (
+        "requests-failing",
+        Severity::Warning,
+        "latest reads through m2",
+        |c| c.members[1].metrics = window(r#"mainstay_requests_failing{kind="reads"} 1"#),
+    ),
+    (
+        "job-failing",
+        Severity::Warning,
+        "m2 fails to purge files: no",
+        |c| c.members[1].host.as_mut().unwrap().failing_jobs = [("purge files".into(), "no".into())].into(),
+    ),
     ("limits", Severity::Note, "/a/ uses 85 % of its limit", |c| {
         let (prefix, used) = ("/a/".to_owned(), 0.85);
         c.limits.push(::limits::Row {

@@ -1,7 +1,7 @@
 //! Writes and checks the new member's files in staging directories, and then commits the swap with the old files. Up to
 //! that point, the old files are only read.
 
-use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::fs::lchown;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use crate::decision::{Plan, Source};
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::new_cluster::NewCluster;
+use crate::owner::copy_owner;
 use crate::refusal::Refusal;
 use crate::restore::Unfinished;
 use crate::snapshot::{SnapshotFile, copy_verified, has_digest};
@@ -254,14 +255,4 @@ impl Recovery<'_> {
 
 pub(super) fn unix_ms() -> u64 {
     backup::now().unsigned_abs() * 1000
-}
-
-/// Copies a file's owner when we run as root, so that the unprivileged member can use the files we create.
-fn copy_owner(from: &Path, to: &Path) -> Result<(), Error> {
-    if !rustix::process::geteuid().is_root() {
-        return Ok(());
-    }
-    from.metadata()
-        .and_then(|old| lchown(to, Some(old.uid()), Some(old.gid())))
-        .map_err(Error::at(to))
 }

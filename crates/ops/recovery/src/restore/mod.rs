@@ -183,6 +183,10 @@ impl Plan {
         let of_wal = &Error::at(&self.wal_dir);
         disk::create_dir_synced(&**disk, &disk::parent(&staged)).map_err(of_wal)?;
         new_cluster::write_wal(disk, &membership, self.own_id, &staged, &snap_dir)?;
+        // Root in a container may not be allowed to give files away, and etcdutl doesn't even try.
+        for dir in [&staged, &unfinished.staged] {
+            let _ = crate::owner::copy_to_tree(&self.data_dir, dir);
+        }
         match inside {
             Some(_) => Ok(()),
             None => unfinished.publish_wal(&staged, &self.wal_dir).map_err(of_wal),

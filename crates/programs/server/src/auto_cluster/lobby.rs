@@ -164,11 +164,12 @@ impl Lobby<'_> {
 
     /// Runs rounds until the member may start.
     fn wait(&self, waiting: &Waiting, config: &member::Config) -> Result<Start, StartError> {
+        let chores = member::Chores::default();
         let (mut list, mut reasons) = (ListWatcher::new(self.settings), Reasons::new());
         let newcomer = || lock(&waiting.newcomer);
         let data_file = self.lock_data_file(config)?;
         loop {
-            let list = list.poll(self.log);
+            let list = list.poll(&chores, self.log);
             if list
                 .get(&self.given.name)
                 .is_some_and(|url| *url != self.settings.url)

@@ -161,22 +161,18 @@ impl ListWatcher {
 
     /// Returns the current list. A change only counts when two looks in a row have found it, because a file that is
     /// half written would look like a shorter list. An invalid file leaves the previous list in force.
-    fn poll(&mut self, log: &Log) -> List {
+    fn poll(&mut self, chores: &member::Chores, log: &Log) -> List {
         let found = read_list(&self.settings);
-        match &found {
-            Ok(list) if found == self.last && *list != self.list => {
-                self.list = list.clone();
-                log.info("the list of members has changed")
-                    .list("members", list.keys().cloned().collect::<Vec<_>>())
-                    .emit();
-            }
-            Err(error) if found != self.last => {
-                log.warn("cannot use --auto-cluster-file, so the previous list stays in force")
-                    .text("path", &self.settings.file)
-                    .error(config::without_credentials(error))
-                    .emit();
-            }
-            _ => {}
+        let result = found.as_ref().map_err(|error| config::without_credentials(error));
+        chores.report("take a new list from --auto-cluster-file", &result, log);
+        if let Ok(list) = &found
+            && found == self.last
+            && *list != self.list
+        {
+            self.list = list.clone();
+            log.info("the list of members has changed")
+                .list("members", list.keys().cloned().collect::<Vec<_>>())
+                .emit();
         }
         self.last = found;
         self.list.clone()

@@ -152,7 +152,7 @@ impl Running {
         let mut stored = Record::read(&*self.disk, &self.data_dir);
         let mut record = stored.clone();
         while !self.shared.raft_status.is_stopped() {
-            self.take_list(watcher.poll(log), &mut record);
+            self.take_list(watcher.poll(&self.shared.chores, log), &mut record);
             // If the disk is full, the member carries on with the record in memory, and tries again in the next round.
             if record != stored && record.write(&*self.disk, &self.data_dir).is_ok() {
                 stored = record.clone();

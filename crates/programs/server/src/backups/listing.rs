@@ -60,6 +60,7 @@ impl Lister {
             }
             _ => lock(&self.status).has_listing_failed = true,
         }
+        lock(&self.status).listing_lasts_until = self.next_at;
     }
 }
 

@@ -2,7 +2,7 @@
 //! calls.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ::console::{Backups, Examined, Member, PeerState, Reading, Snapshots};
 use api::error::{self, Status};
@@ -25,6 +25,8 @@ use crate::metrics::histogram::buckets;
 pub const REPORT_PATH: &str = "/mainstay/report/";
 /// The timeout for fetching a report from another member, per peer URL.
 const REPORT_MAX: Duration = Duration::from_secs(1);
+/// How long the Backups page waits for a new listing of the target.
+const LISTING_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Results of the doctor's checks are ignored once they are this old.
 const EXAMINED_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -138,8 +140,14 @@ impl Member for Local {
     }
 
     fn backups(&self) -> Option<Backups> {
-        let mut status = lock(self.common.backups.as_ref()?);
-        status.is_listing_wanted = true;
+        let status = self.common.backups.as_ref()?;
+        lock(status).is_listing_wanted = true;
+        // If the target takes longer, the page shows the age of the listing, and asks again.
+        let until = Instant::now() + LISTING_WAIT_MAX;
+        while lock(status).is_listing_due() && Instant::now() < until {
+            std::thread::sleep(LISTING_WAIT_MAX / 100);
+        }
+        let status = lock(status);
         Some(Backups {
             target: status.target.clone(),
             is_encrypted: status.is_encrypted,

@@ -5,6 +5,7 @@
 //! the handlers access to the member.
 
 mod local;
+pub mod login;
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -19,6 +20,8 @@ use tokio::sync::{mpsc, oneshot};
 use crate::front_thread::{Common, Front, call};
 pub use local::{Local, REPORT_PATH};
 
+/// The user agent of the calls that we make for a client.
+const AGENT: &str = "mainstay-console";
 /// The timeout for each API call that a handler makes.
 const CALL_MAX: Duration = Duration::from_secs(5);
 /// How often a member copies the time series of the other members.
@@ -76,7 +79,6 @@ pub async fn run<T: Send + 'static>(
         Lane::Quick => (1, 256),
         Lane::Status => (1, 64),
         Lane::Data => (DATA_THREADS, 64),
-        Lane::Password => (2, 16),
     };
     let (calls, requested) = mpsc::channel(1);
     let (done, result) = oneshot::channel();
@@ -116,7 +118,7 @@ async fn make_calls(front: Rc<Front>, client: Option<IpAddr>, mut requested: mps
             require_leader: true,
             credentials: Some(Arc::new(credentials)),
             client,
-            agent: Some("mainstay-console".into()),
+            agent: Some(AGENT.into()),
             ..Context::default()
         };
         let called = call::unary(&front, request.method, request.message, context);

@@ -395,7 +395,7 @@ impl Driver {
                 .iter()
                 .any(|message| matches!(message, ToBackend::Commit(_)))
             {
-                self.options.auditor.before_commit();
+                self.options.auditor.before_commit(&self.shared().chores);
             }
             backend.handle(batch, self);
             self.follow_up(|| self.backend.has_more());

@@ -1,23 +1,20 @@
 //! Records calls and streams in the front thread's usage statistics, which the console shows, and in the audit log. Does
 //! nothing if both are off.
 
-use std::rc::Rc;
-
 use api::clock::Instant;
 use api::error::{Code, Status};
 use api::method::{Method, Shape};
 use bytes::Bytes;
-use member::frontend::{Context, Frame, Frontend, StreamPoll, Token};
+use member::frontend::{Attribution, Context, Frame, Frontend, StreamPoll, Token};
+use prost::Message;
 use usage_stats::{Connection, Counts, Path, Sender, Watchers};
 
-use super::{Front, MeasuredCall, OpenCall, Owner};
+use super::{Front, MeasuredCall, OpenCall};
 
 const CANCELED: Status = Status::new(Code::Canceled, "the client cancelled the request");
 
 /// The counters of an open stream.
 pub(super) struct CountedStream {
-    /// The connection to attribute the stream to. `None` if the stream's [`Owner`] supplies it.
-    connection: Option<Connection>,
     /// Set if the stream has only a single request. Such a stream is counted as one call when it ends.
     call: Option<MeasuredCall>,
     method: Method,
@@ -30,25 +27,50 @@ pub fn connection(context: &Context, agent: &str) -> Connection {
     Connection::new(address, agent, common_name.unwrap_or_default())
 }
 
+impl OpenCall {
+    fn set_user(&mut self, user: &[u8]) {
+        let connection = self.connection.as_ref().or(self.owner.connection());
+        self.sender = connection.map(|connection| connection.sender(user));
+    }
+}
+
 impl Front {
     /// Whether anybody wants to know who makes the calls.
     pub fn is_observed(&self) -> bool {
         self.recorder.is_some() || self.common.driver.auditor().audit_log.is_some()
     }
 
-    /// Builds the connection details for the usage statistics from `context`, for calls whose [`Owner`] doesn't supply
-    /// them. Returns `None` for the member's internal calls, which aren't counted.
-    pub(super) fn connection_of(&self, context: &Context) -> Option<Connection> {
-        Some(connection(
-            context,
-            context.agent.as_ref().filter(|_| self.is_observed())?,
-        ))
+    /// Attributes a new call to its connection, until the frontend names its user. The member's internal calls have none,
+    /// and aren't counted.
+    pub(super) fn note_connection(&self, token: Token, context: &Context) {
+        if let Some(call) = self.waiting.borrow_mut().get_mut(token) {
+            let agent = context.agent.as_ref().filter(|_| self.is_observed());
+            call.connection = agent.map(|agent| connection(context, agent));
+            call.set_user(b"");
+        }
     }
 
-    /// Identifies the client and user behind the request that the frontend handled last.
-    pub(super) fn sender(&self, owner: &dyn Owner, other: Option<&Connection>) -> Option<Rc<Sender>> {
-        let connection = other.or(owner.connection())?;
-        Some(connection.sender(self.frontend.borrow().last_user()))
+    pub(super) fn take_attributions(&self, frontend: &mut Frontend) {
+        while let Some(attribution) = frontend.next_attribution() {
+            let mut calls = self.waiting.borrow_mut();
+            match attribution {
+                Attribution::User(token, user) => calls
+                    .get_mut(token)
+                    .into_iter()
+                    .for_each(|call| call.set_user(&user)),
+                Attribution::Watcher(token, request, permitted) => {
+                    if let Some(sender) = calls.get(token).and_then(|call| call.sender.as_ref()) {
+                        let result = permitted.as_ref().map(|()| &[][..]);
+                        (self.common.driver.auditor()).called(
+                            sender.client(),
+                            Method::Watch,
+                            &request.encode_to_vec(),
+                            result,
+                        );
+                    }
+                }
+            }
+        }
     }
 
     pub(super) fn count(
@@ -61,7 +83,7 @@ impl Front {
         streamed_bytes: usize,
     ) {
         if let Some(sender) = sender {
-            let result = result.as_ref().map(drop);
+            let result = result.as_deref();
             (self.common.driver.auditor()).called(sender.client(), call.method, &call.message, result);
         }
         if let (Some(recorder), Some(sender)) = (&self.recorder, sender) {
@@ -98,11 +120,10 @@ impl Front {
         }
     }
 
-    pub(super) fn count_stream(&self, token: Token, method: Method, context: &Context, at: Instant) {
+    pub(super) fn count_stream(&self, token: Token, method: Method, at: Instant) {
         if let (true, Some(waiting)) = (self.is_observed(), self.waiting.borrow_mut().get_mut(token)) {
             let message = Bytes::new();
             waiting.stream = Some(Box::new(CountedStream {
-                connection: self.connection_of(context),
                 call: (method.shape() == Shape::ServerStream).then_some(MeasuredCall { method, message, at }),
                 method,
                 bytes_out: 0,
@@ -113,7 +134,6 @@ impl Front {
     pub(super) fn count_request(&self, token: Token, message: Bytes) {
         let mut list = self.waiting.borrow_mut();
         let Some(OpenCall {
-            owner,
             sender,
             stream: Some(stream),
             ..
@@ -121,14 +141,6 @@ impl Front {
         else {
             return;
         };
-        // If the auth token has expired, keep attributing the stream to its previous user.
-        if sender.is_none() || !self.frontend.borrow().last_user().is_empty() {
-            *sender = self.sender(&**owner, stream.connection.as_ref());
-        }
-        if let (Some(sender), Some(result)) = (&sender, self.frontend.borrow().last_watch()) {
-            let auditor = self.common.driver.auditor();
-            auditor.called(sender.client(), Method::Watch, &message, result.as_ref().copied());
-        }
         match &mut stream.call {
             Some(call) => call.message = message,
             None => self.count_messages(sender.as_deref(), 1, message.len(), 0),

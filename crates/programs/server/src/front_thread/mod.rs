@@ -90,7 +90,7 @@ pub struct Common {
     pub gateway_calls: Semaphore,
     pub console: ::console::Console,
     /// One pool for each `console::Lane`.
-    pub console_pools: [LazyPool; 4],
+    pub console_pools: [LazyPool; 3],
     /// Connects to the peer URLs of other members.
     pub dialer: rafthttp::Dialer,
     /// Responds to the questions of other members. `None` unless `--auto-cluster` is given.
@@ -109,6 +109,8 @@ struct OpenCall {
     token: Token,
     /// The client and user that the usage statistics attribute the call to, or `None` if it isn't counted.
     sender: Option<Rc<usage_stats::Sender>>,
+    /// The connection of the sender, unless the owner supplies it.
+    connection: Option<usage_stats::Connection>,
     stream: Option<Box<counting::CountedStream>>,
     /// When the call's read was handed to a pool thread, if it was.
     read_at: Option<api::clock::Instant>,
@@ -137,6 +139,7 @@ impl OpenCalls {
             call,
             token,
             sender: None,
+            connection: None,
             stream: None,
             read_at: None,
         });
@@ -189,7 +192,8 @@ pub struct Front {
 }
 
 impl Front {
-    pub fn new(common: Arc<Common>, frontend: Frontend, mailbox: Arc<Mailbox>) -> Rc<Front> {
+    pub fn new(common: Arc<Common>, mut frontend: Frontend, mailbox: Arc<Mailbox>) -> Rc<Front> {
+        frontend.attribute_requests();
         let (fronts, slow_after) = (common.shared.fronts, common.config.warning_apply_duration);
         let timeline = common.driver.timeline().cloned();
         Rc::new(Front {
@@ -256,6 +260,11 @@ impl Front {
         self.frontend.borrow_mut().user_of(context)
     }
 
+    /// See [`Frontend::caller_of`].
+    pub fn caller_of(&self, context: &Context) -> Option<state_machine::Caller> {
+        self.frontend.borrow_mut().caller_of(context, self.now())
+    }
+
     /// See [`Frontend::note_login`].
     pub fn note_login(&self, context: &Context, now: api::clock::Instant) {
         self.frontend.borrow().note_login(context, now);
@@ -303,15 +312,19 @@ impl Front {
             at,
         };
         let token = self.admit(owner, slot, Some(measured.clone()));
-        let connection = self.connection_of(&context);
+        self.note_connection(token, &context);
         let outcome = self
             .frontend
             .borrow_mut()
             .call(token, method, message, context, at);
-        let sender = self.sender(&**owner, connection.as_ref());
+        self.take_attributions(&mut self.frontend.borrow_mut());
         match outcome {
             Outcome::Done(result) => {
-                self.release(token);
+                let sender = self
+                    .waiting
+                    .borrow_mut()
+                    .remove(token)
+                    .and_then(|call| call.sender);
                 let (path, end) = match self.record_immediate_response(&measured, &result) {
                     Some(end) => (usage_stats::Path::Read(at), end),
                     None => (usage_stats::Path::Other, at),
@@ -320,9 +333,6 @@ impl Front {
                 Started::Done(result)
             }
             Outcome::Pending => {
-                if let Some(waiting) = self.waiting.borrow_mut().get_mut(token) {
-                    waiting.sender = sender;
-                }
                 self.mailbox.notify();
                 Started::Pending(token)
             }
@@ -356,6 +366,7 @@ impl Front {
 
     /// Abandons a call. Does nothing if its response has already been delivered.
     pub fn cancel(&self, token: Token) {
+        self.frontend.borrow_mut().set_time(self.now());
         self.frontend.borrow_mut().cancel(token);
         self.mailbox.notify();
         self.count_and_release(token, None);
@@ -376,7 +387,8 @@ impl Front {
     ) -> Result<Token, Status> {
         let token = self.admit(owner, slot, None);
         let now = self.now();
-        self.count_stream(token, method, &context, now);
+        self.note_connection(token, &context);
+        self.count_stream(token, method, now);
         let opened = self
             .frontend
             .borrow_mut()
@@ -402,6 +414,7 @@ impl Front {
         self.frontend
             .borrow_mut()
             .stream_message(token, message.clone(), self.now());
+        self.take_attributions(&mut self.frontend.borrow_mut());
         self.count_request(token, message);
         self.mailbox.notify();
     }
@@ -417,6 +430,7 @@ impl Front {
     pub fn stream_poll(&self, token: Token) -> StreamPoll {
         let now = self.now();
         let polled = self.frontend.borrow_mut().stream_poll(token, STREAM_BATCH, now);
+        self.take_attributions(&mut self.frontend.borrow_mut());
         self.stream_polled(&polled, now);
         self.count_responses(token, &polled);
         if polled.end.is_some() {
@@ -428,6 +442,7 @@ impl Front {
 
     /// Closes a stream that the client has cancelled.
     pub fn stream_close(&self, token: Token) {
+        self.frontend.borrow_mut().set_time(self.now());
         self.frontend.borrow_mut().stream_close(token);
         self.count_and_release(token, None);
         self.mailbox.notify();

@@ -126,6 +126,7 @@ impl Front {
         }
         let mut answered_at = None;
         while let Some(output) = frontend.poll() {
+            self.take_attributions(&mut frontend);
             match output {
                 Output::Reply {
                     token,

@@ -37,16 +37,7 @@ impl ConnectionPolicy {
     /// passes everything to gRPC, which rejects other requests with status 415. We are more lenient, and still serve
     /// the paths of known HTTP endpoints.
     pub(super) fn http_routes(&self, target: &str, content_type: &str) -> Option<HttpRoutes> {
-        if self.grpc
-            && [
-                doctor::EXAMINE_METHOD,
-                doctor::TIMES_METHOD,
-                doctor::UNFENCE_METHOD,
-                audit::history::METHOD,
-            ]
-            .contains(&target)
-            && is_grpc(content_type)
-        {
+        if self.grpc && crate::http::own_methods::PATHS.contains(&target) && is_grpc(content_type) {
             let credentials = self.bearer.credentials(None, None);
             return Some(HttpRoutes::Doctor {
                 common_name: credentials.and_then(|credentials| credentials.common_name.clone()),

@@ -13,7 +13,7 @@ use http::{Method, Request, Response};
 use rafthttp::{HttpRequest, HttpResponse};
 
 use super::{Body, Inbound, doctor_page};
-use crate::console::{REPORT_PATH, run};
+use crate::console::{REPORT_PATH, login, run};
 use crate::front_thread::Front;
 
 /// How long a client may take to send a body.
@@ -21,7 +21,11 @@ const BODY_MAX: Duration = Duration::from_secs(30);
 /// The size limit for request headers, which stay in memory while the request waits for a console thread.
 const HEAD_BYTES_MAX: usize = 32 << 10;
 
-pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: Connection) -> Response<Body> {
+pub async fn respond(
+    front: &Rc<Front>,
+    request: Request<Inbound>,
+    mut connection: Connection,
+) -> Response<Body> {
     let (head, body) = request.into_parts();
     let result = async {
         let headers = head
@@ -39,6 +43,9 @@ pub async fn respond(front: &Rc<Front>, request: Request<Inbound>, connection: C
         let body = tokio::time::timeout(BODY_MAX, read(body, bytes_max, &mut memory))
             .await
             .map_err(incomplete)??;
+        if let Some(password) = Console::password(&connection, &head, &body) {
+            connection.login = Some(login::of_password(front, &connection, password).await);
+        }
         let lane = Console::lane(&head);
         if lane == Lane::Status {
             doctor_page::refresh_console(&front.common).await;

@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use doctor::{Access, ClockOffset, Finding, Listed, Metrics, PageFacts, Scope, Window};
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::{HeaderMap, HeaderValue, Response};
+use http::HeaderMap;
 use serde_json::json;
-use types::{MemberId, Revision};
+use types::MemberId;
 
-use super::{Body, journal_facts, metrics_page};
+use super::{journal_facts, metrics_page};
 use crate::front_thread::{Common, Front};
 use crate::metrics::Examination;
 
@@ -38,8 +37,6 @@ const READING_EVERY: Duration = Duration::from_secs(60);
 const READING_AGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// The most limits that the `doctor` command is told about.
 const LIMITS_MAX: usize = 100;
-/// The most revisions whose times one call can ask for.
-const TIMES_MAX: usize = 16;
 
 /// The body of `/doctor`. `None` if the checks do not finish in time.
 pub async fn page(common: &Arc<Common>, has_details: bool) -> Option<Bytes> {
@@ -54,10 +51,13 @@ pub async fn page(common: &Arc<Common>, has_details: bool) -> Option<Bytes> {
 }
 
 /// Responds to [`doctor::EXAMINE_METHOD`]. It works without a quorum, since that is when an operator needs it most.
-pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::Connection) -> Response<Body> {
-    let (authorization, lane) = authorization(headers);
-    let checked = crate::console::run(front, lane, None, move |local| {
-        let access = local.common.console.access(local, &connection, &authorization);
+pub async fn call(
+    front: &Rc<Front>,
+    headers: &HeaderMap,
+    connection: console::Connection,
+) -> serde_json::Value {
+    let checked = crate::console::run(front, console::Lane::Quick, None, move |local| {
+        let access = local.common.console.access(local, &connection);
         let is_root = matches!(access, Ok(Access::Root));
         (access, is_root.then(|| space(&local.common)).flatten())
     });
@@ -106,108 +106,7 @@ pub async fn call(front: &Rc<Front>, headers: &HeaderMap, connection: console::C
     }
     page["used_backup_target"] = json!(backups.and_then(|status| mutex::lock(status).guard.digest_if_used()));
     page["now_ms"] = json!(crate::clock::unix_ms());
-    grpc_response(&page)
-}
-
-/// Responds to [`doctor::TIMES_METHOD`].
-pub async fn times(
-    front: &Rc<Front>,
-    headers: &HeaderMap,
-    connection: console::Connection,
-) -> Response<Body> {
-    let (authorization, lane) = reader_authorization(headers);
-    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-    let at: Option<u64> = text("at").and_then(|at| at.parse().ok());
-    let listed = text("revisions").unwrap_or_default().split(',').take(TIMES_MAX);
-    let revisions: Vec<Revision> = listed.map_while(|text| text.parse().ok()).map(Revision).collect();
-    let page = crate::console::run(front, lane, None, move |local| {
-        let access = local
-            .common
-            .console
-            .access(local, &connection, &authorization)
-            .ok()?;
-        let authors = Some(&local.common.driver.auditor().authors).filter(|_| access > Access::Anonymous)?;
-        let time = |revision: &Revision| authors.origin(*revision).unix_ms.map(|ms| ms / 1000);
-        let cut = at.and_then(|at| authors.cut(at.saturating_mul(1000), local.common.views.load().revision));
-        Some(json!({
-            "revision": cut.map(|cut| cut.revision),
-            "is_approximate": cut.is_some_and(|cut| cut.is_approximate),
-            "times": revisions.iter().map(time).collect::<Vec<_>>(),
-        }))
-    });
-    grpc_response(&page.await.flatten().unwrap_or_else(|| json!({})))
-}
-
-/// Responds to [`audit::history::METHOD`].
-pub async fn history(
-    front: &Rc<Front>,
-    headers: &HeaderMap,
-    connection: console::Connection,
-) -> Response<Body> {
-    use base64::Engine;
-    let (authorization, lane) = reader_authorization(headers);
-    let query = (headers.get("query")).and_then(|query| base64::prelude::BASE64_STANDARD.decode(query).ok());
-    let query = query.and_then(|query| prost::Message::decode(&query[..]).ok());
-    let page = crate::console::run(front, lane, None, move |local| {
-        let query = query.ok_or("the query is malformed")?;
-        let page = (local.common.console).history(local, &connection, &authorization, &query);
-        page.map_err(|error| error.message)
-    });
-    grpc_response(&match page
-        .await
-        .unwrap_or(Err("the member has too many requests; try again".into()))
-    {
-        Ok(page) => json!(page),
-        Err(error) => json!({"error": error}),
-    })
-}
-
-/// Like [`authorization`], for a call that reads files, and so must not hold up the quick ones.
-fn reader_authorization(headers: &HeaderMap) -> (String, console::Lane) {
-    match authorization(headers) {
-        (text, console::Lane::Quick) => (text, console::Lane::Data),
-        other => other,
-    }
-}
-
-/// Responds to [`doctor::UNFENCE_METHOD`].
-pub async fn unfence(
-    front: &Rc<Front>,
-    headers: &HeaderMap,
-    connection: console::Connection,
-) -> Response<Body> {
-    let (authorization, lane) = authorization(headers);
-    let kept = crate::console::run(front, lane, None, move |local| {
-        match local.common.console.access(local, &connection, &authorization) {
-            Ok(Access::Root) => Ok(local.common.fencing.lift()),
-            _ => Err("this needs the root role; give --user=root and its password"),
-        }
-    });
-    grpc_response(&match kept
-        .await
-        .unwrap_or(Err("the member has too many requests; try again"))
-    {
-        Ok(reason) => json!({"was_fenced": reason.is_some()}),
-        Err(refusal) => json!({"refusal": refusal}),
-    })
-}
-
-/// A call's credentials, and the lane on which they may be checked.
-fn authorization(headers: &HeaderMap) -> (String, console::Lane) {
-    match headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()) {
-        None | Some("") => (String::new(), console::Lane::Quick),
-        Some(value) => (value.to_owned(), console::Lane::Password),
-    }
-}
-
-fn grpc_response(page: &serde_json::Value) -> Response<Body> {
-    let page = page.to_string();
-    let length = u32::try_from(page.len()).unwrap_or(u32::MAX).to_be_bytes();
-    let mut response = Response::new(Body::full([&[0][..], &length, page.as_bytes()].concat()));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc+json"));
-    response
+    page
 }
 
 /// The key prefixes that use the most space. Returns `None` until the member has caught up with the cluster, because
@@ -333,7 +232,9 @@ fn host(common: &Common) -> doctor::Host {
         .settings
         .insert("limits-file".to_owned(), common.shared.limits.rules().summary());
     doctor::Host {
-        limits_problem: common.shared.limits_report().problem.clone(),
+        failing_jobs: (common.shared.chores.failing().into_iter())
+            .map(|(task, error)| (task.to_owned(), error))
+            .collect(),
         fenced_for: fence.reason(),
         evicted: fence.standing.evicted,
         roster,

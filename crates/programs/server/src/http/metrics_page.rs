@@ -112,7 +112,6 @@ fn write_limits(text: &mut Text, shared: &member::Shared, with_names: bool) {
     for (mode, name) in Mode::ALL {
         text.labelled("mainstay_limits_refusals_total", &format!("mode=\"{name}\""), shared.limits.refusals(mode));
     }
-    text.gauge("mainstay_limits_file_invalid", "Whether --limits-file can't be used, so that the previous limits stay in force.", u8::from(report.problem.is_some()));
     text.head("mainstay_quota_reserve_refusing", "gauge", "The Kubernetes resources whose new objects are refused.");
     for row in report.rows.iter().filter(|row| row.mode == Mode::Reserve) {
         text.labelled("mainstay_quota_reserve_refusing", &format!("resource=\"{}\"", label(&row.limit)), 1);
@@ -150,6 +149,11 @@ fn write_member_state(text: &mut Text, common: &Common) {
     text.gauge("mainstay_data_differs", "Whether the last comparison found other data on another member, and no majority for this one.", counters.data_differs.get());
     text.gauge("mainstay_outvoted", "Whether the member serves no data because most voters have other data.", u8::from(shared.is_outvoted()));
     text.gauge("mainstay_sidelined", "Whether the member serves no data because it needs a damaged page.", u8::from(shared.is_sidelined()));
+    text.head("mainstay_requests_failing", "gauge", "1 if the latest requests of a kind have failed, and 2 if they keep failing.");
+    for (kind, state) in shared.request_failures.by_kind(common.clock.now()) {
+        text.labelled("mainstay_requests_failing", &format!("kind=\"{kind}\""), state as u8);
+    }
+    text.gauge("mainstay_jobs_failing", "Background jobs whose last attempt has failed.", shared.chores.failing().len());
     text.gauge("mainstay_fenced", "Whether the member refuses writes because another cluster may have taken the place of its own.", u8::from(shared.is_fenced()));
     text.gauge("etcd_server_is_leader", "Whether this member is the leader.", u8::from(leader == shared.member_id));
     text.gauge("etcd_server_is_learner", "Whether this member is a learner.", u8::from(raft_status.is_learner()));

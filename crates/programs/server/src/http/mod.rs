@@ -15,10 +15,11 @@ mod journal_facts;
 mod json_pieces;
 mod metered;
 mod metrics_page;
+pub(crate) mod own_methods;
 pub mod peer_endpoints;
 pub(crate) mod protojson;
 mod repair_source;
-mod routes;
+pub(crate) mod routes;
 mod vars;
 mod websocket;
 
@@ -175,6 +176,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
                 address: client,
                 common_name,
                 memory: memory.clone(),
+                login: None,
             };
             console_page::respond(&front, request, connection).await
         }
@@ -199,13 +201,9 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
                 address: client,
                 common_name,
                 memory: memory.clone(),
+                login: None,
             };
-            match request.uri().path() {
-                doctor::TIMES_METHOD => doctor_page::times(&front, request.headers(), connection).await,
-                audit::history::METHOD => doctor_page::history(&front, request.headers(), connection).await,
-                doctor::UNFENCE_METHOD => doctor_page::unfence(&front, request.headers(), connection).await,
-                _ => doctor_page::call(&front, request.headers(), connection).await,
-            }
+            own_methods::respond(&front, request.uri().path(), request.headers(), connection).await
         }
         HttpRoutes::Metrics => endpoint(&front, &request).await.unwrap_or_else(not_found),
     };

@@ -1,7 +1,7 @@
 //! Backup metrics. They contain no file or host names, because anyone can read the metrics page without logging in.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use backup::{Catalog, Error, Guard, Loss, State};
 use listener::metrics::process::one;
@@ -18,6 +18,8 @@ pub struct Status {
     pub listing: Option<console::BackupListing>,
     /// Set by the console when somebody is looking at the listing, and cleared when a new listing begins.
     pub is_listing_wanted: bool,
+    /// The end of the pause after the last listing that the console asked for.
+    pub listing_lasts_until: Option<Instant>,
     /// Whether the last listing that the console asked for has failed.
     pub has_listing_failed: bool,
     pub interval: Duration,
@@ -80,6 +82,11 @@ impl LogStatus {
 }
 
 impl Status {
+    pub fn is_listing_due(&self) -> bool {
+        self.listing_lasts_until
+            .is_none_or(|until| until <= Instant::now())
+    }
+
     pub fn failed(&mut self, error: &Error) {
         self.failures += 1;
         self.failing = Some(error.cause());

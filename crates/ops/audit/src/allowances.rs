@@ -1,0 +1,91 @@
+//! Limits how many bytes of the audit log each client's failed calls may take, so that none can crowd out the others'.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+/// The burst of a token bucket in bytes, and its bytes per second.
+const OF_STRANGER: Rate = Rate {
+    burst: 64 << 10,
+    per_second: 250,
+};
+const OF_USER: Rate = Rate {
+    burst: 256 << 10,
+    per_second: 1000,
+};
+/// A stranger may have many addresses, so beyond this many busy clients, the remaining strangers share one bucket.
+const CLIENTS_MAX: usize = 8;
+
+struct Rate {
+    burst: u64,
+    per_second: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Client {
+    User(String),
+    Stranger(Option<IpAddr>),
+}
+
+/// For each client that has used some of its allowance, the Unix time in milliseconds at which it is whole again.
+#[derive(Default)]
+pub(crate) struct Allowances(HashMap<Client, u64>);
+
+impl Allowances {
+    /// The client to charge for a failed call, or `None` if its allowance is used up.
+    pub fn admit(&mut self, user: &str, address: Option<IpAddr>, now_ms: u64) -> Option<Client> {
+        self.0.retain(|_, whole_at| *whole_at > now_ms);
+        let has_own = self.0.len() < CLIENTS_MAX || self.0.contains_key(&Client::Stranger(address));
+        let client = match user {
+            "" => Client::Stranger(address.filter(|_| has_own)),
+            user => Client::User(user.to_owned()),
+        };
+        let burst_ms = client.cost_ms(client.rate().burst);
+        let whole_at = self.0.entry(client.clone()).or_insert(now_ms);
+        // This leaves room for the debt of a long line, and matters if the clock is set back.
+        *whole_at = (*whole_at).min(now_ms + 2 * burst_ms);
+        (*whole_at < now_ms + burst_ms).then_some(client)
+    }
+
+    pub fn charge(&mut self, client: &Client, bytes: usize) {
+        if let Some(whole_at) = self.0.get_mut(client) {
+            *whole_at += client.cost_ms(bytes as u64);
+        }
+    }
+}
+
+impl Client {
+    fn rate(&self) -> Rate {
+        match self {
+            Client::User(_) => OF_USER,
+            Client::Stranger(_) => OF_STRANGER,
+        }
+    }
+
+    fn cost_ms(&self, bytes: u64) -> u64 {
+        bytes * 1000 / self.rate().per_second
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_only_uses_up_the_allowance_of_its_sender() {
+        let mut allowances = Allowances::default();
+        let mut lines = |user: &str, host: u8| {
+            let mut write = || {
+                let client = allowances.admit(user, Some([10, 0, 0, host].into()), 1)?;
+                allowances.charge(&client, 1024);
+                Some(())
+            };
+            (0..9999).map_while(|_| write()).count()
+        };
+        assert_eq!(
+            [lines("eve", 1), lines("eve", 2), lines("", 1), lines("", 2)],
+            [256, 0, 64, 64]
+        );
+        assert_eq!((3..200).map(|host| lines("", host)).sum::<usize>(), 6 * 64);
+        assert_eq!(lines("alice", 1), 256);
+    }
+}

@@ -1,0 +1,27 @@
+//! Hands the files that a command makes as root to the member's user.
+
+use std::os::unix::fs::{MetadataExt, lchown};
+use std::path::Path;
+
+use crate::error::Error;
+
+/// Copies a file's owner when we run as root, so that the unprivileged member can use the files we create.
+pub(crate) fn copy_owner(from: &Path, to: &Path) -> Result<(), Error> {
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    from.metadata()
+        .and_then(|old| lchown(to, Some(old.uid()), Some(old.gid())))
+        .map_err(Error::at(to))
+}
+
+/// Like [`copy_owner`], for a directory that we have made and all that is in it.
+pub(crate) fn copy_to_tree(from: &Path, to: &Path) -> Result<(), Error> {
+    // A directory comes last, so that its new owner can't put a link in our way.
+    if to.symlink_metadata().map_err(Error::at(to))?.is_dir() {
+        for entry in to.read_dir().map_err(Error::at(to))? {
+            copy_to_tree(from, &entry.map_err(Error::at(to))?.path())?;
+        }
+    }
+    copy_owner(from, to)
+}

@@ -3,6 +3,7 @@
 use mvcc::Reader;
 
 use crate::kubernetes;
+use crate::write::SMALL_GROWTH_BYTES;
 
 /// Large resources stop growing once the current objects need this percentage of the quota. It is below the 90% at which a
 /// NOSPACE alarm is cleared.
@@ -12,6 +13,8 @@ const COMPACT_PERCENT: u64 = 95;
 /// Beyond this percentage, only small writes are accepted, so that no client can outrun a compaction.
 const SMALL_ONLY_PERCENT: u64 = 98;
 const SMALL_WRITE_BYTES: u64 = 4 << 10;
+/// A resource with less than this fraction of the quota is never large.
+const TINY_DIVISOR: u64 = 500;
 
 /// How full a store is, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -60,8 +63,19 @@ impl Fullness {
             return None;
         }
         let prefix = kubernetes::prefix_of(key)?;
-        let room = self.percent(COMPACT_PERCENT).saturating_sub(self.needed);
-        (reader.size(prefix).stored_bytes() >= room).then_some(prefix)
+        let large = self.room().max(self.quota / TINY_DIVISOR);
+        (reader.size(prefix).stored_bytes() >= large).then_some(prefix)
+    }
+
+    /// How many bytes an update may add to an object of such a resource. It shrinks with the room, so that no number of
+    /// updates can use that up either.
+    pub(crate) fn growth_bytes_max(self) -> u64 {
+        let room_at_first = self.percent(COMPACT_PERCENT - STOP_GROWTH_PERCENT).max(1);
+        SMALL_GROWTH_BYTES.saturating_mul(self.room()) / room_at_first
+    }
+
+    fn room(self) -> u64 {
+        self.percent(COMPACT_PERCENT).saturating_sub(self.needed)
     }
 
     /// Whether a write of this size fits. None is refused before a compaction is due, because nothing would make room for it.

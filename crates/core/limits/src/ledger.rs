@@ -225,7 +225,7 @@ impl Limits {
                 continue;
             };
             let growth = put.growth(&view.reader());
-            if growth.keys > 0 || growth.bytes > SMALL_GROWTH_BYTES {
+            if growth.keys > 0 || growth.bytes > fullness.growth_bytes_max() {
                 lock(&self.ledger).resource(prefix).add(attempt);
                 return Err(resource_error(prefix, growth.keys > 0));
             }

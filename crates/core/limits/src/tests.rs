@@ -305,11 +305,23 @@ fn no_number_of_resources_fills_the_store() {
         assert_eq!(member.report().len(), resources);
         let error = member.admit(Write::Put(&put(&key(0), 12_000))).unwrap_err();
         assert!(error.contains("no more kind0.x.io can be enlarged"), "{error}");
-        assert!(member.put(&key(0), 11_000) && member.put("/registry/pods/ns/new", 9000));
+        assert!(member.put(&key(0), 10_300) && member.put("/registry/pods/ns/new", 9000));
         (0..30).for_each(|n| member.delete(&key(n)));
         measure(&member, 0);
         assert!(member.put(&key(0), 10_000));
     }
+}
+
+#[test]
+fn no_number_of_small_updates_fills_the_store() {
+    let mut member = Member::new("");
+    for bytes in (8000..11_000).step_by(500) {
+        for n in 0..1000 {
+            measure(&member, 0);
+            member.put(&format!("/registry/secrets/ns/{n}"), bytes);
+        }
+    }
+    assert_eq!(measure(&member, 0), 90);
 }
 
 #[test]

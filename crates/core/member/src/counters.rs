@@ -85,6 +85,8 @@ pub struct StageCounters {
     pub snapshots_installed: Counter,
     /// Rows deleted by compactions.
     pub compacted_rows: Counter,
+    /// 1 while the data file still has rows that a compaction is deleting.
+    pub is_compacting: Counter,
     /// The compactions that the quota guard has proposed.
     pub emergency_compactions: Counter,
     /// The auth revision.

@@ -34,12 +34,12 @@ impl Source {
     }
 }
 
-/// The priority of a source. Sources that have sent a correct password in the past rank highest. Ties go to the source
-/// with fewer recent requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// The priority of a source. Those that have sent a correct password in the past take turns with all the others. On each
+/// side, the source with fewer recent requests goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rank {
-    is_unknown: bool,
-    requests: u32,
+    pub(crate) is_unknown: bool,
+    pub(crate) requests: u32,
 }
 
 /// The ranks of all sources.
@@ -74,7 +74,7 @@ impl PasswordSources {
         *rank
     }
 
-    /// Records that a source has given the right password, which ranks it ahead of sources that haven't.
+    /// Records that a source has given the right password.
     pub(crate) fn succeeded(&self, source: &Source) {
         if let Some(rank) = lock(&self.0).ranks.get_mut(source) {
             rank.is_unknown = false;

@@ -1,6 +1,6 @@
 //! Decides from the outcomes of requests whether a member is failing its clients, whatever the cause may be.
 //!
-//! A failure begins an *episode* for its kind of request, which lasts until none has failed for a while. The requests *keep
+//! A failure begins an *episode* for its kind of request, which lasts until they work again. The requests *keep
 //! failing* once one has failed that was sent after the episode began, so a single hiccup never counts, however many it hits.
 
 use std::sync::Mutex;
@@ -8,11 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::clock::Instant;
+use budget::Budget;
 use mutex::lock;
 
-/// An episode ends after this long without a failure, or once less than this percentage of its requests has failed.
-const QUIET: Duration = Duration::from_secs(30);
+/// Without a new failure, an episode is only reported for this long.
+const SHOWN_FOR: Duration = Duration::from_secs(30);
+/// An episode ends with a success this long after the last failure, which is longer than a request takes to time out.
+const QUIET: Duration = Duration::from_secs(10);
+/// It also ends once less than this percentage of its requests has failed.
 const FAILED_PERCENT_MIN: u64 = 5;
+/// Requests that are refused at once can be repeated many times within one hiccup.
+const HICCUP: Duration = Duration::from_millis(100);
 /// A larger entry may need a full-size packet, so it can fail while small ones succeed.
 const SMALL_WRITE_BYTES: usize = 1 << 10;
 
@@ -35,6 +41,14 @@ impl Kind {
             Kind::Write
         }
     }
+}
+
+/// Whether a user's connection holds next to none of the memory that has run short.
+pub(crate) fn is_crowded_out(own: &Budget, all: &Budget) -> bool {
+    const SHORT_PERCENT: usize = 25;
+    const MODEST_PERCENT: usize = 3;
+    let percent = all.limit() / 100;
+    !own.is_anonymous() && own.used() <= MODEST_PERCENT * percent && all.used() >= SHORT_PERCENT * percent
 }
 
 /// How the requests of one kind are faring. The numbers are those of the metric.
@@ -85,7 +99,7 @@ impl RequestFailures {
 
     pub(crate) fn failed(&self, kind: Kind, sent: Instant, now: Instant) {
         let episode = &mut lock(&self.episodes)[kind as usize];
-        episode.take_if(|episode| !episode.lasts(now));
+        episode.take_if(|episode| episode.successes > 0 && now >= episode.last_failure + SHOWN_FOR);
         let episode = episode.get_or_insert(Episode {
             began: now,
             last_failure: now,
@@ -95,8 +109,15 @@ impl RequestFailures {
         });
         episode.last_failure = now;
         episode.failures += 1;
-        episode.has_recurred |= sent > episode.began;
+        episode.has_recurred |= sent > episode.began && now >= episode.began + HICCUP;
         self.has_episode[kind as usize].store(true, Ordering::Relaxed);
+    }
+
+    /// Counts a large request for which the connection with the budget `own` got no memory, if that is the fault of others.
+    pub fn refused_memory(&self, own: &Budget, all: &Budget, now: Instant) {
+        if is_crowded_out(own, all) {
+            self.failed(Kind::LargeWrite, now, now);
+        }
     }
 
     /// Ends all episodes, because they have turned out to have a cause that is reported by itself.
@@ -106,10 +127,12 @@ impl RequestFailures {
 
     /// The state of each kind of request, with its name in the plural.
     pub fn by_kind(&self, now: Instant) -> impl Iterator<Item = (&'static str, Failing)> {
-        let states = lock(&self.episodes).map(|episode| match episode.filter(|it| it.lasts(now)) {
-            Some(episode) if episode.has_recurred => Failing::Repeatedly,
-            Some(episode) if episode.successes == 0 => Failing::Once,
-            _ => Failing::No,
+        let states = lock(&self.episodes).map(|episode| {
+            match episode.filter(|it| now < it.last_failure + SHOWN_FOR) {
+                Some(episode) if episode.has_recurred => Failing::Repeatedly,
+                Some(episode) if episode.successes == 0 => Failing::Once,
+                _ => Failing::No,
+            }
         });
         NAMES.into_iter().zip(states)
     }
@@ -129,6 +152,8 @@ mod tests {
             (format!("xx{}", " ".repeat(290)), Failing::Repeatedly),
             (format!("xx{}", " ".repeat(300)), Failing::No),
             (format!("xx{}", "+".repeat(40)), Failing::No),
+            (format!("xx{}+", " ".repeat(100)), Failing::No),
+            (format!("x{}x", " ".repeat(900)), Failing::Repeatedly),
             (format!("x{}xx", "+".repeat(200)), Failing::Repeatedly),
         ] {
             let failures = RequestFailures::default();

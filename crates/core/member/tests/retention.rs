@@ -118,6 +118,25 @@ fn a_full_store_of_kubernetes_recovers_once_its_last_voter_has_the_guard() {
 }
 
 #[test]
+fn a_member_that_is_behind_with_its_compactions_raises_no_alarm() {
+    let mut trio = Trio::start(|config| {
+        config.quota_backend_bytes = 1 << 20;
+        if config.name == "m2" {
+            config.compaction_batch_limit = 1;
+            config.compaction_sleep_interval = Duration::from_secs(60);
+        }
+    });
+    for _ in 0..8 {
+        (0..4).for_each(|_| trio.call(0, put("a", vec![0; 60_000])));
+        let revision = trio.members[0].member.views.load().revision;
+        trio.call(0, compaction(revision.0, false));
+        trio.pass(Duration::from_secs(2));
+    }
+    assert!(trio.members[2].member.views.load().db.size_in_use() > 1 << 20);
+    assert!(trio.members[0].member.shared.cluster_info().alarms.is_empty());
+}
+
+#[test]
 fn automatic_compaction_pauses_for_15_minutes_after_one_by_kubernetes() {
     for retention in [
         AutoCompaction::Periodic(Duration::from_secs(60)),

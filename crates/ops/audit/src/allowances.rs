@@ -12,8 +12,8 @@ const OF_USER: Rate = Rate {
     burst: 256 << 10,
     per_second: 1000,
 };
-/// A stranger may have many addresses, so beyond this many busy clients, the remaining strangers share one bucket.
-const CLIENTS_MAX: usize = 8;
+/// A stranger may have many addresses, so beyond this many busy ones, the rest share one bucket.
+const ADDRESSES_MAX: usize = 8;
 
 struct Rate {
     burst: u64,
@@ -34,7 +34,11 @@ impl Allowances {
     /// The client to charge for a failed call, or `None` if its allowance is used up.
     pub fn admit(&mut self, user: &str, address: Option<IpAddr>, now_ms: u64) -> Option<Client> {
         self.0.retain(|_, whole_at| *whole_at > now_ms);
-        let has_own = self.0.len() < CLIENTS_MAX || self.0.contains_key(&Client::Stranger(address));
+        let strangers = self
+            .0
+            .keys()
+            .filter(|client| matches!(client, Client::Stranger(_)));
+        let has_own = strangers.count() < ADDRESSES_MAX || self.0.contains_key(&Client::Stranger(address));
         let client = match user {
             "" => Client::Stranger(address.filter(|_| has_own)),
             user => Client::User(user.to_owned()),
@@ -85,7 +89,7 @@ mod tests {
             [lines("eve", 1), lines("eve", 2), lines("", 1), lines("", 2)],
             [256, 0, 64, 64]
         );
-        assert_eq!((3..200).map(|host| lines("", host)).sum::<usize>(), 6 * 64);
+        assert_eq!((3..200).map(|host| lines("", host)).sum::<usize>(), 7 * 64);
         assert_eq!(lines("alice", 1), 256);
     }
 }

@@ -23,6 +23,8 @@ use crate::line::{self, Call, Line, Outcome, Times};
 
 /// The most bytes that wait in memory. Calls may only use half of them.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
+/// From this many on, successful calls count against their client's allowance too.
+const RATIONING_BYTES: usize = 8 << 20;
 /// The queue consists of chunks of about this size, each of which is written at once.
 const CHUNK_BYTES: usize = 128 << 10;
 /// How long lines gather before they are written.
@@ -81,6 +83,8 @@ struct State {
     unreported_calls: u64,
     allowances: Allowances,
     status: Status,
+    /// When the output was given the lines that it is writing.
+    writing_since: Option<std::time::Instant>,
     is_urgent: bool,
     is_closed: bool,
 }
@@ -194,11 +198,16 @@ impl Log {
         if state.bytes == 0 {
             self.changed[0].notify_one();
         }
-        let has_failed = !matches!(call.outcome, Outcome::Done(_));
-        let client = has_failed
+        let is_rationed = match call.outcome {
+            Outcome::Done(_) => state.bytes >= RATIONING_BYTES,
+            // It may have taken effect all the same.
+            Outcome::Failed(_) => !is_administrative(call.method) || call.user.is_empty(),
+            Outcome::Refused(_) => true,
+        };
+        let client = is_rationed
             .then(|| state.allowances.admit(call.user, call.address, now))
             .flatten();
-        if state.bytes >= QUEUE_BYTES_MAX / 2 || has_failed && client.is_none() {
+        if state.bytes >= QUEUE_BYTES_MAX / 2 || is_rationed && client.is_none() {
             state.unreported_calls += 1;
             state.status.lost_calls += 1;
             return;
@@ -234,6 +243,18 @@ impl Log {
         (state.is_closed, state.is_urgent) = (true, true);
         self.changed[0].notify_one();
         drop(self.changed[1].wait_timeout_while(state, SYNC_WAIT_MAX, |state| state.has_work()));
+        self.check_output();
+    }
+
+    /// Notices an output that hangs, even if no change is waiting for it. Call this about once a second.
+    pub fn check_output(&self) {
+        let mut state = lock(&self.state);
+        if state
+            .writing_since
+            .is_some_and(|since| state.is_closed || since.elapsed() >= SYNC_WAIT_MAX)
+        {
+            self.set_behind(&mut state, true);
+        }
     }
 
     /// How the log is doing.
@@ -282,6 +303,7 @@ impl Log {
             chunks.extend(state.chunks.drain(..));
             let (index, is_closed, has_moved) = (state.queued, state.is_closed, state.queued != state.synced);
             state.is_urgent = false;
+            state.writing_since = Some(std::time::Instant::now());
             drop(state);
 
             let (began, mut written) = (std::time::Instant::now(), 0);
@@ -311,6 +333,7 @@ impl Log {
             }
             let mut state = lock(&self.state);
             state.bytes -= written;
+            state.writing_since = None;
             state.synced = if is_failing { state.synced } else { index };
             self.set_behind(&mut state, is_failing || began.elapsed() >= SYNC_WAIT_MAX);
             self.changed[1].notify_all();

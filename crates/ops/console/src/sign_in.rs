@@ -78,6 +78,15 @@ pub(crate) fn caller(context: &Context<'_>) -> Result<::state_machine::Caller, E
         Some(Login::Token(caller)) => {
             let is_current =
                 caller.revision >= context.auth.revision() && context.auth.roles_of(&caller.user).is_ok();
+            if !is_current {
+                let refusal = api::error::INVALID_AUTH_TOKEN;
+                context.audit(
+                    "Console",
+                    api::method::Method::Status,
+                    &(),
+                    audit::Outcome::Refused(&refusal.message),
+                );
+            }
             Ok(if is_current {
                 caller.clone()
             } else {

@@ -25,3 +25,11 @@ pub(crate) fn copy_to_tree(from: &Path, to: &Path) -> Result<(), Error> {
     }
     copy_owner(from, to)
 }
+
+/// The outermost directory that has to be made on the way to `dir`, or else `dir` itself.
+pub(crate) fn first_missing(dir: &Path) -> &Path {
+    let missing = dir
+        .ancestors()
+        .take_while(|dir| !dir.as_os_str().is_empty() && !dir.is_dir());
+    missing.last().unwrap_or(dir)
+}

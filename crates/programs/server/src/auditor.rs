@@ -203,6 +203,7 @@ fn follow_clock(auditor: &Weak<Auditor>, shared: &Weak<Shared>, clock: Clock) {
             0
         };
         auditor.prompt_until.store(until, Ordering::Relaxed);
+        auditor.audit_log.iter().for_each(|log| log.check_output());
         drop((auditor, shared));
         std::thread::sleep(TICK);
     }

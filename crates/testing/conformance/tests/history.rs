@@ -201,6 +201,40 @@ fn the_audit_log_has_changes_logins_and_refusals_but_no_secrets() {
 }
 
 #[test]
+fn the_audit_log_shows_what_was_really_read_and_survives_its_deletion() {
+    let (harness, member) = (Harness::find(), Member::new("audit-reads"));
+    let _server = member.start(&harness, OURS, &[&audit_flag(&member), "--audit-log-reads"]);
+    audited(&member, json!({"op": "Start"}));
+    fs::remove_file(member.dir.join("audit")).expect("removed");
+    // The keys are a, b and c.
+    let mut txn = json!({
+        "success": [{"request_range": {"key": "YQ==", "range_end": "Yg=="}}],
+        "failure": [{"request_range": {"key": "Yw=="}}],
+    });
+    for _ in 0..6 {
+        txn = json!({"success": [{"request_txn": txn}]});
+    }
+    let tab = conformance::console::Console::new(member.client_port());
+    for txn in [json!({"success": [{"request_txn": {}}]}), txn] {
+        assert_eq!(tab.send("POST", "/v3/kv/txn", &txn.to_string()).status, 200);
+    }
+    tab.ok("keys", json!({"key": "YQ=="}));
+    audited(&member, json!({"op": "Gap", "file": "deleted"}));
+    audited(&member, json!({"op": "Console/keys", "range_end": "\\x00"}));
+    audited(
+        &member,
+        json!({"op": "Txn", "ranges": [["a", "b"]], "keys": null}),
+    );
+    assert_eq!(
+        audit_lines(&member)
+            .iter()
+            .filter(|line| line["op"] == "Txn")
+            .count(),
+        1
+    );
+}
+
+#[test]
 fn a_stuck_audit_log_stops_no_write_and_a_crash_then_leaves_a_gap() {
     let (harness, member) = (Harness::find(), Member::new("audit-stuck"));
     let path = member.dir.join("audit");

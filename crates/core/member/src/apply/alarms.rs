@@ -35,6 +35,8 @@ pub(super) struct AlarmChecks {
     space_since: Option<Instant>,
     /// Alarms that came with a restored snapshot. They describe the old cluster, even if the member IDs are the same.
     inherited: Vec<AlarmMember>,
+    /// Whether replies may be waiting for a NOSPACE alarm that we have decided not to raise.
+    pub(super) is_waived: bool,
 }
 
 impl AlarmChecks {
@@ -45,6 +47,7 @@ impl AlarmChecks {
         AlarmChecks {
             check_at: None,
             space_since: None,
+            is_waived: false,
             inherited: raised(machine).filter(|_| is_restored).collect(),
         }
     }

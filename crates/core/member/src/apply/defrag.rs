@@ -32,6 +32,7 @@ const IDLE_STEP_PAGES_MAX: u64 = 2048;
 const BACKGROUND_PAUSE: Duration = Duration::from_millis(63);
 /// Background shrinking is only worthwhile if at least this many bytes are free.
 const BACKGROUND_FREE_BYTES_MIN: u64 = 64 << 20;
+const TASK: &str = "shrink the data file";
 /// The minimum interval between background runs. Without it, a reader that keeps the file from shrinking would cause
 /// constant retries.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(600);
@@ -131,9 +132,9 @@ impl ApplyStage {
     pub(super) fn shrink_if_half_free(&mut self, router: &dyn Router) {
         let db = self.replica.machine.store().db();
         let (size, size_in_use) = (db.size(), db.size_in_use());
-        if self.now >= self.defrag.background_at
-            && size - size_in_use >= size_in_use.max(BACKGROUND_FREE_BYTES_MIN)
-        {
+        if size - size_in_use < size_in_use.max(BACKGROUND_FREE_BYTES_MIN) {
+            self.shared.chores.succeeded(TASK, router);
+        } else if self.now >= self.defrag.background_at {
             self.shrink_in_background(
                 "more than half of the data file is free; shrinking it in the background",
                 router,
@@ -266,6 +267,10 @@ impl ApplyStage {
     fn finish_defragment(&mut self, result: Result<Bytes, Status>, router: &dyn Router) {
         if !self.defrag.in_background {
             router.measure(Measure::Ends(Work::Defragment));
+        } else if !self.stopping {
+            self.shared
+                .chores
+                .report(TASK, &result.as_ref().map_err(|status| &status.message), router);
         }
         self.defrag.end_background();
         self.defragment_ended(result);

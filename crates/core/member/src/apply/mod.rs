@@ -514,6 +514,8 @@ impl ApplyStage {
                 self.commits.want_snapshot();
                 router.to_raft(ToRaft::ClusterVersionLowered);
             }
+            // A member that catches up applies writes faster than it compacts. That mustn't stop the others.
+            Effect::RaiseNoSpace if self.is_compaction_unfinished() => self.alarms.is_waived = true,
             Effect::RaiseNoSpace => {
                 let member_id = self.shared.member_id;
                 self.raise_alarm(
@@ -715,6 +717,9 @@ impl ApplyStage {
         self.step_comparison(router);
         self.step_scrubbing(router);
         self.check_alarms(router);
+        if std::mem::take(&mut self.alarms.is_waived) {
+            self.release_held(|after| matches!(after, ReplyAfter::NoSpaceAlarm), router);
+        }
         if self.versions.is_due(self.now) {
             if self.is_leader() {
                 self.check_cluster_version(router);

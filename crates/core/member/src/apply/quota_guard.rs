@@ -46,6 +46,8 @@ pub(super) struct QuotaGuard {
 impl ApplyStage {
     /// Call this before writes are acknowledged, because the front threads only count them until then.
     pub(super) fn guard_quota(&mut self, router: &dyn Router) {
+        let is_compacting = self.is_compaction_unfinished();
+        self.shared.counters.is_compacting.set(is_compacting.into());
         let written = self.written_bytes();
         if self.stopping
             || self.now < self.quota_guard.check_at && written < self.quota_guard.check_at_written
@@ -75,7 +77,7 @@ impl ApplyStage {
         if used >= EVICT_FROM_PERCENT * percent && held >= EVICT_HELD_PERCENT * percent {
             self.replies.push_all(&FrontendEvent::PagesNeeded);
         }
-        if !self.is_compaction_unfinished() {
+        if !is_compacting {
             self.repack_if_worthwhile(fullness, router);
             if fullness.must_compact(has_alarm) {
                 self.discard_older_history(router);
@@ -123,7 +125,7 @@ impl ApplyStage {
         Some(Fullness { quota, used, needed })
     }
 
-    fn is_compaction_unfinished(&mut self) -> bool {
+    pub(super) fn is_compaction_unfinished(&mut self) -> bool {
         self.replica.machine.store().is_compacting() || self.replica.compaction.is_uncommitted()
     }
 

@@ -494,7 +494,7 @@ impl Frontend {
     fn raise_no_space(&mut self, token: Token, context: &Context) -> Answer {
         // The alarm blocks writes across the cluster, so a client without a login must not be able to raise it.
         auth_of(&self.views.peek())?.check_user(&context.caller)?;
-        if self.may_have_old_users() {
+        if self.may_have_old_users() || self.shared.counters.is_compacting.get() > 0 {
             return Err(error::NO_SPACE);
         }
         let alarm = AlarmRequest {

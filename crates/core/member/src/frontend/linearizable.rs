@@ -213,7 +213,15 @@ impl Frontend {
             return Outcome::Done(Err(status));
         }
         let job = match self.inline(&read, &view, &context.memory) {
-            Inline::Done(result) => return Outcome::Done(result),
+            Inline::Done(result) => {
+                self.count_request(
+                    crate::request_failures::Kind::Read,
+                    self.now,
+                    &context.memory,
+                    result.as_ref().err(),
+                );
+                return Outcome::Done(result);
+            }
             Inline::NeedsJob(job) => job,
         };
         let id = self.wait(token, read.pending(context), Frontend::client_deadline(context));
@@ -492,6 +500,7 @@ impl Frontend {
         match result.and_then(|response| self.check_unchanged(id).map(|()| response)) {
             Ok((outline, Some(mut pieces))) => {
                 let Some(waiting) = self.forget(id) else { return };
+                self.count_outcome(&waiting, None);
                 pieces.permit = permit;
                 self.outputs.push_back(Output::LargeReply {
                     token: waiting.caller,

@@ -1,13 +1,19 @@
-//! Tells [`RequestFailures`](crate::request_failures::RequestFailures) how each pending request has ended.
+//! Tells [`RequestFailures`](crate::request_failures::RequestFailures) how each request has ended.
 
+use std::time::Duration;
+
+use api::clock::Instant;
 use api::error::{self, Code, Status};
+use budget::Budget;
 
 use super::{Frontend, PendingRequest, WaitFor};
 use crate::Availability;
-use crate::request_failures::Kind;
+use crate::request_failures::{Kind, is_crowded_out};
+
+/// A client that gives up sooner says nothing about us.
+const PATIENCE_MIN: Duration = Duration::from_millis(500);
 
 impl Frontend {
-    /// Counts a request that has ended with `error`, unless its client has brought that on itself.
     pub(super) fn count_outcome(&self, request: &PendingRequest, error: Option<&Status>) {
         let kind = match (&request.what, &request.proposal) {
             (_, Some(entry)) => Kind::of_entry(entry),
@@ -15,22 +21,27 @@ impl Frontend {
             (WaitFor::Renewed, None) => Kind::Renewal,
             _ => return,
         };
+        self.count_request(kind, request.started, &request.memory, error);
+    }
+
+    /// Counts a request that has ended with `error`, unless its client has brought that on itself.
+    pub(super) fn count_request(&self, kind: Kind, sent: Instant, memory: &Budget, error: Option<&Status>) {
         let failures = &self.shared.request_failures;
         let Some(error) = error else {
             return failures.succeeded(kind, self.now);
         };
         let is_our_fault = match error.code {
-            // An impatient client says nothing about us.
-            _ if is_timeout(error) => self.now >= request.started + self.config.election_timeout,
+            _ if is_timeout(error) => self.now >= sent + PATIENCE_MIN,
+            _ if *error == error::REQUEST_TOO_MANY_REQUESTS => is_crowded_out(memory, &self.shared.memory),
             Code::Unavailable | Code::Internal => true,
             _ => false,
         };
-        if !is_our_fault || self.leader.elected_at > Some(request.started) {
+        if !is_our_fault || self.leader.elected_at > Some(sent) {
             return;
         }
         // A member must count as healthy as soon as a known outage is over, or each step of a rolling restart would wait.
         match self.shared.availability() {
-            Availability::Available => failures.failed(kind, request.started, self.now),
+            Availability::Available => failures.failed(kind, sent, self.now),
             _ => failures.forget(),
         }
     }

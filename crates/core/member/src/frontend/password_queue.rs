@@ -4,16 +4,22 @@
 use std::collections::BTreeMap;
 
 use super::auth_calls::Secret;
-use crate::password_sources::{PasswordSources, Rank, Source};
+use crate::password_sources::{PasswordSources, Source};
 
 /// The maximum number of requests that may wait for a password job in one front thread.
 const WAITING_MAX: usize = 1024;
 
+/// The ID of each request and its password work, ordered by its source's recent requests and then by its arrival.
+type Line = BTreeMap<(u32, u64), (u64, Secret)>;
+
 /// The requests in one front thread that are waiting for a job to hash or check their password.
 #[derive(Default)]
 pub(super) struct PasswordQueue {
-    /// The ID of each waiting request and its password work, ordered by rank and then by order of arrival.
-    waiting: BTreeMap<(Rank, u64), (u64, Secret)>,
+    /// The requests of sources that have logged in before, and those of the others. They take turns, so that neither a busy
+    /// application nor a crowd of strangers can keep anybody out.
+    known: Line,
+    unknown: Line,
+    has_served_known: bool,
     arrived: u64,
     /// The ID of the request whose job is running.
     pub(super) running: Option<u64>,
@@ -30,15 +36,27 @@ impl PasswordQueue {
         secret: Secret,
     ) -> Option<u64> {
         self.arrived += 1;
-        self.waiting
-            .insert((sources.count(source), self.arrived), (id, secret));
-        if self.waiting.len() <= WAITING_MAX {
+        let rank = sources.count(source);
+        let line = if rank.is_unknown {
+            &mut self.unknown
+        } else {
+            &mut self.known
+        };
+        line.insert((rank.requests, self.arrived), (id, secret));
+        if self.known.len() + self.unknown.len() <= WAITING_MAX {
             return None;
         }
-        self.waiting.pop_last().map(|(_, (id, _))| id)
+        let longer = std::cmp::max_by_key(&mut self.known, &mut self.unknown, |line| line.len());
+        longer.pop_last().map(|(_, (id, _))| id)
     }
 
     pub(super) fn pop(&mut self) -> Option<(u64, Secret)> {
-        self.waiting.pop_first().map(|(_, next)| next)
+        self.has_served_known = !self.known.is_empty() && (!self.has_served_known || self.unknown.is_empty());
+        let line = if self.has_served_known {
+            &mut self.known
+        } else {
+            &mut self.unknown
+        };
+        line.pop_first().map(|(_, next)| next)
     }
 }

@@ -12,7 +12,7 @@ pub(super) const REQUESTS: Check = Check {
     name: "requests-failing",
     about: "Reports an error if a member's reads, writes, large writes or lease renewals keep failing, and a warning if the \
             last of them has failed. Errors that a client has brought on itself don't count. The finding ends 30 seconds \
-            after the last failure, or once 95 % of those requests have succeeded.",
+            after the last failure, or sooner if such requests succeed again.",
     run: |cluster| {
         cluster.measured().next()?;
         let findings = cluster.measured().filter_map(|(member, metrics)| {

@@ -115,6 +115,7 @@ impl Plan {
     pub fn run(&self, on_event: &mut dyn FnMut(Event<'_>)) -> Result<(), Error> {
         let (had_dir, is_repeated) = (self.data_dir.exists(), Unfinished::is_in(&self.data_dir));
         let member_dir = self.data_dir.join("member");
+        let new_dirs = [&member_dir, &self.wal_dir].map(|dir| crate::owner::first_missing(dir));
         let of_member = &Error::at(&member_dir);
         let unfinished = Unfinished::claim(&self.data_dir).map_err(of_member)?;
         self.remove_made(&unfinished);
@@ -131,7 +132,12 @@ impl Plan {
             }
             return written;
         }
-        unfinished.finish().map_err(of_member)
+        unfinished.finish().map_err(of_member)?;
+        // Root in a container may not be allowed to give files away, and etcdutl doesn't even try.
+        for dir in std::collections::BTreeSet::from(new_dirs) {
+            let _ = crate::owner::copy_to_tree(&disk::parent(dir), dir);
+        }
+        Ok(())
     }
 
     fn write_member(
@@ -183,10 +189,6 @@ impl Plan {
         let of_wal = &Error::at(&self.wal_dir);
         disk::create_dir_synced(&**disk, &disk::parent(&staged)).map_err(of_wal)?;
         new_cluster::write_wal(disk, &membership, self.own_id, &staged, &snap_dir)?;
-        // Root in a container may not be allowed to give files away, and etcdutl doesn't even try.
-        for dir in [&staged, &unfinished.staged] {
-            let _ = crate::owner::copy_to_tree(&self.data_dir, dir);
-        }
         match inside {
             Some(_) => Ok(()),
             None => unfinished.publish_wal(&staged, &self.wal_dir).map_err(of_wal),

@@ -361,6 +361,7 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
     let outcome = copy_to(&disk, &db, &copy).and_then(|after| {
         // The member couldn't open a file that belongs to root. Other users may not give a file away.
         let old = path.metadata()?;
+        std::fs::set_permissions(&copy, old.permissions())?;
         if let Err(error) = lchown(&copy, Some(old.uid()), Some(old.gid()))
             && error.kind() != ErrorKind::PermissionDenied
         {

@@ -82,7 +82,9 @@ impl Front {
         end: Instant,
         streamed_bytes: usize,
     ) {
-        if let Some(sender) = sender {
+        // A stream gets its line before it sends anything, because it may never end.
+        let has_line = call.method.shape() == Shape::ServerStream && streamed_bytes > 0;
+        if let Some(sender) = sender.filter(|_| !has_line) {
             let result = result.as_deref();
             (self.common.driver.auditor()).called(sender.client(), call.method, &call.message, result);
         }
@@ -142,7 +144,9 @@ impl Front {
             return;
         };
         match &mut stream.call {
-            Some(call) => call.message = message,
+            Some(call) if call.message.is_empty() => call.message = message,
+            // The frontend ignores any further request.
+            Some(_) => {}
             None => self.count_messages(sender.as_deref(), 1, message.len(), 0),
         }
     }
@@ -153,6 +157,9 @@ impl Front {
             && !polled.frames.is_empty()
         {
             let bytes: usize = polled.frames.iter().map(Frame::len).sum();
+            if let (Some(call), Some(sender), 0) = (&stream.call, &waiting.sender, stream.bytes_out) {
+                (self.common.driver.auditor()).called(sender.client(), call.method, &call.message, Ok(&[]));
+            }
             match stream.call {
                 Some(_) => stream.bytes_out += bytes,
                 None => self.count_messages(waiting.sender.as_deref(), 0, 0, bytes),

@@ -270,6 +270,14 @@ impl Front {
         self.frontend.borrow().note_login(context, now);
     }
 
+    /// See [`member::RequestFailures::refused_memory`].
+    pub fn note_refused_memory(&self, memory: &budget::Budget) {
+        let shared = &self.common.shared;
+        shared
+            .request_failures
+            .refused_memory(memory, &shared.memory, self.now());
+    }
+
     /// Logs that a connection was closed to free its memory. Many connections can be evicted at once, so this logs at
     /// most one line per second.
     pub fn log_eviction(&self, remote: Option<std::net::IpAddr>) {

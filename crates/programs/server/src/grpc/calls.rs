@@ -341,7 +341,12 @@ impl Calls {
                 let text = if in_prefix { "EOF" } else { "unexpected EOF" };
                 self.finish_unary(slot, Err(Status::new(Code::Unknown, text)));
             }
-            Read::Invalid(status) => self.finish_unary(slot, Err(status)),
+            Read::Invalid(status) => {
+                if status == REQUEST_TOO_MANY_REQUESTS {
+                    self.front.note_refused_memory(self.slots[slot].memory.budget());
+                }
+                self.finish_unary(slot, Err(status));
+            }
             Read::Reset => self.drop_call(slot),
         }
     }

@@ -207,6 +207,7 @@ impl Exchange {
         let needed = self.requests.pending_bytes() + bytes.len();
         self.memory
             .try_set(needed.max(self.memory.bytes()))
+            .inspect_err(|_| self.front.note_refused_memory(self.memory.budget()))
             .map_err(|_| error::REQUEST_TOO_MANY_REQUESTS)?;
         self.requests.push(bytes);
         check_size(self.requests.pending_bytes(), pending_bytes_max(&self.front))

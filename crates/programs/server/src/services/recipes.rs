@@ -249,6 +249,8 @@ impl Runner {
         };
         frontend::Context {
             skips_queue: true,
+            client: self.context.client,
+            certificate: self.context.source().1.map(Arc::from),
             credentials: self
                 .user
                 .clone()

@@ -787,6 +787,18 @@ fn a_client_that_guesses_passwords_does_not_delay_others() {
 }
 
 #[test]
+fn a_busy_known_client_does_not_delay_a_first_login() {
+    let (mut rig, _) = locked();
+    login_from(&mut rig, 1, "10.0.0.1", "a", "pw");
+    proposed(&mut rig);
+    rig.hold_jobs = true;
+    (2..=200).for_each(|token| login_from(&mut rig, token, "10.0.0.1", "a", "outdated"));
+    login_from(&mut rig, 1000, "10.0.0.2", "a", "pw");
+    rig.run_jobs(2);
+    assert_eq!(proposed(&mut rig).1.authenticate.unwrap().name, "a");
+}
+
+#[test]
 fn a_known_client_logs_in_before_many_new_clients() {
     let (mut rig, _) = locked();
     login_from(&mut rig, 1, "10.0.0.1", "a", "pw");

@@ -731,7 +731,7 @@ fn members_are_added_changed_and_removed() {
          8e9e05c52164694d={\"id\":10276657743932975437,\"peerURLs\":[\"http://localhost:2380\"],\"name\":\"n1\",\"clientURLs\":[\"http://localhost:2379\"]} c={\"id\":12,\"peerURLs\":[\"http://c:2380\"]}
          a=removed
          confState={\"voters\":[12,10276657743932975437],\"auto_leave\":false}
-         fatal: entry 13: attributes of member d, which was never part of the cluster
+         fatal: entry 13: attributes of member d, which was never part of the cluster. If the cluster has ever run with another --max-learners, see docs/reference/limits.md
          c; raft ConfChangeRemoveNode 8e9e05c52164694d; membership; self removed"#,
     );
 }

@@ -21,7 +21,7 @@ pub const SHORT_WINDOW: Duration = Duration::from_secs(1);
 /// How much a survey finds out.
 #[derive(Clone, Copy)]
 pub enum Depth<'a> {
-    /// Only what the verdict needs. This takes at most one and a half times the patience, if any of the endpoints
+    /// Only what the verdict needs. This takes about one and a half times the patience, if any of the endpoints
     /// responds promptly.
     Glance,
     /// Everything that `doctor` can check.
@@ -113,6 +113,11 @@ async fn examine(
     );
     cluster.limits = limits::merge(by_member.into_values().flat_map(|facts| facts.limits.clone()));
     judge_silent_members(cluster, &contacts, has_quorum);
+    let unanswered = cluster
+        .members
+        .iter_mut()
+        .filter(|it| it.is_connected && it.silence == Silence::TimedOut);
+    join_all(unanswered.map(|member| knock(member, patience / 8))).await;
     if let Depth::Full { compares_data, .. } = depth {
         ask_for_more(options, cluster, &mut contacts, &observations, &limited).await;
         if compares_data {
@@ -145,6 +150,14 @@ async fn examine(
                 .obstacle
                 .get_or_insert_with(|| "it has not reported its machine and metrics".to_owned());
         }
+    }
+}
+
+/// A member that runs but hasn't answered may be behind a firewall. If it accepts a connection, it is failing its clients.
+async fn knock(member: &mut Member, limit: Duration) {
+    let knocks = join_all(member.client_urls.iter().map(|url| pages::knock(url, limit))).await;
+    if knocks.iter().any(Result::is_ok) {
+        member.silence = Silence::Listening;
     }
 }
 

@@ -141,6 +141,11 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
     let is_theirs = accepts_writes
         && (lead > RECOVERY_LEAP
             || lead > -RECOVERY_LEAP && (has_lost_data || voters > cluster.voters().count()));
+    // Among several clusters, the advice on every machine must lead to the same one.
+    let is_larger = |other: &Stranger| matches!(other.found, Found::OtherHistory { voters: more, accepts_writes: true, .. } if more > voters.max(cluster.voters().count()));
+    if lead.saturating_abs() < RECOVERY_LEAP && cluster.strangers.iter().any(is_larger) {
+        return Some(finding);
+    }
     let (joiner, keeper, url) = match is_theirs {
         true => (member.label(), name.clone(), quoted(url)),
         false => (name.clone(), member.label(), url_of(member)),

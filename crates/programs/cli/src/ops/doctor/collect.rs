@@ -79,7 +79,11 @@ pub(super) async fn cluster(
 
 /// The client URLs to which the installed member's files and settings lead, apart from its own.
 async fn other_endpoints(context: &Context, member: &Installation, patience: Duration) -> Vec<String> {
-    let others = timeout(patience / 2, installed::other_endpoints(context, &member.config)).await;
+    let others = timeout(
+        patience / 2,
+        installed::other_endpoints(context, &member.config, patience / 16),
+    )
+    .await;
     let mut urls = others.unwrap_or_default();
     urls.extend(member.config.join.endpoints.clone());
     urls.sort();

@@ -131,8 +131,12 @@ fn borrow_certificates(context: &mut Context, config: &Config) {
 
 /// Finds the other members' client URLs, for when the member installed on this machine doesn't respond. We normally
 /// read them from that member's data file. If the file is lost, or is locked because the member hangs, we ask the peers
-/// in `--initial-cluster`.
-pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<String> {
+/// in `--initial-cluster`. They may be in separate clusters, so we wait `grace` for each further answer.
+pub(super) async fn other_endpoints(
+    context: &Context,
+    config: &Config,
+    grace: std::time::Duration,
+) -> Vec<String> {
     let rows = preflight::data_file(config).and_then(|db| mvcc::schema::members(&db.snapshot()).ok());
     let mut members: Vec<Member> = rows.into_iter().flatten().map(Member::from_row).collect();
     let is_other = |member: &Member| member.name != config.name && !member.client_urls.is_empty();
@@ -155,6 +159,9 @@ pub(super) async fn other_endpoints(context: &Context, config: &Config) -> Vec<S
         && let Some(list) = peers.next().await
     {
         members = list;
+        while let Ok(Some(list)) = tokio::time::timeout(grace, peers.next()).await {
+            members.extend(list);
+        }
     }
     let mut urls: Vec<String> = members
         .into_iter()

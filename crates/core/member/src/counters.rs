@@ -87,6 +87,8 @@ pub struct StageCounters {
     pub compacted_rows: Counter,
     /// 1 while the data file still has rows that a compaction is deleting.
     pub is_compacting: Counter,
+    /// 1 while most voters have other data. If they run etcd, that doesn't outvote the member.
+    pub is_in_minority: Counter,
     /// The compactions that the quota guard has proposed.
     pub emergency_compactions: Counter,
     /// The auth revision.

@@ -25,6 +25,7 @@
 //!   defragmentation and corruption checks, and installs snapshots from the leader.
 //! - `lessor` decides when leases expire, `compactor` decides when to discard history, and
 //!   `version_monitor` decides when the cluster version changes.
+//! - `request_failures` and `chores` record which requests and which background jobs keep failing.
 //! - `shared` holds the state that every thread can read without asking a stage.
 //!
 //! # Limits

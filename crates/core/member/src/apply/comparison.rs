@@ -211,7 +211,7 @@ impl ApplyStage {
 
     /// Compares again at once if a voter is back that could settle the matter.
     pub(super) fn note_changed_voters(&mut self) {
-        self.shared.counters.data_differs.set(self.is_disputed().into());
+        self.publish_dispute();
         let (connected, state) = (self.connected_voters(), &mut self.comparison);
         if let Some(before) = &mut state.undecided_among {
             let has_grown = !connected.is_subset(before);
@@ -228,9 +228,19 @@ impl ApplyStage {
         !self.comparison.opponents.is_disjoint(&self.voters())
     }
 
+    fn publish_dispute(&self) {
+        let voters = self.voters();
+        let opponents = self.comparison.opponents.intersection(&voters).count();
+        self.shared.counters.data_differs.set((opponents > 0).into());
+        self.shared
+            .counters
+            .is_in_minority
+            .set((2 * opponents > voters.len()).into());
+    }
+
     /// Tells the other threads and the next start about the opponents.
     pub(super) fn record_dispute(&mut self, router: &dyn Router) {
-        self.shared.counters.data_differs.set(self.is_disputed().into());
+        self.publish_dispute();
         let state = &mut self.comparison;
         // The member of a journal gets a new ID at each start.
         if state.opponents == state.recorded_opponents || self.shared.journal.is_some() {

@@ -180,7 +180,10 @@ impl RaftStage {
     pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);
-        let is_in_doubt = self.shared.is_outvoted() || self.shared.counters.data_file_damaged.get() > 0;
+        let counters = &self.shared.counters;
+        let is_in_doubt = self.shared.is_outvoted()
+            || counters.is_in_minority.get() > 0
+            || counters.data_file_damaged.get() > 0;
         // If the WAL hangs too, `transfer_from_stalled_disk` knows better whether the others' disks work.
         let is_stalled = self.shared.raft_status.data_file_is_stalled()
             && self.inflight_writes.stalled_ticks() <= self.election_ticks;

@@ -174,6 +174,26 @@ fn calls_time_out_at_their_deadline() {
     assert_eq!(rig.reply(3), Some(Err(error::TIMEOUT)));
 }
 
+#[test]
+fn only_the_timeouts_of_patient_clients_count_against_the_member() {
+    for (patience_ms, expected) in [(10, crate::Failing::No), (800, crate::Failing::Repeatedly)] {
+        let mut rig = Rig::new();
+        for token in 1..=3 {
+            rig.pass(Duration::from_secs(1));
+            rig.call(token, Method::Put, &put("k", "v"));
+            rig.pass(Duration::from_millis(patience_ms));
+            rig.front.set_time(rig.now);
+            rig.front.cancel(Token(token));
+        }
+        assert!(
+            rig.shared
+                .request_failures
+                .by_kind(rig.now)
+                .any(|it| it == ("writes", expected))
+        );
+    }
+}
+
 /// The member's timeout applies until the entry is applied. After that, only the client's deadline limits the wait for
 /// the compaction.
 #[test]

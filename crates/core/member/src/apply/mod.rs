@@ -697,7 +697,7 @@ impl ApplyStage {
                 }
             }
             router.to_raft(ToRaft::Applied { index });
-            self.guard_quota(router);
+            self.check_fullness();
         }
         self.replies.send(router);
     }
@@ -712,7 +712,7 @@ impl ApplyStage {
         self.step_leases(router);
         self.step_compactor(router);
         self.step_retention(router);
-        self.guard_quota(router);
+        self.make_room(router);
         self.step_defragment(router);
         self.step_comparison(router);
         self.step_scrubbing(router);

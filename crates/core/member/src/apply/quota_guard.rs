@@ -36,6 +36,8 @@ pub(super) struct QuotaGuard {
     check_at_written: u64,
     propose_at: Instant,
     history: Option<HistorySize>,
+    /// The last measurement, until [`ApplyStage::make_room`] has acted on it.
+    unheeded: Option<Fullness>,
     /// What the current keys take in the data file beyond their own size.
     overhead_bytes: u64,
     /// The part of that which the last repacking hasn't removed.
@@ -45,7 +47,7 @@ pub(super) struct QuotaGuard {
 
 impl ApplyStage {
     /// Call this before writes are acknowledged, because the front threads only count them until then.
-    pub(super) fn guard_quota(&mut self, router: &dyn Router) {
+    pub(super) fn check_fullness(&mut self) {
         let is_compacting = self.is_compaction_unfinished();
         self.shared.counters.is_compacting.set(is_compacting.into());
         let written = self.written_bytes();
@@ -77,9 +79,17 @@ impl ApplyStage {
         if used >= EVICT_FROM_PERCENT * percent && held >= EVICT_HELD_PERCENT * percent {
             self.replies.push_all(&FrontendEvent::PagesNeeded);
         }
-        if !is_compacting {
+        self.quota_guard.unheeded = Some(fullness).filter(|_| !is_compacting);
+    }
+
+    /// Starts a repacking or a compaction if one is due. Unlike a check, this mustn't happen in the middle of other work.
+    pub(super) fn make_room(&mut self, router: &dyn Router) {
+        self.check_fullness();
+        if let Some(fullness) = self.quota_guard.unheeded.take()
+            && !self.is_compaction_unfinished()
+        {
             self.repack_if_worthwhile(fullness, router);
-            if fullness.must_compact(has_alarm) {
+            if fullness.must_compact(self.replica.machine.alarms().any(AlarmType::Nospace)) {
                 self.discard_older_history(router);
             }
         }

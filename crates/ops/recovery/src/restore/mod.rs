@@ -116,6 +116,7 @@ impl Plan {
         let (had_dir, is_repeated) = (self.data_dir.exists(), Unfinished::is_in(&self.data_dir));
         let member_dir = self.data_dir.join("member");
         let new_dirs = [&member_dir, &self.wal_dir].map(|dir| crate::owner::first_missing(dir));
+        let model = disk::parent(new_dirs[0]);
         let of_member = &Error::at(&member_dir);
         let unfinished = Unfinished::claim(&self.data_dir).map_err(of_member)?;
         self.remove_made(&unfinished);
@@ -135,7 +136,7 @@ impl Plan {
         unfinished.finish().map_err(of_member)?;
         // Root in a container may not be allowed to give files away, and etcdutl doesn't even try.
         for dir in std::collections::BTreeSet::from(new_dirs) {
-            let _ = crate::owner::copy_to_tree(&disk::parent(dir), dir);
+            let _ = crate::owner::copy_to_tree(&model, dir);
         }
         Ok(())
     }

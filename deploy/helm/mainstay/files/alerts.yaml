@@ -314,7 +314,7 @@ groups:
       - alert: EtcdDoctorError
         expr: >
           mainstay_doctor_findings{job=~".*(etcd|mainstay).*", severity="error",
-          check!~"no-leader|member-down|disk-full|disk-sync|failed-calls|journal-halted|journal-connection"} > 0
+          check!~"no-leader|member-down|disk-full|disk-sync|journal-halted|journal-connection"} > 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -400,7 +400,7 @@ fn page(finding: &Finding) -> &'static str {
     match finding.check {
         "alarm" if finding.alarm != Some(AlarmType::Corrupt) => "space",
         "quota" | "quota-forecast" | "compaction" | "fragmented" => "space",
-        "failed-calls" | "slow-calls" | "watchers" | "one-sided" => "traffic",
+        "slow-calls" | "watchers" | "one-sided" => "traffic",
         check if check.starts_with("backup") || check.starts_with("log-") => "backups",
         _ => "cluster",
     }

@@ -154,7 +154,6 @@ pub const CHECKS: &[Check] = &[
     backup::LOG_HELD,
     space::COMPACTION,
     space::FRAGMENTED,
-    usage::FAILED_CALLS,
     usage::SLOW_CALLS,
     usage::LEASES,
     usage::WATCHERS,
@@ -204,7 +203,6 @@ const WITHOUT_IMPACT: &[Check] = &[
     settings::NO_FSYNC,
     settings::FORCE_NEW,
     backup::VOLATILE,
-    usage::FAILED_CALLS,
     disk::SYNC,
 ];
 

@@ -953,12 +953,6 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             .iter_mut()
             .for_each(|member| member.metrics = window(none));
     }),
-    ("failed-calls", Severity::Error, "10 % of the calls to m1", |c| {
-        c.members[0].metrics = window(
-            "grpc_server_handled_total{grpc_code=\"Unavailable\",grpc_method=\"Put\"} 50\n\
-             grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\"} 450",
-        );
-    }),
     ("leases", Severity::Warning, "200000 leases", |c| {
         c.leases = Some(200_000)
     }),

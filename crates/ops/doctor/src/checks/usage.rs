@@ -2,7 +2,7 @@
 
 use super::{Check, each, milliseconds};
 use crate::finding::{Action, Finding, Severity};
-use crate::metrics::{Metrics, Window, value_of};
+use crate::metrics::{Metrics, Window};
 
 /// With fewer calls than this, a percentage would be meaningless.
 const CALLS_MIN: f64 = 100.0;
@@ -12,47 +12,11 @@ pub(super) fn uptime(metrics: &Window) -> Option<f64> {
     Some(super::now() - metrics.after.started()?)
 }
 
-/// The number of finished calls with one of these status codes, or of all calls if `codes` is `None`.
-fn calls(metrics: &Metrics, codes: Option<&[&str]>) -> f64 {
+/// The number of finished calls.
+fn calls(metrics: &Metrics) -> f64 {
     let samples = metrics.samples("grpc_server_handled_total").iter();
-    let counted = samples.filter(|(labels, _)| {
-        let code = value_of(labels, "grpc_code").unwrap_or_default();
-        codes.is_none_or(|codes| codes.contains(&code))
-    });
-    counted.map(|(_, count)| count).sum()
+    samples.map(|(_, count)| count).sum()
 }
-
-pub(super) const FAILED_CALLS: Check = Check {
-    name: "failed-calls",
-    about: "Measures how many calls are currently failing with a server-side error. Reports a warning above 1 % and \
-            an error above 5 %.",
-    run: |cluster| {
-        each(cluster.measured(), |(member, metrics)| {
-            // All other codes mean that the client sent a bad request or cancelled it.
-            let codes = [
-                "Unknown",
-                "DeadlineExceeded",
-                "ResourceExhausted",
-                "Internal",
-                "Unavailable",
-                "DataLoss",
-            ];
-            let grown = |codes| calls(&metrics.after, codes) - calls(&metrics.before, codes);
-            let (all, failed) = (grown(None), grown(Some(&codes)));
-            let severity = Severity::above(failed / all, [0.01, 0.01, 0.05]).filter(|_| all >= CALLS_MIN)?;
-            let text = format!(
-                "{:.0} % of the calls to {} are failing with server-side errors.",
-                failed / all * 100.0,
-                member.label()
-            );
-            Some(
-                Finding::new(severity, &member.name, text)
-                    .control(Action::Log("warn|error"), "on its machine, to see the errors")
-                    .advise("If there are other findings, start with those, because they may be the cause."),
-            )
-        })
-    },
-};
 
 pub(super) const SLOW_CALLS: Check = Check {
     name: "slow-calls",
@@ -135,7 +99,7 @@ pub(super) const ONE_SIDED: Check = Check {
     about: "Reports a note if one member serves more than 80 % of all calls.",
     run: |cluster| {
         let known = cluster.measured().map(|(member, metrics)| {
-            let grown = calls(&metrics.after, None) - calls(&metrics.before, None);
+            let grown = calls(&metrics.after) - calls(&metrics.before);
             (member, grown)
         });
         let shares: Vec<_> = known.collect();

@@ -3,9 +3,9 @@
 
 use std::fmt::Display;
 use std::panic::Location;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -45,6 +45,7 @@ struct Shared {
     style: Style,
     queue: SyncSender<Message>,
     dropped: Arc<AtomicU64>,
+    last_write: Arc<Mutex<Result<(), String>>>,
 }
 
 /// A handle to the server log. It is cheap to clone.
@@ -60,28 +61,36 @@ impl Log {
         Log::with_sink(config, sink).map_err(|error| format!("cannot start the log thread: {error}"))
     }
 
-    fn with_sink(config: &LogConfig, sink: Sink) -> std::io::Result<Log> {
+    fn with_sink(config: &LogConfig, mut sink: Sink) -> std::io::Result<Log> {
         let (queue, lines) = sync_channel(LINES_MAX);
         let dropped = Arc::new(AtomicU64::new(0));
+        let last_write = Arc::new(Mutex::new(Ok(())));
         let log = Log {
             shared: Arc::new(Shared {
                 level: config.level,
                 style: config.style,
                 queue,
                 dropped: dropped.clone(),
+                last_write: last_write.clone(),
             }),
         };
-        let (style, mut sink) = (config.style, sink);
+        let style = config.style;
+        let mut write = move |level, line: &[u8]| {
+            let written = sink
+                .write(level, line)
+                .map_err(|error| gocompat::of_system(&error));
+            *mutex::lock(&last_write) = written;
+        };
         thread::Builder::new().name("log".into()).spawn(move || {
             // The loop ends when the last `Log` handle is dropped, which closes the channel.
             while let Ok(message) = lines.recv() {
                 match message {
-                    Message::Line(level, line) => sink.write(level, &line),
+                    Message::Line(level, line) => write(level, &line),
                     Message::Flush(done) => drop(done.send(())),
                 }
                 match dropped.swap(0, Ordering::Relaxed) {
                     0 => {}
-                    count => sink.write(Level::Warn, &dropped_line(style, count)),
+                    count => write(Level::Warn, &dropped_line(style, count)),
                 }
             }
         })?;
@@ -96,6 +105,11 @@ impl Log {
             outputs: vec!["stderr".to_string()],
             rotation: None,
         })
+    }
+
+    /// Whether the latest line has reached every output.
+    pub fn last_write(&self) -> Result<(), String> {
+        mutex::lock(&self.shared.last_write).clone()
     }
 
     /// Starts a line of level debug.
@@ -325,6 +339,18 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_write_is_remembered_although_another_output_works() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut config, _) = config(&dir, Style::Json);
+        config.outputs.insert(0, "/dev/full".to_owned());
+        let log = Log::start(&config).unwrap();
+        assert_eq!(log.last_write(), Ok(()));
+        log.warn("a line").emit();
+        log.flush();
+        assert_eq!(log.last_write(), Err("no space left on device".to_owned()));
+    }
+
+    #[test]
     fn console_lines_are_separated_by_tabs() {
         let dir = tempfile::tempdir().unwrap();
         let (config, path) = config(&dir, Style::Console);
@@ -341,6 +367,7 @@ mod tests {
     fn a_flush_returns_although_the_queue_stays_full() {
         let (queue, _unread) = sync_channel(0);
         let shared = Arc::new(Shared {
+            last_write: Arc::new(Mutex::new(Ok(()))),
             level: Level::Info,
             style: Style::Json,
             queue,

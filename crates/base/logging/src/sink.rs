@@ -1,5 +1,4 @@
-//! The outputs of the server log and the audit log. The server log ignores write errors, because there is no place left
-//! to report them.
+//! The outputs of the server log and the audit log.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -174,9 +173,11 @@ impl Sink {
         Ok(Sink { outputs })
     }
 
-    pub(super) fn write(&mut self, level: Level, line: &[u8]) {
+    /// Writes to every output, and returns the first error.
+    pub(super) fn write(&mut self, level: Level, line: &[u8]) -> io::Result<()> {
+        let mut result = Ok(());
         for output in &mut self.outputs {
-            let _ = match output {
+            let written = match output {
                 Place::Stderr => io::stderr().write_all(line),
                 Place::Stdout => io::stdout().write_all(line).and_then(|()| io::stdout().flush()),
                 Place::File(file) => file.write_all(line),
@@ -191,7 +192,9 @@ impl Sink {
                     Ok(())
                 }
             };
+            result = result.and(written);
         }
+        result
     }
 
     /// A sink that blocks the writer until it is released.

@@ -45,12 +45,11 @@ impl Auditor {
         // The member of a journal gets a new ID at each start.
         let identity = ids.0 ^ if shared.journal.is_some() { 0 } else { ids.1 };
         let reporter = log.clone();
-        let report = move |result: Result<(), &io::Error>| match result {
-            Ok(()) => reporter.info("the audit log works again").emit(),
-            Err(error) => reporter
-                .error("failed to write the audit log")
-                .error(error)
-                .emit(),
+        let owner = Arc::downgrade(&shared);
+        let report = move |result: Result<(), &io::Error>| {
+            if let Some(shared) = owner.upgrade() {
+                shared.chores.report("write the audit log", &result, &reporter);
+            }
         };
         let settings = audit::Settings {
             output: config.audit_log.clone(),
@@ -204,6 +203,10 @@ fn follow_clock(auditor: &Weak<Auditor>, shared: &Weak<Shared>, clock: Clock) {
         };
         auditor.prompt_until.store(until, Ordering::Relaxed);
         auditor.audit_log.iter().for_each(|log| log.check_output());
+        let log = &auditor.log;
+        shared
+            .chores
+            .report("write the server log", &log.last_write(), log);
         drop((auditor, shared));
         std::thread::sleep(TICK);
     }

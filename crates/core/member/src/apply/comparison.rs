@@ -355,14 +355,13 @@ impl ApplyStage {
         if round.index != done.index || self.stopping {
             return;
         }
-        let digest = match done.result {
-            Ok(None) => return digest_step(done.index, done.digester, router),
-            Ok(digest) => digest,
-            Err(error) => {
-                router.log(LogLine::warn("failed to compare the data").with("error", error.to_string()));
-                None
-            }
-        };
+        if let Ok(None) = done.result {
+            return digest_step(done.index, done.digester, router);
+        }
+        self.shared
+            .chores
+            .report("compare the data", &done.result, router);
+        let digest = done.result.unwrap_or_default();
         let report = Report {
             index: done.index.0,
             member_id: self.shared.member_id.0,

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
 use std::path::Path;
 
 use tempfile::NamedTempFile;
@@ -33,15 +33,20 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, Error> {
 
 /// Creates a directory, and syncs its parent so that a crash can't lose the keys in it.
 pub(crate) fn create_directory(path: &Path) -> Result<(), Error> {
-    fs::create_dir_all(path)
-        .and_then(|()| sync_parent(path))
-        .map_err(at(path))
+    if path.is_dir() || path.as_os_str().is_empty() {
+        return Ok(());
+    }
+    create_directory(parent(path))?;
+    fs::create_dir_all(path).map_err(at(path))?;
+    inherit_owner(path);
+    sync_parent(path).map_err(at(path))
 }
 
 /// Writes a new file. Fails rather than overwrite an existing one.
 pub(crate) fn create(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
     let write = || {
         stage(path, text, mode)?.persist_noclobber(path)?;
+        inherit_owner(path);
         sync_parent(path)
     };
     write().map_err(at(path))
@@ -66,6 +71,11 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Error> {
     write().map_err(at(path))
 }
 
+/// Hands what root has made to the owner of its directory. For anybody else this fails, and doesn't matter.
+fn inherit_owner(path: &Path) {
+    let _ = fs::metadata(parent(path)).and_then(|dir| lchown(path, Some(dir.uid()), None));
+}
+
 fn stage(path: &Path, text: &str, mode: u32) -> io::Result<NamedTempFile> {
     // A temporary file starts with the mode 0600, so a key is never readable by others.
     let mut file = NamedTempFile::new_in(parent(path))?;
@@ -81,4 +91,20 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 
 fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn root_leaves_keys_to_the_owner_of_the_directory() {
+        let root = tempfile::tempdir().unwrap();
+        lchown(root.path(), Some(990), None).unwrap();
+        let key = root.path().join("certs/m1/peer.key");
+        create_directory(parent(&key)).unwrap();
+        create(&key, "", PRIVATE).unwrap();
+        assert_eq!(key.metadata().unwrap().uid(), 990);
+    }
 }

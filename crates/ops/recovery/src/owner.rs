@@ -15,10 +15,14 @@ pub(crate) fn copy_owner(from: &Path, to: &Path) -> Result<(), Error> {
         .map_err(Error::at(to))
 }
 
-/// Like [`copy_owner`], for a directory that we have made and all that is in it.
+/// Like [`copy_owner`], for a directory that we have made and all that root owns in it.
 pub(crate) fn copy_to_tree(from: &Path, to: &Path) -> Result<(), Error> {
+    let found = to.symlink_metadata().map_err(Error::at(to))?;
+    if found.uid() != 0 {
+        return Ok(());
+    }
     // A directory comes last, so that its new owner can't put a link in our way.
-    if to.symlink_metadata().map_err(Error::at(to))?.is_dir() {
+    if found.is_dir() {
         for entry in to.read_dir().map_err(Error::at(to))? {
             copy_to_tree(from, &entry.map_err(Error::at(to))?.path())?;
         }

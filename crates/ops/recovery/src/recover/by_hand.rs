@@ -34,6 +34,7 @@ impl Recovery<'_> {
             self.seen.local.db = None;
             outcome.damaged_file =
                 repair::install(&self.dirs, &copy, aside::Reason::Rebuild, staging::unix_ms())?;
+            outcome.damaged_file.iter().for_each(|file| self.hand_over(file));
         } else if snapshot_files.is_empty() {
             return Err(Refusal::NothingToRepair.into());
         }

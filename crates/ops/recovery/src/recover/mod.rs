@@ -384,6 +384,7 @@ impl<'a> Recovery<'a> {
             .dirs
             .finish()
             .map_err(|error| Error::Finish(Box::new(error)))?;
+        old.iter().for_each(|dir| self.hand_over(dir));
         // The markers were about the old files.
         for marker in [CANNOT_FOLLOW, OTHER_HISTORY] {
             let _ = self.dirs.disk.remove_file(&self.dirs.data.join(marker));

@@ -17,7 +17,7 @@ use crate::decision::{Plan, Source};
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::new_cluster::NewCluster;
-use crate::owner::copy_owner;
+use crate::owner::{copy_owner, copy_to_tree};
 use crate::refusal::Refusal;
 use crate::restore::Unfinished;
 use crate::snapshot::{SnapshotFile, copy_verified, has_digest};
@@ -244,6 +244,13 @@ impl Recovery<'_> {
         self.seen.local.db = None;
         thread::sleep(LOCK_PAUSE);
         Ok(())
+    }
+
+    /// Gives the member's user the folder in which `old` has been set aside, so that the member can report it. That isn't
+    /// worth failing for, now that the work is done.
+    pub(super) fn hand_over(&self, old: &Path) {
+        let folder = old.ancestors().find(|dir| dir.parent() == Some(&self.dirs.data));
+        let _ = copy_to_tree(&self.dirs.data.join("member"), folder.unwrap_or(old));
     }
 
     /// Gives a file the same owner as the old data file, or as the data directory if that file is missing.

@@ -20,6 +20,8 @@ use crate::resolver::Resolver;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle time after which the kernel checks whether the other machine still responds.
 const KEEPALIVE: Duration = Duration::from_secs(30);
+/// A TCP segment size that practically every path can carry (RFC 4821, section 7.2).
+const SMALL_SEGMENT_BYTES: u32 = 1024;
 
 /// Why no connection was opened.
 #[derive(Debug, Default)]
@@ -61,6 +63,8 @@ pub struct Dialer {
     pub timeout: Duration,
     /// The local address to connect from, if it matters.
     pub local_address: Option<IpAddr>,
+    /// The largest TCP segment in either direction, unless the kernel decides.
+    segment_bytes_max: Option<u32>,
     resolver: Resolver,
 }
 
@@ -71,7 +75,16 @@ impl Dialer {
             tls,
             timeout,
             local_address,
+            segment_bytes_max: None,
             resolver: Resolver::default(),
+        }
+    }
+
+    /// A dialer whose connections also work where full-size packets vanish.
+    pub(crate) fn with_small_segments(&self) -> Dialer {
+        Dialer {
+            segment_bytes_max: Some(SMALL_SEGMENT_BYTES),
+            ..self.clone()
         }
     }
 
@@ -128,6 +141,9 @@ impl Dialer {
             .filter(|local| local.is_ipv4() == address.is_ipv4())
         {
             socket.bind(SocketAddr::new(local, 0))?;
+        }
+        if let Some(bytes) = self.segment_bytes_max {
+            SockRef::from(&socket).set_tcp_mss(bytes)?;
         }
         socket.connect(address).await
     }

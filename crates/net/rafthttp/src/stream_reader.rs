@@ -13,7 +13,7 @@ use types::MemberId;
 use crate::body::{self, Outbound, ReadError};
 use crate::callbacks::Count;
 use crate::client::{self, HttpConnection};
-use crate::dial::DialError;
+use crate::dial::{DialError, Dialer};
 use crate::headers::{self, CLUSTER_ID, CLUSTER_MISMATCH, INCOMPATIBLE_VERSION, TO};
 use crate::io::READ_TIMEOUT;
 use crate::message_codec::{self, FrameError};
@@ -72,6 +72,8 @@ impl Decoder {
 enum End {
     /// The peer ended the stream between two messages.
     Closed(&'static str),
+    /// Not even a link heartbeat has arrived in time.
+    Stalled,
     Broken(String),
 }
 
@@ -83,9 +85,12 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
             .with_id("remote-peer-id", peer.id)
     };
     shared.log(line(LogLine::info("started stream reader with remote peer")));
-    let (mut was_open, mut interval) = (false, DIAL_INTERVAL);
+    let mut was_open = false;
+    let mut interval = DIAL_INTERVAL;
+    let mut next_dialer = None;
     loop {
-        let dialled = dial(&shared, &peer, kind).await;
+        let dialer = next_dialer.take();
+        let dialled = dial(&shared, dialer.as_ref().unwrap_or(&shared.dialer), &peer, kind).await;
         peer.note_refusal(
             kind,
             was_open && dialled.as_ref().is_err_and(|error| error.is_refused),
@@ -103,13 +108,19 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
                     interval = FIRST_DIAL_INTERVAL;
                 }
                 let reason = match &end {
-                    End::Closed(reason) => (*reason).to_owned(),
-                    End::Broken(reason) => reason.clone(),
+                    End::Closed(reason) => reason,
+                    End::Stalled => "i/o timeout",
+                    End::Broken(reason) => reason.as_str(),
                 };
                 let text = "lost TCP streaming connection with remote peer";
                 shared.log(line(LogLine::warn(text)).with("error", reason));
-                if let End::Broken(reason) = end {
-                    peer.deactivate(kind.name(), "read", &reason);
+                if !matches!(end, End::Closed(_)) {
+                    peer.deactivate(kind.name(), "read", reason);
+                }
+                // A wrong MTU stalls the entries, but not the heartbeats on the other stream, so no election would end
+                // the outage. Smaller segments are the usual way out of such a black hole (RFC 2923, section 2.1).
+                if matches!((end, kind), (End::Stalled, StreamKind::MsgAppV2)) {
+                    next_dialer = Some(shared.dialer.with_small_segments());
                 }
             }
         }
@@ -118,7 +129,7 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
     }
 }
 
-async fn dial(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Stream, DialError> {
+async fn dial(shared: &Shared, dialer: &Dialer, peer: &Peer, kind: StreamKind) -> Result<Stream, DialError> {
     let url = peer.url();
     let opened = async {
         let mut headers = HeaderMap::new();
@@ -126,7 +137,7 @@ async fn dial(shared: &Shared, peer: &Peer, kind: StreamKind) -> Result<Stream, 
         headers::put(&mut headers, TO, &format!("{:x}", peer.id));
         let path = format!("{}{:x}", kind.path(), shared.identity.id);
         let request = client::request(Method::GET, &url, &path, headers, Outbound::Full(None))?;
-        let mut connection = HttpConnection::open(&shared.dialer, &url, READ_TIMEOUT).await?;
+        let mut connection = HttpConnection::open(dialer, &url, READ_TIMEOUT).await?;
         let response = connection.send_within(request, READ_TIMEOUT).await?;
         let (head, mut body) = response.into_parts();
         if head.status == StatusCode::OK {
@@ -197,7 +208,7 @@ async fn read(shared: &Shared, peer: &Peer, kind: StreamKind, body: &mut Incomin
             Ok(Some(chunk)) => chunk,
             Ok(None) if decoder.is_between_messages() => return End::Closed("EOF"),
             Ok(None) => return End::Broken("unexpected EOF".to_owned()),
-            Err(ReadError::Timeout) => return End::Broken("i/o timeout".to_owned()),
+            Err(ReadError::Timeout) => return End::Stalled,
             Err(error) => return End::Broken(error.to_string()),
         };
         decoder.push(&chunk);

@@ -103,8 +103,10 @@ impl Machine {
             .read_exact(&mut [0])
             .expect("the namespaces exist");
         let (address, gateway) = (format!("10.0.{subnet}.2"), format!("10.0.{subnet}.1"));
+        // Without segmentation offload, our filters see the packets that a wire would carry, instead of bundles of them.
         sh(&format!(
-            "ip link add name {name} up type veth peer name eth0 netns {}; ip address add {gateway}/24 dev {name}",
+            "ip link add name {name} up type veth peer name eth0 gso_max_segs 1 netns {}; \
+             ip address add {gateway}/24 dev {name}",
             holder.id()
         ));
         let mut machine = Machine {

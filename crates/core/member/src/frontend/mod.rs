@@ -1098,6 +1098,7 @@ impl Frontend {
         let mut ids: Vec<u64> = self.waiting.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
+            self.withdraw(id);
             self.finish(id, Err(status.clone()));
         }
         self.end_streams(status);

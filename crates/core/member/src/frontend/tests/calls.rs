@@ -729,15 +729,23 @@ fn a_write_is_withdrawn_when_its_call_ends() {
     let (timed_out, _) = proposals(&mut rig).remove(0);
     rig.front.cancel(Token(1));
     rig.pass(Duration::from_secs(10));
-    let requests = rig.outputs.iter().flat_map(|output| match output {
-        Output::Raft(requests) => &requests[..],
-        _ => &[],
-    });
+    let earlier = std::mem::take(&mut rig.outputs);
+    rig.call(3, Method::Put, &put("k", "v"));
+    let (failed, _) = proposals(&mut rig).remove(0);
+    rig.front.handle(FrontendEvent::Sidelined, rig.now);
+    rig.drain();
+    let requests = earlier
+        .iter()
+        .chain(&rig.outputs)
+        .flat_map(|output| match output {
+            Output::Raft(requests) => &requests[..],
+            _ => &[],
+        });
     let withdrawn = requests.map(|request| match request {
         RaftRequest::Withdraw { id } => *id,
         other => panic!("{other:?}"),
     });
-    assert!(withdrawn.eq([cancelled, timed_out]));
+    assert!(withdrawn.eq([cancelled, timed_out, failed]));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Differential tests: for each release line, etcd and Mainstay get the same calls in the same state. Their status
 //! codes, messages and responses must match, even for unusual or invalid calls.
 
-use conformance::{Answer, Harness, Member, Program, Question, Stop, without};
+use conformance::{Answer, Harness, Member, Program, Question, Stop, eventually, without};
 use serde_json::{Value, json};
 
 /// Fields that differ between two runs of one program.
@@ -68,6 +68,13 @@ fn differing(name: &str, line: &'static str, questions: &[Question], ignored: &[
     let ours = theirs.twin(&format!("{name}-{line}-ours"));
     let ask = |member: &Member, program| -> Vec<Answer> {
         let server = member.start(&harness, program, &[]);
+        // etcd may serve clients before it has recorded its storage version.
+        if line != "3.5" {
+            eventually("the storage version is known", || {
+                let status = harness.ask_one(&member.endpoint(), "etcdserverpb.Maintenance/Status", "");
+                (status["storageVersion"] == json!(format!("{line}.0"))).then_some(())
+            });
+        }
         let mut answers = harness.ask(&member.endpoint(), questions);
         for (answer, question) in answers.iter_mut().zip(questions) {
             // These responses have no fixed order: etcd walks a Go map, or sends them from two threads.

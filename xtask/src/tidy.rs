@@ -30,11 +30,11 @@ const DETERMINISTIC: &[&str] = &[
     "crates/core/",
     "crates/net/http2/",
     "crates/net/tls/",
-    "crates/ops/auto-cluster/",
-    "crates/ops/fence/",
-    "crates/ops/quorum/",
-    "crates/ops/console-values/",
-    "crates/ops/usage-stats/",
+    "crates/ops/cluster/auto-cluster/",
+    "crates/ops/cluster/fence/",
+    "crates/ops/cluster/quorum/",
+    "crates/ops/web/console-values/",
+    "crates/ops/web/usage-stats/",
 ];
 
 const ABSENCES: &[Absence] = &[
@@ -76,8 +76,8 @@ const ABSENCES: &[Absence] = &[
         reason: "`raft` knows nothing of etcd's store",
     },
     Absence {
-        folders: &["crates/ops/console/src/keys"],
-        except: &["crates/ops/console/src/keys/store.rs"],
+        folders: &["crates/ops/web/console/src/keys"],
+        except: &["crates/ops/web/console/src/keys/store.rs"],
         words: &[".view", "mvcc::", "Method::Range", "Method::Txn", "revealed("],
         reason: "handlers read keys only through `Store`, which checks permissions and masks values",
     },
@@ -160,8 +160,15 @@ fn violations(root: &Path) -> Result<Vec<String>, String> {
         .map_err(|error| format!("ARCHITECTURE.md: {error}"))?;
     let mut crates = BTreeMap::new();
     for path in files.iter().filter(|path| path.ends_with("Cargo.toml")) {
-        let mut folders = path.iter().rev().skip(1).map(|name| name.display().to_string());
-        let [name, layer] = [(); 2].map(|()| folders.next().unwrap_or_default());
+        let folder = path
+            .parent()
+            .and_then(|dir| dir.strip_prefix(root.join("crates")).ok());
+        let mut folders = folder
+            .into_iter()
+            .flatten()
+            .map(|name| name.display().to_string());
+        let layer = folders.next().unwrap_or_default();
+        let name = folders.next_back().unwrap_or_default();
         if !map.contains(&format!("| `{name}` |")) {
             found.push(format!("ARCHITECTURE.md has no row for the crate `{name}`"));
         }

@@ -1,8 +1,8 @@
 // Prints the table by which the crate `console-values` decodes Kubernetes objects. Run it after an update of k8s.io/api:
 //
-//	go run ./schema > ../../crates/ops/console-values/src/schema.txt
+//	go run ./schema > ../../crates/ops/web/console-values/src/schema.txt
 //
-// crates/ops/console-values/src/schema.rs describes the format.
+// crates/ops/web/console-values/src/schema.rs describes the format.
 package main
 
 import (

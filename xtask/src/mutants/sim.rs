@@ -10,13 +10,13 @@ const fn mutant(name: &'static str, file: &'static str, from: &'static str, to: 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
         "self-repair: forget the vote",
-        "crates/ops/recovery/src/repair.rs",
+        "crates/ops/backups/recovery/src/repair.rs",
         "if term > state.term {",
         "if true {",
     ),
     mutant(
         "self-repair: use a copy that the WAL doesn't continue",
-        "crates/ops/recovery/src/repair.rs",
+        "crates/ops/backups/recovery/src/repair.rs",
         "if self.dirs.wal_continues(end)? {",
         "if true {",
     ),

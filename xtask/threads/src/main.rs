@@ -8,7 +8,7 @@
 
 #![allow(dead_code)] // The scenarios use only a part of each file.
 
-#[path = "../../../crates/ops/console/src/cache.rs"]
+#[path = "../../../crates/ops/web/console/src/cache.rs"]
 mod cache;
 #[path = "../../../crates/net/rafthttp/src/callbacks.rs"]
 mod callbacks;
@@ -28,7 +28,7 @@ mod peer;
 mod peer_queue_budget;
 #[path = "../../../crates/net/rafthttp/src/peer_tasks.rs"]
 mod peer_tasks;
-#[path = "../../../crates/ops/console/src/peers.rs"]
+#[path = "../../../crates/ops/web/console/src/peers.rs"]
 mod peers;
 #[path = "../../../crates/programs/server/src/driver/pool.rs"]
 mod pool;

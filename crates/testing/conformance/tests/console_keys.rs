@@ -90,7 +90,7 @@ fn grant(tab: &Console, id: i64) {
 fn golden(name: &str) -> Vec<u8> {
     std::fs::read(
         Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../../ops/console-values/testdata")
+            .join("../../ops/web/console-values/testdata")
             .join(name),
     )
     .unwrap()

@@ -183,7 +183,7 @@ pub fn age(data: &[u8]) {
     static IDENTITIES: LazyLock<Vec<Identity>> = LazyLock::new(|| {
         Identity::read_file(concat!(
             env!("CARGO_MANIFEST_DIR"),
-            "/../../ops/backup/tests/golden/test-key.txt"
+            "/../../ops/backups/backup/tests/golden/test-key.txt"
         ))
         .unwrap()
     });

@@ -50,7 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     for page in DOCS {
-        let path = format!("../../../docs/{page}.md");
+        let path = format!("../../../../docs/{page}.md");
         println!("cargo::rerun-if-changed={path}");
         let markdown = fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
         files.push((format!("docs/{page}.html").into(), render(page, &markdown).into()));

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use super::*;
 
-const UNIT: &str = include_str!("../../../../packaging/etcd.service");
+const UNIT: &str = include_str!("../../../../../packaging/etcd.service");
 const SETTINGS: &str = "# m1\nETCD_NAME=m1\nETCD_INITIAL_ADVERTISE_PEER_URLS=\"https://10.0.0.1:2380\"\nETCD_PEER_KEY_FILE=/etc/etcd/member.key";
 const MANIFEST: &str = "
 kind: Pod

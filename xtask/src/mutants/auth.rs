@@ -89,7 +89,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "simple tokens never expire",
-        "crates/core/member/src/tokens.rs",
+        "crates/core/member/src/shared/tokens.rs",
         "grant.expires_ms.load(Ordering::Relaxed) <= millis(now)",
         "false",
         "member/lib token",

@@ -160,7 +160,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "heartbeats for reads wait for the WAL (22214)",
-        "crates/core/member/src/raft_stage.rs",
+        "crates/core/member/src/raft_stage/mod.rs",
         "0 => peer::send(message, router),",
         "0 if message.kind != raft::MessageKind::Heartbeat => peer::send(message, router),",
         "member/tests etcd_22214",
@@ -216,7 +216,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "propose the decisions of a leader in a later term (15247)",
-        "crates/core/member/src/raft_stage.rs",
+        "crates/core/member/src/raft_stage/mod.rs",
         "if !self.leads() || self.raft.term() != term {",
         "if term == types::Term::ZERO {",
         "member/tests 15247",

@@ -103,7 +103,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "count a lease from the beginning of a slow turn",
-        "crates/core/member/src/lessor.rs",
+        "crates/core/member/src/policy/lessor/mod.rs",
         "self.latest.0 == since",
         "false",
         "member/lib lessor",
@@ -159,14 +159,14 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "hold no WAL for a follower with a snapshot",
-        "crates/core/member/src/shared.rs",
+        "crates/core/member/src/shared/mod.rs",
         "for_follower.unwrap_or(0)",
         "for_follower.map_or(0, |_| 0)",
         "member/lib segments_are_held",
     ),
     mutant(
         "hold WAL segments on a full disk",
-        "crates/core/member/src/shared.rs",
+        "crates/core/member/src/shared/mod.rs",
         "if self.raft_status.a_disk_is_full() ||",
         "if",
         "member/lib segments_are_held",
@@ -187,7 +187,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "repeat the version 3.5 after a raise",
-        "crates/core/member/src/version_monitor.rs",
+        "crates/core/member/src/policy/version_monitor.rs",
         "self.must_repeat = false;",
         "",
         "member/lib a_restored_leader",

@@ -52,7 +52,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "replace an etcd leader early",
-        "crates/core/member/src/raft_stage.rs",
+        "crates/core/member/src/raft_stage/mod.rs",
         "if !has_etcd && self",
         "if self",
     ),
@@ -106,7 +106,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "never sync the WAL (14370)",
-        "crates/core/member/src/wal_stage.rs",
+        "crates/core/member/src/wal_stage/mod.rs",
         "match wal.sync() {",
         "match (|_: &Wal| Ok::<(), wal::Error>(()))(wal) {",
     ),
@@ -166,7 +166,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "send messages before the WAL has what they promise",
-        "crates/core/member/src/raft_stage.rs",
+        "crates/core/member/src/raft_stage/mod.rs",
         "                _ => waiting.push(message),",
         "                _ => peer::send(message, router),",
     ),

@@ -1,5 +1,5 @@
 //! Finds import cycles between the modules of a crate, since modules in a cycle can't be understood or changed
-//! separately. Only top-level modules are considered, so a folder counts as one module.
+//! separately. Only top-level modules are considered, so a folder counts as one module unless it is in [`GROUPS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,15 @@ const EXCEPTIONS: &[&str] = &[
     // Faults and clients operate on the `Simulation` that owns them, and the drill's steps on its `World`.
     "crates/testing/sim/src/",
     "crates/testing/drill/src/",
+];
+
+/// Folders that only sort modules, so that each module in them counts by itself.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("crates/core/member", &["policy", "side_files"]),
+    (
+        "crates/programs/server",
+        &["background", "peers", "requests", "startup"],
+    ),
 ];
 
 /// The imports of each module.
@@ -26,12 +35,23 @@ impl Imports {
             return;
         }
         let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
+        let groups = GROUPS
+            .iter()
+            .find(|(of, _)| *of == source)
+            .map_or(&[][..], |(_, groups)| groups);
+        let path = match path.split_once('/') {
+            Some((folder, rest)) if groups.contains(&folder) => rest,
+            _ => path,
+        };
         let module = path.split('/').next().unwrap_or_default();
         let root = "super::".repeat(path.split('/').count());
         let lines = code
             .lines()
             .map(|line| line.split("//").next().unwrap_or_default());
-        let code: String = lines.collect();
+        let mut code: String = lines.collect();
+        for group in groups {
+            code = code.replace(&format!("crate::{group}::"), "crate::");
+        }
         let paths = code.match_indices("crate::").chain(code.match_indices(&root));
         let names = paths.flat_map(|(at, prefix)| first_names(&code[at + prefix.len()..]));
         let others = names.filter(|name| *name != module);

@@ -12,7 +12,7 @@
 mod cache;
 #[path = "../../../crates/net/rafthttp/src/callbacks.rs"]
 mod callbacks;
-#[path = "../../../crates/core/member/src/catch_up_reader.rs"]
+#[path = "../../../crates/core/member/src/raft_stage/catch_up_reader.rs"]
 mod catch_up_reader;
 #[path = "../../../crates/core/member/src/convert.rs"]
 mod convert;
@@ -52,7 +52,7 @@ mod single_run;
 mod stage;
 #[path = "../../../crates/programs/server/src/driver/timer.rs"]
 mod timer;
-#[path = "../../../crates/core/member/src/tokens.rs"]
+#[path = "../../../crates/core/member/src/shared/tokens.rs"]
 mod tokens;
 #[path = "../../../crates/programs/server/src/driver/worker_parker.rs"]
 mod worker_parker;

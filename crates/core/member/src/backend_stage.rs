@@ -6,11 +6,11 @@ use std::sync::Arc;
 use types::LogIndex;
 
 use crate::error::invariant;
-use crate::journal_marker::{Marker, Record};
 use crate::measure::{Measure, Work};
 use crate::message::{ToApply, ToBackend};
 use crate::router::Router;
 use crate::shared::Shared;
+use crate::side_files::journal_marker::{Marker, Record};
 
 /// The backend stage.
 pub struct BackendStage {

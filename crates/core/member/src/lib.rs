@@ -46,66 +46,41 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod apply;
-mod availability;
 mod backend_stage;
-mod catch_up_reader;
-mod chores;
-pub mod compactor;
 mod config;
 mod convert;
-pub mod counters;
 mod data_file_opening;
 mod error;
 pub mod frontend;
-mod hash_comparison;
-mod heartbeats;
-mod history;
-mod history_size;
 mod ids;
-mod index_checkpoints;
-mod inflight_commit;
-mod inflight_writes;
-mod interest;
-mod journal_marker;
 mod journal_stage;
-mod journal_state;
-mod journal_transfer;
-pub mod lessor;
-mod limits_file;
-mod marks;
 mod measure;
 mod message;
 mod open;
-mod out_of_touch;
-mod password_sources;
+mod other_history;
 pub mod peer;
+mod policy;
+mod raft_extensions;
 mod raft_stage;
-mod raft_status;
-mod request_failures;
 mod router;
 mod shared;
+mod side_files;
 mod stages;
-mod tokens;
-mod version_monitor;
-mod void_entries;
 mod wal_stage;
 
 /// What a driver needs to run a member whose log is in a journal.
 pub mod journal {
-    pub use crate::journal_marker::is_cache;
     pub use crate::journal_stage::JournalStage;
-    pub use crate::journal_state::{Counters, State, Status};
     pub use crate::open::journal::{Cache, open, prepare};
+    pub use crate::shared::journal_state::{Counters, State, Status};
+    pub use crate::side_files::journal_marker::is_cache;
 }
 
 pub use apply::ApplyStage;
-pub use availability::Availability;
 pub use backend_stage::BackendStage;
-pub use chores::Chores;
 pub use config::{AutoCompaction, Config, InitialMember, Join};
 pub use error::{Error, Fatal};
 pub use gocompat::human_bytes;
-pub use hash_comparison::{PeerHash, PeerHashResponse};
 pub use ids::{IdOrigin, IdSource, RequestIds};
 pub use measure::{AppliedBatch, AppliedEntry, Measure, Work};
 pub use message::{
@@ -116,10 +91,16 @@ pub use message::{
 pub use open::{
     FrontendParts, Member, check_empty, last_release_line, open, release_line, release_line_in_wal,
 };
+pub use policy::compactor;
+pub use policy::hash_comparison::{PeerHash, PeerHashResponse};
+pub use policy::lessor;
 pub use raft_stage::RaftStage;
-pub use raft_status::RaftStatus;
-pub use request_failures::{Failing, RequestFailures};
 pub use router::{Job, JobKind, Router, ToJournal, Transfer};
+pub use shared::availability::Availability;
+pub use shared::chores::Chores;
+pub use shared::counters;
+pub use shared::raft_status::RaftStatus;
+pub use shared::request_failures::{Failing, RequestFailures};
 pub use shared::{ClusterInfo, LimitsReport, MemberInfo, Shared};
 pub use stages::{ConsensusStage, LogStage};
 pub use wal_stage::WalStage;

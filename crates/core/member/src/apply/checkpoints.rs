@@ -13,9 +13,9 @@ use types::Revision;
 
 use super::{ApplyStage, Installing};
 use crate::error::ApplyError;
-use crate::index_checkpoints::{self as files, Saved};
 use crate::message::{CheckpointDone, JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
+use crate::side_files::index_checkpoints::{self as files, Saved};
 
 /// A checkpoint is due when a restart would have to scan this many times its size. That keeps checkpoints a small part
 /// of what we write, and the scan about as quick as loading the checkpoint.

@@ -26,8 +26,8 @@ use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
 use super::key_check::KeyCheck;
 use crate::config::Config;
-use crate::hash_comparison::{Standing, standing};
 use crate::message::{Digested, FrontendEvent, JobDone, JobResult, ToApply};
+use crate::policy::hash_comparison::{Standing, standing};
 use crate::router::{Job, JobKind, Router};
 use crate::shared::Shared;
 

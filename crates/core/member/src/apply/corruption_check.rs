@@ -19,8 +19,8 @@ use types::{LogIndex, MemberId, Revision};
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
 use crate::config::Config;
-use crate::hash_comparison::{Finding, PeerHashResponse, PeerHashes, compare, compare_compaction};
 use crate::message::{HashPurpose, Hashed, JobDone, JobResult, RaftRequest, ToApply, ToRaft};
+use crate::policy::hash_comparison::{Finding, PeerHashResponse, PeerHashes, compare, compare_compaction};
 use crate::router::{Job, JobKind, Router};
 
 /// The number of rows that one job hashes before other jobs have their turn.

@@ -14,10 +14,10 @@ use super::ApplyStage;
 use super::commit_schedule::Waiting;
 use super::internal_proposals::InternalProposal;
 use super::leader_requests::PendingRequest;
-use crate::hash_comparison::PeerHashResponse;
 use crate::message::{
     Event, Expiry, FrontendEvent, JournalTask, LeaderRequest, RaftRequest, Task, ToApply, ToPeer, ToRaft,
 };
+use crate::policy::hash_comparison::PeerHashResponse;
 use crate::router::Router;
 
 /// How far the apply stage has followed the journal.

@@ -13,8 +13,8 @@ use types::{MemberId, Revision};
 
 use super::ApplyStage;
 use super::corruption_check::hash_step;
-use crate::hash_comparison::{PeerHashResponse, Standing, standing};
 use crate::message::{HashPurpose, Hashed, ToPeer};
+use crate::policy::hash_comparison::{PeerHashResponse, Standing, standing};
 use crate::router::Router;
 
 /// How long a voter may take to hash its keys.

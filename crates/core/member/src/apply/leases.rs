@@ -13,8 +13,8 @@ use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
 use super::leader_requests::PendingRequest;
 use crate::config::AutoCompaction;
-use crate::lessor::Renewal;
 use crate::message::{FrontendEvent, LeaseInfo};
+use crate::policy::lessor::Renewal;
 use crate::router::Router;
 
 impl ApplyStage {

@@ -49,7 +49,6 @@ use gocompat::log::{Level, LogLine};
 use state_machine::{Effect, Machine, OpKind, ReplyAfter};
 use types::{LogIndex, MemberId, Term};
 
-use crate::compactor::Compactor;
 use crate::config::{AutoCompaction, Config};
 use crate::convert::committed;
 use crate::error::{ApplyError, Fatal, invariant};
@@ -58,10 +57,11 @@ use crate::message::{
     ApplyRequest, FrontendEvent, HashPurpose, JobDone, JobResult, JournalEvent, Leadership, ToApply, ToFront,
     ToRaft,
 };
+use crate::policy::compactor::Compactor;
+use crate::policy::version_monitor::VersionMonitor;
 use crate::router::{Job, JobKind, Router, fail};
+use crate::shared::void_entries::VoidEntries;
 use crate::shared::{ClusterInfo, Shared};
-use crate::version_monitor::VersionMonitor;
-use crate::void_entries::VoidEntries;
 
 use alarms::AlarmChecks;
 use checkpoints::Checkpoints;
@@ -152,7 +152,7 @@ pub(crate) struct Parts {
     pub(crate) applied_bytes: u64,
     pub(crate) is_restored: bool,
     /// The index checkpoint from which the store was opened.
-    pub(crate) checkpoint: Option<crate::index_checkpoints::Saved>,
+    pub(crate) checkpoint: Option<crate::side_files::index_checkpoints::Saved>,
 }
 
 impl ApplyStage {
@@ -758,7 +758,7 @@ impl ApplyStage {
                 Err(error) => shared.chores.failed(task, &error, router),
             };
             if shared.is_ready() {
-                crate::history::remove_markers(&*disk, &config);
+                crate::other_history::remove_markers(&*disk, &config);
             }
             if config.wals_max > 0 {
                 log(

@@ -11,8 +11,8 @@ use state_machine::Quota;
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
-use crate::history_size::{HistorySize, Sample};
 use crate::message::FrontendEvent;
+use crate::policy::history_size::{HistorySize, Sample};
 use crate::router::Router;
 
 /// We measure this often while as many bytes are written as the quota has, so that no client can outrun us.

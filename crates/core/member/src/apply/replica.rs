@@ -11,7 +11,7 @@ use super::VersionWindow;
 use super::compaction::Compaction;
 use super::leader_requests::PendingRequest;
 use crate::config::Config;
-use crate::lessor::{CHECKPOINT_INTERVAL, Lessor, LessorConfig};
+use crate::policy::lessor::{CHECKPOINT_INTERVAL, Lessor, LessorConfig};
 use crate::shared::Shared;
 
 pub(super) struct Replica {

@@ -11,9 +11,9 @@ use types::Revision;
 
 use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
-use crate::limits_file::LimitsFile;
 use crate::message::{JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
+use crate::side_files::limits_file::LimitsFile;
 
 /// This is a little less than the second after which an idle stage wakes up.
 const REFRESH_EVERY: Duration = Duration::from_millis(900);

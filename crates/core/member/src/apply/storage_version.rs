@@ -5,8 +5,8 @@ use api::version::ReleaseLine;
 use gocompat::log::{Level, LogLine};
 
 use super::ApplyStage;
+use crate::policy::version_monitor;
 use crate::router::Router;
-use crate::version_monitor;
 
 impl ApplyStage {
     pub(super) fn check_storage_version(&mut self, router: &dyn Router) {

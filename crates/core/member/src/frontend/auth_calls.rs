@@ -22,8 +22,8 @@ use super::calls::{Answer, decode};
 use super::identity::{auth_of, binding};
 use super::linearizable::Read;
 use super::{Context, Frontend, Outcome, Token, WaitFor};
-use crate::password_sources::Source;
 use crate::router::JobKind;
+use crate::shared::password_sources::Source;
 
 /// bcrypt ignores all bytes after the 72nd.
 const PASSWORD_CHARS_MAX: usize = 72;

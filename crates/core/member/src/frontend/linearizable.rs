@@ -215,7 +215,7 @@ impl Frontend {
         let job = match self.inline(&read, &view, &context.memory) {
             Inline::Done(result) => {
                 self.count_request(
-                    crate::request_failures::Kind::Read,
+                    crate::shared::request_failures::Kind::Read,
                     self.now,
                     &context.memory,
                     result.as_ref().err(),

@@ -18,9 +18,9 @@ use super::identity::auth_of;
 use super::linearizable::Read;
 use super::snapshot::SnapshotReader;
 use super::{Context, Frontend, Outcome, PendingRequest, RaftRequest, Token, WaitFor};
+use crate::policy::version_monitor;
 use crate::router::JobKind;
 use crate::shared::ClusterInfo;
-use crate::version_monitor;
 
 /// The number of rows that one job hashes.
 const HASH_ROWS_MAX: usize = 20_000;

@@ -60,11 +60,11 @@ use self::encode::Header;
 use self::linearizable::PendingReads;
 use self::read::Failure;
 use self::streams::Stream;
-use crate::counters::FrontCounters;
 use crate::error::Fatal;
 use crate::ids::{IdMap, RequestIds};
 use crate::router::JobKind;
 use crate::shared::Shared;
+use crate::shared::counters::FrontCounters;
 
 pub use crate::message::{ApplyRequest, FrontendEvent, LeaderRequest, LeaseInfo, Origin, RaftRequest};
 pub use identity::Credentials;

@@ -1,4 +1,4 @@
-//! Tells [`RequestFailures`](crate::request_failures::RequestFailures) how each request has ended.
+//! Tells [`RequestFailures`](crate::shared::request_failures::RequestFailures) how each request has ended.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use budget::Budget;
 
 use super::{Frontend, PendingRequest, WaitFor};
 use crate::Availability;
-use crate::request_failures::{Kind, is_crowded_out};
+use crate::shared::request_failures::{Kind, is_crowded_out};
 
 /// A client that gives up sooner says nothing about us.
 const PATIENCE_MIN: Duration = Duration::from_millis(500);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::auth_calls::Secret;
-use crate::password_sources::{PasswordSources, Source};
+use crate::shared::password_sources::{PasswordSources, Source};
 
 /// The maximum number of requests that may wait for a password job in one front thread.
 const WAITING_MAX: usize = 1024;

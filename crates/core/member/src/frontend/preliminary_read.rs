@@ -2,7 +2,7 @@
 //!
 //! We authorize such a call after a linearizable read of the users, and that read simply waits for the next leader. etcd
 //! proposes the write at once, and loses it with the old leader. If we proposed it after a long wait, it could take effect
-//! when its client had given up, so it has a [time limit](crate::out_of_touch), like a write that is sent again.
+//! when its client had given up, so it has a [time limit](crate::policy::out_of_touch), like a write that is sent again.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use api::clock::Instant;
 use api::error::{self, Status};
 use types::{MemberId, Term};
 
-use crate::raft_status::RaftStatus;
+use crate::shared::raft_status::RaftStatus;
 
 /// The circumstances in which such a read began.
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,7 @@ use types::LogIndex;
 
 use super::JournalStage;
 use crate::error::Error;
-use crate::journal_transfer;
+use crate::journal_stage::snapshot_transfer;
 use crate::message::{Event, ToApply};
 use crate::router::{Router, ToJournal};
 
@@ -77,7 +77,7 @@ impl JournalStage {
             return self.stored(Err("the disk of the data file is full".to_owned()), now, router);
         };
         self.snapshots.next_id = self.snapshots.next_id.wrapping_add(1);
-        let transfer = journal_transfer::store(self.snapshots.next_id, self.position, index, file);
+        let transfer = snapshot_transfer::store(self.snapshots.next_id, self.position, index, file);
         router.to_journal(ToJournal::Transfer(Box::new(transfer)));
     }
 
@@ -113,7 +113,7 @@ impl JournalStage {
         if self.snapshots.load_at <= now && !std::mem::replace(&mut self.snapshots.is_loading, true) {
             let (disk, config, views) = (self.disk.clone(), self.config.clone(), self.views.clone());
             let unix_ms = self.started.1 + now.saturating_since(self.started.0).as_millis() as u64;
-            let transfer = journal_transfer::load(
+            let transfer = snapshot_transfer::load(
                 disk,
                 config,
                 views,

@@ -22,7 +22,7 @@ use mvcc::{EventBatch, HashKv, KeyValueHash, View};
 use state_machine::Machine;
 use types::{LogIndex, MemberId, Term};
 
-use crate::hash_comparison::PeerHashResponse;
+use crate::policy::hash_comparison::PeerHashResponse;
 
 pub use frontend::{ApplyRequest, FrontendEvent, LeaseInfo, Origin, RaftRequest};
 pub(crate) use journal::{Event, Expiry, Task};
@@ -283,7 +283,7 @@ pub(crate) enum JobResult {
     Shrunk(Result<Box<bbolt::Shrink>, bbolt::Error>),
     Hashed(Hashed),
     Digested(Box<Digested>),
-    LimitsRefreshed(Box<crate::limits_file::LimitsFile>),
+    LimitsRefreshed(Box<crate::side_files::limits_file::LimitsFile>),
     /// A step of a pass has ended. The flag says whether that was its last.
     Scrubbed(Box<Pass>, Result<bool, bbolt::Error>),
     Checkpoint(CheckpointDone),
@@ -301,7 +301,7 @@ pub(crate) enum Pass {
 pub(crate) enum CheckpointDone {
     /// Where the verification continues, or `None` at its end.
     Verified(Result<Option<mvcc::Rev>, mvcc::Error>),
-    Saved(Result<crate::index_checkpoints::Saved, mvcc::CheckpointError>),
+    Saved(Result<crate::side_files::index_checkpoints::Saved, mvcc::CheckpointError>),
     Swept,
 }
 

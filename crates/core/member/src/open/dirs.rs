@@ -13,7 +13,7 @@ const DIR_MODE: u32 = 0o700;
 
 /// Like [`create`], for a member with a WAL.
 pub(super) fn prepare(disk: &dyn Disk, config: &Config, log: &dyn Log) -> Result<(), Error> {
-    if crate::journal_marker::is_cache(disk, &config.data_dir) {
+    if crate::side_files::journal_marker::is_cache(disk, &config.data_dir) {
         return Err(Error::Refused(format!(
             "{} is the cache of a member whose log is in a journal. Start it with --journal, or choose another \
              --data-dir. To leave the journal, use 'mainstay journal snapshot'",

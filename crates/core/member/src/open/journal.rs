@@ -24,10 +24,10 @@ use crate::config::Config;
 use crate::data_file_opening::{open_read_only, set_aside};
 use crate::error::Error;
 use crate::ids::scatter;
-use crate::journal_marker::{Marker, Record, is_cache};
+use crate::journal_stage::snapshot_transfer::{Loader, compare, judge};
 use crate::journal_stage::{JournalStage, Start};
-use crate::journal_state::State;
-use crate::journal_transfer::{Loader, compare, judge};
+use crate::shared::journal_state::State;
+use crate::side_files::journal_marker::{Marker, Record, is_cache};
 use crate::stages::{ConsensusStage, LogStage};
 
 const LOST_AND_DAMAGED: &str = "the database has lost writes that this member had confirmed, and its cache of them is \
@@ -361,7 +361,7 @@ fn assemble(
 ) -> Result<Member, Error> {
     let db = start_file::open_db(disk, config)?;
     start_file::check(&db, config)?;
-    crate::index_checkpoints::refuse_damaged(&**disk, config, &db)?;
+    crate::side_files::index_checkpoints::refuse_damaged(&**disk, config, &db)?;
     defrag::at_start(config, &db, log)?;
     let (cluster_id, position) = (cache.journal.cluster_id, cache.position);
     let member_id = new_member_id(&cache.journal, startup.seed);

@@ -30,18 +30,18 @@ use types::{LogIndex, MemberId};
 
 use crate::apply::{ApplyStage, Parts, VersionWindow, defrag};
 use crate::backend_stage::BackendStage;
-use crate::catch_up_reader::CatchUpReader;
 use crate::config::Config;
 use crate::data_file_opening::{find_free_pages, repair_membership, storage_version, store_options};
 use crate::error::Error;
 use crate::frontend::FrontendConfig;
-use crate::history::{self, Guard};
 use crate::ids::{self, IdSource};
-use crate::index_checkpoints::{self, Saved};
 use crate::message::ToRaft;
+use crate::other_history::{self, Guard};
 use crate::raft_stage::RaftStage;
+use crate::raft_stage::catch_up_reader::CatchUpReader;
 use crate::router::Router;
 use crate::shared::{ClusterInfo, Shared};
+use crate::side_files::index_checkpoints::{self, Saved};
 use crate::stages::{ConsensusStage, LogStage};
 use crate::wal_stage::WalStage;
 
@@ -179,7 +179,7 @@ struct Identity {
     /// The member's newest request ID in the log.
     newest_id: Option<u64>,
     evicted: Vec<MemberId>,
-    journal: Option<crate::journal_state::State>,
+    journal: Option<crate::shared::journal_state::State>,
 }
 
 /// What the apply stage needs to know about the entries that were applied before the start. See [`Parts`].
@@ -274,7 +274,7 @@ impl Loaded {
         if is_sidelined {
             shared.set_sidelined();
         }
-        crate::limits_file::load(&**disk, config, &shared)?;
+        crate::side_files::limits_file::load(&**disk, config, &shared)?;
         shared.journal = identity.journal;
         let storage_version = storage_version(&db, config)?;
         shared.set_cluster_info(ClusterInfo::of(&machine, storage_version));
@@ -350,7 +350,7 @@ fn assemble(
     let identity = Identity {
         cluster_id: log.cluster_id,
         member_id: log.member_id,
-        min_ttl: crate::lessor::min_ttl_seconds(config.election_ticks, config.tick),
+        min_ttl: crate::policy::lessor::min_ttl_seconds(config.election_ticks, config.tick),
         membership: log.seed,
         repair: log.repair,
         newest_id: log.newest_id,
@@ -367,7 +367,7 @@ fn assemble(
     shared.raft_status.set_leader(raft.term(), MemberId::NONE);
     let guard = Guard::new(
         &raft,
-        history::is_freshly_restored(&loaded.views.peek()),
+        other_history::is_freshly_restored(&loaded.views.peek()),
         shared.ids(shared.fronts),
         disk.clone(),
         config,

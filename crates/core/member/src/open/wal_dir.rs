@@ -305,7 +305,7 @@ pub(super) fn open(
     // the restore and does not belong with this file.
     let is_restored_alone = known.applied_term == Term(1)
         && newest.index == LogIndex::ZERO
-        && crate::history::has_revisions(&rows).map_err(damaged)?;
+        && crate::other_history::has_revisions(&rows).map_err(damaged)?;
     let is_foreign = is_restored_alone
         || applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen, config);

@@ -17,8 +17,8 @@ use types::{MemberId, Term};
 use super::refuse;
 use super::uncommitted::{Lost, Uncommitted};
 use crate::error::invariant;
-use crate::inflight_writes::cost;
 use crate::message::{FrontendEvent, ToApply, ToFront};
+use crate::raft_stage::inflight_writes::cost;
 use crate::router::Router;
 use crate::shared::Shared;
 
@@ -56,7 +56,7 @@ pub(super) struct ProposalQueue {
 }
 
 impl ProposalQueue {
-    /// `patience` comes from [`crate::out_of_touch`].
+    /// `patience` comes from [`crate::policy::out_of_touch`].
     pub(super) fn new(shared: Arc<Shared>, timeout: Duration, patience: Duration) -> ProposalQueue {
         ProposalQueue {
             shared,

@@ -9,7 +9,7 @@ use gocompat::log::{Log, LogLine};
 use raft::{Message, MessageKind};
 use types::{MemberId, Term};
 
-use crate::marks;
+use crate::raft_extensions;
 
 /// Filters the messages that a read replica receives.
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl ReplicaGate {
         let sender = Some((message.from, message.term));
         match message.kind {
             MessageKind::Vote | MessageKind::PreVote => return false,
-            MessageKind::Heartbeat if marks::knows_replicas(message) => self.followed = sender,
+            MessageKind::Heartbeat if raft_extensions::knows_replicas(message) => self.followed = sender,
             MessageKind::Heartbeat if self.warned < message.term => {
                 self.warned = message.term;
                 log.log(

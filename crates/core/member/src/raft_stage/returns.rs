@@ -5,7 +5,7 @@
 //! return doesn't prove that the first copy is dead, so the follower still waits for that proof.
 //!
 //! A leader that has been paused or cut off often gets the proposals just before the news of its successor. etcd's may see
-//! them in either order, so we also return those that arrived [shortly](crate::out_of_touch) before that news.
+//! them in either order, so we also return those that arrived [shortly](crate::policy::out_of_touch) before that news.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use api::clock::Instant;
 use raft::{Message, MessageKind, Raft, Role};
 use types::{MemberId, Term};
 
-use crate::marks;
+use crate::raft_extensions;
 
 pub(super) struct Returns {
     patience: Duration,
@@ -39,7 +39,7 @@ impl Returns {
         }
         let ids = (message.entries.iter()).filter_map(|entry| state_machine::request_id(&entry.data));
         if message.term != raft.term() || raft.soft_state().role != Role::Leader {
-            return Some(marks::return_of(ids, raft.id(), message.from));
+            return Some(raft_extensions::return_of(ids, raft.id(), message.from));
         }
         self.forget_old(now);
         self.term = message.term;
@@ -60,7 +60,7 @@ impl Returns {
         Vec::from_iter(
             senders
                 .into_iter()
-                .map(|(to, ids)| marks::return_of(ids, raft.id(), to)),
+                .map(|(to, ids)| raft_extensions::return_of(ids, raft.id(), to)),
         )
     }
 

@@ -10,7 +10,7 @@ use api::clock::Instant;
 use raft::{Message, MessageKind};
 use types::Term;
 
-use crate::marks;
+use crate::raft_extensions;
 
 /// A silence is suspicious once it has lasted this many times as long as any that we remember.
 const MARGIN: u32 = 3;
@@ -63,7 +63,7 @@ impl Silence {
         if (self.last_message.replace(now)).is_some_and(|before| now - before > self.election_timeout / 4) {
             self.alarmed_at = Some(now);
         }
-        match (message.kind, marks::accepts_early_elections(message)) {
+        match (message.kind, raft_extensions::accepts_early_elections(message)) {
             (MessageKind::Heartbeat, is_invited) if message.term >= self.heartbeat_term => {
                 (self.heartbeat_term, self.is_invited) = (message.term, is_invited);
             }

@@ -5,7 +5,7 @@
 //! proof that we accept. Whenever we lack it, the proposal is forgotten, and its client waits for the timeout as with etcd.
 //!
 //! A lost write may only be sent again if its client is known to be waiting. So we must have learned of the new term
-//! [in time](crate::out_of_touch), or the former leader must have [returned](super::returns) the proposal.
+//! [in time](crate::policy::out_of_touch), or the former leader must have [returned](super::returns) the proposal.
 
 use std::time::Duration;
 

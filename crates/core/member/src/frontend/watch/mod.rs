@@ -43,9 +43,9 @@ use self::index::{Index, Span, WatcherId};
 use self::stream::{EncodedEvents, WatchStream};
 use super::encode::{Header, WatchHead};
 use super::{Frame, FrameCounts, Token};
-use crate::counters::FrontCounters;
 use crate::ids::IdMap;
-use crate::interest::Interest;
+use crate::shared::counters::FrontCounters;
+use crate::shared::interest::Interest;
 
 pub(super) use self::catch_up::Step;
 pub use self::list::WatcherInfo;

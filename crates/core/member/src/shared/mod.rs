@@ -4,6 +4,18 @@
 //! Front threads consult it on every request, so the frequently read values are atomics or atomically swapped pointers
 //! that never block a reader.
 
+pub(crate) mod availability;
+pub(crate) mod chores;
+pub mod counters;
+pub(crate) mod inflight_commit;
+pub(crate) mod interest;
+pub(crate) mod journal_state;
+pub(crate) mod password_sources;
+pub(crate) mod raft_status;
+pub(crate) mod request_failures;
+pub(crate) mod tokens;
+pub(crate) mod void_entries;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
@@ -23,18 +35,18 @@ use state_machine::Machine;
 pub use state_machine::Member as MemberInfo;
 use types::{LogIndex, MemberId};
 
-use crate::availability::Availability;
-use crate::chores::Chores;
-use crate::counters::{FrontCounters, StageCounters};
 use crate::ids::{IdOrigin, IdSource, RequestIds};
-use crate::inflight_commit::InflightCommit;
-use crate::interest::Interest;
-use crate::password_sources::PasswordSources;
-use crate::raft_status::RaftStatus;
-use crate::request_failures::RequestFailures;
-use crate::tokens::Tokens;
-use crate::version_monitor;
-use crate::void_entries::VoidEntries;
+use crate::policy::version_monitor;
+use crate::shared::availability::Availability;
+use crate::shared::chores::Chores;
+use crate::shared::counters::{FrontCounters, StageCounters};
+use crate::shared::inflight_commit::InflightCommit;
+use crate::shared::interest::Interest;
+use crate::shared::password_sources::PasswordSources;
+use crate::shared::raft_status::RaftStatus;
+use crate::shared::request_failures::RequestFailures;
+use crate::shared::tokens::Tokens;
+use crate::shared::void_entries::VoidEntries;
 
 /// While a follower is receiving a snapshot, the leader keeps WAL segments for it. Their total size is limited to this
 /// many bytes or twice the size of the data file, whichever is larger.
@@ -93,7 +105,7 @@ pub struct Shared {
     /// Term, leader and commit index.
     pub raft_status: Arc<RaftStatus>,
     /// The state of the journal, or `None` if the members keep the log themselves.
-    pub journal: Option<crate::journal_state::State>,
+    pub journal: Option<crate::shared::journal_state::State>,
     /// The counters of the stages.
     pub counters: StageCounters,
     /// The counters of each front thread.

@@ -21,6 +21,7 @@ mod membership;
 mod outbox;
 mod roster;
 mod session;
+pub(crate) mod snapshot_transfer;
 mod snapshots;
 
 use std::collections::BTreeMap;
@@ -42,7 +43,6 @@ use wal::EntryKind;
 use crate::config::Config;
 use crate::convert::raft_entry;
 use crate::error::Fatal;
-use crate::journal_state::State;
 use crate::measure::Measure;
 use crate::message::{
     CommittedBatch, Event, Expiry, FromJournal, FrontendEvent, JournalEvent, JournalTask, Leadership,
@@ -50,6 +50,7 @@ use crate::message::{
 };
 use crate::raft_stage::{Unapplied, answer_read, refuse};
 use crate::router::{Router, ToJournal, fail};
+use crate::shared::journal_state::State;
 use crate::shared::{ClusterInfo, Shared};
 
 use outbox::{LeaseRequest, Outbox, Proposal};

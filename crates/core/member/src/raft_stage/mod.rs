@@ -5,9 +5,12 @@
 //! The stage also applies backpressure by refusing proposals when a disk is full or too much data is waiting in memory.
 //! Its submodules batch and queue proposals, move leadership away from a failing disk, and warn about stalls.
 
+pub(crate) mod catch_up_reader;
 mod election_clock;
 mod fenced;
 mod gathering;
+pub(crate) mod heartbeats;
+pub(crate) mod inflight_writes;
 mod leadership_transfer;
 mod proposal_queue;
 mod replica_gate;
@@ -32,20 +35,21 @@ use prost::Message;
 use raft::{EntryKind, Raft};
 use types::{LogIndex, MemberId, Term};
 
-use crate::catch_up_reader::CatchUpReader;
 use crate::config::Config;
 use crate::convert::{wal_entry, wal_hard_state};
 use crate::error::Fatal;
-use crate::heartbeats::Heartbeats;
-use crate::history::{Guard, Verdict};
-use crate::inflight_writes::InflightWrites;
 use crate::message::{
     CommittedBatch, FrontendEvent, FullDisk, Leadership, RaftRequest, SaveBatch, ToApply, ToFront, ToRaft,
     ToWal,
 };
+use crate::other_history::{Guard, Verdict};
+use crate::peer;
+use crate::raft_extensions;
+use crate::raft_stage::catch_up_reader::CatchUpReader;
+use crate::raft_stage::heartbeats::Heartbeats;
+use crate::raft_stage::inflight_writes::InflightWrites;
 use crate::router::{Job, JobKind, Router, fail};
 use crate::shared::Shared;
-use crate::{marks, peer};
 
 use election_clock::ElectionClock;
 use gathering::{Gathering, LeaderLog};
@@ -190,7 +194,7 @@ impl RaftStage {
             proposals: ProposalQueue::new(
                 shared.clone(),
                 config.request_timeout(),
-                crate::out_of_touch::patience(config),
+                crate::policy::out_of_touch::patience(config),
             ),
             shared,
             wal_holds: WalHolds::default(),
@@ -201,7 +205,7 @@ impl RaftStage {
             tick: config.tick,
             election_ticks: u64::from(config.election_ticks),
             election_clock: ElectionClock::new(config.election_ticks),
-            returns: Returns::new(crate::out_of_touch::patience(config)),
+            returns: Returns::new(crate::policy::out_of_touch::patience(config)),
             catchup_entries: config.snapshot_catchup_entries,
             compact_every: config.snapshot_count.clamp(1, COMPACT_EVERY_MAX),
             committed_bytes,
@@ -368,7 +372,7 @@ impl RaftStage {
     /// broken, this member stops.
     fn take_message(&mut self, mut message: raft::Message, now: Instant, router: &dyn Router) {
         let from = message.from;
-        if let Some(ids) = marks::returned(&message) {
+        if let Some(ids) = raft_extensions::returned(&message) {
             return self.proposals.take_return(ids, router);
         }
         if let Some(message) = self.returns.receive(&message, &self.raft, now) {
@@ -721,7 +725,7 @@ impl RaftStage {
         }
         let invites = (self.silence.as_ref()).is_some_and(|silence| silence.may_invite(now));
         for raft::Outgoing { mut message, after } in output.messages {
-            marks::set(&mut message, &self.raft, invites);
+            raft_extensions::set(&mut message, &self.raft, invites);
             if message.kind == raft::MessageKind::Heartbeat
                 && let Some(late) = self.heartbeats.sent(message.to, now)
             {

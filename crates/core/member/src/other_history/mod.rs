@@ -28,8 +28,8 @@ use types::{LogIndex, MemberId, Term};
 
 use crate::config::Config;
 use crate::ids::RequestIds;
-use crate::marks;
 use crate::message::{SaveBatch, ToPeer, ToWal};
+use crate::raft_extensions;
 use crate::router::Router;
 
 pub(crate) use store::{contradicts, has_revisions, is_freshly_restored};
@@ -288,7 +288,7 @@ impl Guard {
                     matches!(trial.standing, Standing::Shunned(_))
                         && now < trial.heard + SHUNNED_TIMEOUTS * self.election_timeout
                 });
-                is_shunned || (self.is_restored(raft) && marks::is_never_restored(message))
+                is_shunned || (self.is_restored(raft) && raft_extensions::is_never_restored(message))
             }
             _ => false,
         };
@@ -406,7 +406,7 @@ impl Guard {
             return None;
         }
         if message.kind == MessageKind::Heartbeat {
-            if self.is_restored(raft) && marks::is_never_restored(message) {
+            if self.is_restored(raft) && raft_extensions::is_never_restored(message) {
                 return Some(Evidence::NotRestored);
             }
             // The commit index in a heartbeat never exceeds the index that we have acknowledged to this leader. So if

@@ -6,8 +6,8 @@ use journal_protocol::{Halt, MemberRow, Position};
 use mutex::lock;
 use types::{MemberId, Revision};
 
-use crate::counters::Counter;
-use crate::hash_comparison::PeerHash;
+use crate::policy::hash_comparison::PeerHash;
+use crate::shared::counters::Counter;
 
 /// The part of [`crate::Shared`] that describes the journal. Only the journal stage writes it.
 #[derive(Debug, Default)]

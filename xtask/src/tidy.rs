@@ -64,7 +64,7 @@ const ABSENCES: &[Absence] = &[
         reason: "this crate must not use tokio, sockets, threads, the clock or randomness",
     },
     Absence {
-        folders: &["crates/programs/server/src/services"],
+        folders: &["crates/programs/server/src/requests/services"],
         except: &[],
         words: &["tonic", "hyper", "http2::", "tokio"],
         reason: "service files do not name what carries gRPC",
@@ -340,7 +340,7 @@ mod tests {
         );
         assert_eq!(
             check(
-                "crates/programs/server/src/services/kv.rs",
+                "crates/programs/server/src/requests/services/kv.rs",
                 "//! A.\nuse tokio::io;"
             ),
             1

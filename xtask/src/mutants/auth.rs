@@ -124,14 +124,14 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "accept any Host header (CVE-2018-1098, CVE-2018-1099)",
-        "crates/programs/server/src/http/mod.rs",
+        "crates/programs/server/src/requests/http/mod.rs",
         "!known(&config.host_whitelist, host)",
         "false",
         "server/lib host",
     ),
     mutant(
         "the JSON gateway accepts a certificate with a name (CVE-2018-16886)",
-        "crates/programs/server/src/http/mod.rs",
+        "crates/programs/server/src/requests/http/mod.rs",
         "&& front.is_auth_enabled() =>",
         "&& false =>",
         "server/lib cve_2018_16886",

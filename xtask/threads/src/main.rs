@@ -32,7 +32,7 @@ mod peer_tasks;
 mod peers;
 #[path = "../../../crates/programs/server/src/driver/pool.rs"]
 mod pool;
-#[path = "../../../crates/programs/server/src/grpc/ready_calls.rs"]
+#[path = "../../../crates/programs/server/src/requests/grpc/ready_calls.rs"]
 mod ready_calls;
 #[path = "../../../crates/net/rafthttp/src/receive_budget.rs"]
 mod receive_budget;

@@ -44,36 +44,17 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod accept;
-mod auditor;
-mod auto_cluster;
-mod backups;
-mod bootstrap;
+mod background;
 mod clock;
-mod console;
 mod driver;
-mod embedded;
-mod fencing;
-mod front_thread;
-mod grpc;
-mod http;
-mod journal_start;
 mod metrics;
-mod peer_codec;
-mod peer_kinds;
 mod peers;
-mod process_lookup;
-mod repair;
-mod replica_downloads;
-mod root_user;
-mod run;
-mod server;
-mod services;
+mod requests;
+mod startup;
 #[cfg(test)]
 mod tests;
-mod usage_host;
 
-pub use auto_cluster::HelmHook;
-pub use embedded::Embedded;
-pub use process_lookup::listener_on;
-pub use run::run;
+pub use background::auto_cluster::HelmHook;
+pub use startup::embedded::Embedded;
+pub use startup::process_lookup::listener_on;
+pub use startup::run::run;

@@ -28,7 +28,7 @@ use prost::Message;
 use types::Revision;
 
 use crate::driver::Event;
-use crate::server::Server;
+use crate::startup::server::Server;
 
 /// The timeout for every wait in these tests. It only expires if the server is broken.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -158,7 +158,7 @@ impl Client {
     ) -> (Vec<Bytes>, Option<End>) {
         let mut requests = self.requests.clone();
         let content_type = match request.uri().path() {
-            path if crate::http::own_methods::PATHS.contains(&path) => "application/grpc+json",
+            path if crate::requests::http::own_methods::PATHS.contains(&path) => "application/grpc+json",
             _ => "application/grpc",
         };
         let talk = async move {

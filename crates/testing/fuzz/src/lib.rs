@@ -17,10 +17,10 @@ mod targets;
 // These two parsers are private to `server`. Including their source also avoids an instrumented build of that whole
 // crate, which would take minutes.
 #[allow(dead_code)]
-#[path = "../../../programs/server/src/peer_codec.rs"]
+#[path = "../../../programs/server/src/peers/codec.rs"]
 mod peer_codec;
 #[allow(dead_code)]
-#[path = "../../../programs/server/src/http/protojson.rs"]
+#[path = "../../../programs/server/src/requests/http/protojson.rs"]
 mod protojson;
 
 // Instrumented code calls into libFuzzer, so even the tests must link it.

@@ -51,7 +51,7 @@ pub use pool::{LazyPool, Pool};
 use stage::Stage;
 use worker_parker::WorkerParker;
 
-use crate::auditor::Auditor;
+use crate::background::auditor::Auditor;
 use crate::clock::Clock;
 use crate::metrics::Metrics;
 
@@ -87,8 +87,8 @@ pub enum Event {
 
 /// A running member.
 pub struct Driver {
-    pub peer_kinds: crate::peer_kinds::PeerKinds,
-    pub replica_downloads: crate::replica_downloads::ReplicaDownloads,
+    pub peer_kinds: crate::peers::kinds::PeerKinds,
+    pub replica_downloads: crate::background::replica_downloads::ReplicaDownloads,
     /// Whether the member is about to stop in order to repair its data file.
     pub is_leaving_for_repair: std::sync::atomic::AtomicBool,
     raft: Stage<ConsensusStage, ToRaft>,
@@ -133,7 +133,7 @@ pub struct DriverOptions {
     pub log: Log,
     pub metrics: Arc<Metrics>,
     /// Shared with the backup threads, which start before the driver.
-    pub peer_kinds: crate::peer_kinds::PeerKinds,
+    pub peer_kinds: crate::peers::kinds::PeerKinds,
     /// `None` with `--console=off`.
     pub timeline: Option<Arc<usage_stats::Timeline>>,
     pub auditor: Arc<Auditor>,

@@ -13,7 +13,7 @@ use rafthttp::{Call, HttpResponse, Purpose};
 use types::{MemberId, Revision};
 
 use super::Driver;
-use crate::peer_codec;
+use crate::peers::codec;
 
 /// A function that decodes a response. It returns `None` if the response is unusable and the next URL should be tried.
 type ReadResponse<T> = Arc<dyn Fn(&HttpResponse) -> Option<T> + Send + Sync>;
@@ -39,13 +39,13 @@ pub fn send_leader_request(
     let call = Call {
         purpose,
         method: "POST",
-        path: peer_codec::leader_request_path(request),
+        path: codec::leader_request_path(request),
         headers,
-        body: peer_codec::leader_request_body(request),
+        body: codec::leader_request_body(request),
         timeout,
     };
     let read = move |response: &HttpResponse| {
-        let response = peer_codec::read_leader_response(request, response);
+        let response = codec::read_leader_response(request, response);
         (response != LeaderResponse::Silent).then_some(response)
     };
     let driver_of_done = driver.clone();
@@ -71,7 +71,7 @@ pub fn send_hash_request(
     revision: Revision,
     timeout: Duration,
 ) {
-    let call = peer_codec::hash_call(cluster_id, revision, timeout);
+    let call = codec::hash_call(cluster_id, revision, timeout);
     let driver_of_done = driver.clone();
     let done = move |hash| {
         driver_of_done.to_apply(ToApply::PeerHash(PeerHashResponse { from, revision, hash }));
@@ -81,7 +81,7 @@ pub fn send_hash_request(
         driver,
         urls_of(driver, from),
         call,
-        Arc::new(peer_codec::read_hash),
+        Arc::new(codec::read_hash),
         Box::new(done),
     );
 }

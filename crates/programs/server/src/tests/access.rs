@@ -133,7 +133,7 @@ fn the_tables_have_every_method_and_route() {
     let listed = BTreeSet::from_iter(METHODS.iter().map(|(name, ..)| grpc_path(name)));
     assert_eq!(listed, grpc_paths().collect());
     let listed = BTreeSet::from_iter(OWN_METHODS.iter().map(|(path, ..)| *path));
-    assert_eq!(listed, crate::http::own_methods::PATHS.into());
+    assert_eq!(listed, crate::requests::http::own_methods::PATHS.into());
     let listed = BTreeSet::from_iter(CONSOLE.iter().flat_map(|(_, names)| names.split(' ')));
     assert_eq!(listed, ::console::route_names().collect());
     // The only strings in that file are the gateway's paths.
@@ -142,7 +142,7 @@ fn the_tables_have_every_method_and_route() {
             .iter()
             .find(|(_, paths, ..)| paths.split(' ').any(|listed| listed == path));
         assert_eq!(
-            crate::http::routes::route(path).map(Route::path),
+            crate::requests::http::routes::route(path).map(Route::path),
             row.map(|row| grpc_path(row.0))
         );
     }

@@ -52,10 +52,10 @@ fn json_in_pieces_equals_the_json_of_the_whole_response() {
 fn whole_json(client: &mut Client, name: &str, request: &Value) -> String {
     use api::method::Method;
     let route = listener::route::Route::Member(if name == "txn" { Method::Txn } else { Method::Range });
-    let mut requests = crate::http::protojson::Requests::new(route);
+    let mut requests = crate::requests::http::protojson::Requests::new(route);
     requests.push(request.to_string().as_bytes());
     let message = framed(&requests.next(true).unwrap().unwrap());
     let head = Client::request(route.path()).header("content-type", "application/grpc");
     let (mut responses, _) = client.exchange(head.body(()).unwrap(), message, true, usize::MAX);
-    crate::http::protojson::response(route, responses.remove(0)).unwrap()
+    crate::requests::http::protojson::response(route, responses.remove(0)).unwrap()
 }

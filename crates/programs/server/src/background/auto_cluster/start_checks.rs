@@ -1,0 +1,67 @@
+//! Refuses to start a member that would harm its peers as soon as it ran.
+
+use auto_cluster::Report;
+use config::AutoCluster;
+use member::Shared;
+use rafthttp::Dialer;
+
+use super::wire;
+use crate::startup::bootstrap::StartError;
+
+/// Refuses a data directory that belongs to another listed member, since two processes would then share one vote.
+pub(super) fn has_own_data(name: &str, settings: &AutoCluster, shared: &Shared) -> Result<(), StartError> {
+    let info = shared.cluster_info();
+    let owner = info
+        .members
+        .iter()
+        .find(|member| member.id == shared.member_id)
+        .map(|member| &member.name);
+    match owner.filter(|owner| *owner != name && settings.list.contains_key(*owner)) {
+        None => Ok(()),
+        Some(owner) => Err(StartError::Settings(format!(
+            "this member is called {name}, but its data directory belongs to {owner}, which is also in the list. If the \
+             volumes were mixed up, swap them back. If this is a copy, start {name} with an empty data directory instead"
+        ))),
+    }
+}
+
+/// Refuses to start at a new address if the data directory was copied rather than moved, for example to set up a staging
+/// cluster. Raft would connect the copy to the original's peers, which would take it for the original.
+pub(super) fn is_no_clone(
+    settings: &AutoCluster,
+    shared: &Shared,
+    dialer: &Dialer,
+) -> Result<(), StartError> {
+    let info = shared.cluster_info();
+    let is_listed = |url: &String| settings.list.values().any(|listed| listed == url);
+    let own = info.members.iter().find(|member| member.id == shared.member_id);
+    if info.members.len() == 1
+        || !is_listed(&settings.url)
+        || own.is_none_or(|own| own.peer_urls.contains(&settings.url))
+    {
+        return Ok(());
+    }
+    let is_original = |report: &Report| {
+        report.running().is_some_and(|other| {
+            let expects_us = report.list.values().any(|url| *url == settings.url) || is_listed(&report.url);
+            other.cluster_id == shared.cluster_id && (other.id == shared.member_id || !expects_us)
+        })
+    };
+    let mut former = info
+        .members
+        .iter()
+        .flat_map(|member| &member.peer_urls)
+        .filter(|url| !is_listed(url));
+    match former.find(|url| {
+        wire::ask(dialer, url, &Report::of_onlooker(url))
+            .report()
+            .is_some_and(is_original)
+    }) {
+        None => Ok(()),
+        Some(url) => Err(StartError::Settings(format!(
+            "this data directory comes from the cluster that is still running at {url}, which is not in the list. To move \
+             a member, stop it at its old address, and give the others the new list. To make a separate copy of the \
+             cluster, restore a snapshot instead"
+        ))),
+    }
+}

@@ -1,0 +1,509 @@
+//! The sockets and threads around `recovery::repair`, with which a member replaces its damaged data file.
+//!
+//! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
+//! program anew as soon as [`wait_for_turn`] allows.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use client::page::REPAIRING;
+use disk::{Lock, Open};
+use gocompat::log::LogLine;
+use listener::{Listener, ListenerKind};
+use logging::Log;
+use member::Availability;
+use mutex::lock;
+use raft::Message;
+use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
+use recovery::Directories;
+use recovery::repair::{
+    Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit, find_damage, is_intact,
+    newest_backup, restore_backup,
+};
+use state_machine::Member;
+use types::{LogIndex, MemberId};
+
+use crate::background::auto_cluster;
+use crate::clock::unix_ms;
+use crate::driver::Event;
+use crate::peers::codec::{LAGGING_HEADER, REPAIR_PATH, REPAIRING_HEADER};
+use crate::requests::front_thread::Common;
+use crate::startup::bootstrap::{self, Gauge, StandIn, StartError, Waiter};
+
+/// How long a member may take to read its WAL and answer, or to begin sending its copy.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between two attempts is a quarter of the time that we have been trying, within these limits.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A cluster that has committed nothing for this long has no quorum to lose. It may be waiting for our snapshot.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// How long a running member waits before it downloads its backups for another trial.
+const TRIAL_PAUSE: Duration = Duration::from_secs(3600);
+/// How long a member stays in its cluster after it has left for a repair in vain.
+const REST: Duration = Duration::from_secs(60);
+/// How many pages we read at a time to see whether the damage has gone.
+const RECHECK_PAGES: u64 = 256;
+
+/// The file that makes the next start try a repair first. With an index checkpoint, it wouldn't notice the damage.
+fn marker(dirs: &Directories) -> PathBuf {
+    dirs.data.join("member/damaged")
+}
+
+/// The damage that the previous process has found, if it is still there.
+pub fn marked_damage(dirs: &Directories) -> Option<String> {
+    dirs.disk.metadata(&marker(dirs)).ok()??;
+    find_damage(dirs)
+}
+
+pub fn remove_marker(dirs: &Directories) {
+    drop(dirs.disk.remove_file(&marker(dirs)));
+}
+
+/// What has become of a damaged data file during a start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// By us or by the operator.
+    Replaced,
+    /// Either it can be read again, or waiting won't help.
+    Kept,
+    NoSourceYet,
+}
+
+/// A member that isn't open yet.
+pub struct Stopped<'a> {
+    pub repairs_max: usize,
+    pub config: &'a member::Config,
+    pub dirs: &'a Directories,
+    pub backups: Option<&'a backup::Settings>,
+    pub dialer: &'a Dialer,
+    pub listeners: &'a [Listener],
+    pub log: &'a Log,
+}
+
+impl Stopped<'_> {
+    /// Repairs the data file. While a source may still turn up, it goes on trying for as long as `patience` says.
+    pub fn repair(&self, damage: &str, patience: Duration) -> Result<Outcome, StartError> {
+        let (log, began, path) = (self.log, Instant::now(), self.dirs.data_file());
+        log.warn("repairing the damaged data file").error(damage).emit();
+        let (events, arrivals) = channel();
+        let receiver = Arc::new(Inbox {
+            reason: Mutex::new("it is looking for a good copy".to_owned()),
+            events,
+        });
+        let clients = self
+            .listeners
+            .iter()
+            .filter(|listener| listener.kind != ListenerKind::Peer);
+        let _stand_in = StandIn::start(clients, receiver.clone(), log)?;
+        let mut others = Others::new(self.dialer, self.dirs, self.backups);
+        others.inbox = Some((&receiver, arrivals));
+        let (damaged, mut transport) = (self.dirs.disk.open(&path, Open::Read).ok(), None);
+        let mut reasons = auto_cluster::Reasons::new();
+        // Other processes may use the files between our attempts, and `mainstay repair` may well be one of them.
+        while damaged
+            .as_ref()
+            .is_none_or(|file| file.is_at(&path).unwrap_or(true))
+        {
+            let is_free = self
+                .dirs
+                .disk
+                .open(&path, Open::Read)
+                .and_then(|file| file.try_lock(Lock::Exclusive));
+            let attempt = match is_free {
+                Ok(false) => Err(Obstacle::Passing(
+                    "another process is using the data file".to_owned(),
+                )),
+                _ => Repair::new(self.dirs, self.repairs_max, unix_ms()),
+            };
+            if let (Ok(repair), None) = (&attempt, &transport) {
+                others.ids = (repair.cluster_id, repair.member_id);
+                transport = Some(self.listen(repair, &receiver)?);
+            }
+            match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
+                Ok(repaired) => {
+                    log.warn("repaired the data file; check this machine's disk")
+                        .text("source", &repaired.source)
+                        .show("damaged-file", repaired.kept.unwrap_or_default().display())
+                        .span("took", began.elapsed())
+                        .emit();
+                    break;
+                }
+                Err(_) if is_intact(self.dirs) => {
+                    log.warn("the data file can be read again; check this machine's disk")
+                        .emit();
+                    return Ok(Outcome::Kept);
+                }
+                Err(Obstacle::Lasting(reason)) => {
+                    log.error("this member can't repair itself")
+                        .text("reason", reason)
+                        .emit();
+                    return Ok(Outcome::Kept);
+                }
+                Err(Obstacle::Passing(reason)) => {
+                    let text = "waiting for a good copy of the data file";
+                    logging::notify_systemd_status(text, Some(4 * PAUSE_MAX));
+                    reasons.report(text, &reason, log);
+                    *lock(&receiver.reason) =
+                        "no good copy is available yet, and its log says why".to_owned();
+                    if began.elapsed() >= patience {
+                        return Ok(Outcome::NoSourceYet);
+                    }
+                    std::thread::sleep(pause(began));
+                }
+            }
+        }
+        Ok(Outcome::Replaced)
+    }
+
+    /// Starts a transport that accepts nothing but snapshots.
+    fn listen(&self, repair: &Repair<'_>, receiver: &Arc<Inbox>) -> std::io::Result<Transport> {
+        let options = rafthttp::Options {
+            member_id: repair.member_id,
+            cluster_id: repair.cluster_id,
+            version: self.config.line.release(),
+            peer_urls: self.config.advertise_peer_urls.clone(),
+            dialer: self.dialer.clone(),
+            disk: self.dirs.disk.clone(),
+            snap_dir: self.config.snap_dir(),
+            calls_in_flight_max: 1,
+        };
+        drop(wal::snapfile::remove_leftovers(
+            &*self.dirs.disk,
+            &options.snap_dir,
+        ));
+        let transport = Transport::start(options, receiver.clone())?;
+        for listener in self
+            .listeners
+            .iter()
+            .filter(|listener| listener.kind == ListenerKind::Peer)
+        {
+            transport.spawn(crate::peers::transport::accept_peers(
+                bootstrap::duplicate(listener)?,
+                self.log.clone(),
+            ));
+        }
+        Ok(transport)
+    }
+}
+
+/// How long to wait after an attempt, if the first one was made at `began`.
+fn pause(began: Instant) -> Duration {
+    // Two members that have got in each other's way must not keep doing so.
+    let jitter = PAUSE_MIN.mul_f64((RandomState::new().hash_one(()) % 100) as f64 / 100.0);
+    (began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX) + jitter
+}
+
+/// Waits in the background until a running member that knows of damage can stop, and then sends
+/// [`Event::MayRepair`]. Gives up if a snapshot from the leader replaces the data file first. With `must_rest`, it
+/// begins with a pause.
+pub fn wait_for_turn(
+    common: &Arc<Common>,
+    backups: Option<backup::Settings>,
+    must_rest: bool,
+    events: Sender<Event>,
+    log: &Log,
+) {
+    static WAITING: Mutex<()> = Mutex::new(());
+    let (common, thread_log) = (common.clone(), log.clone());
+    let wait = move || {
+        let (_alone, began) = (lock(&WAITING), Instant::now());
+        let dirs = auto_cluster::directories(&common.config, &disk::RealDisk::shared());
+        drop(dirs.disk.open(&marker(&dirs), Open::WriteOrCreate));
+        if common.config.auto_repair_limit == 0 {
+            let line = thread_log.error("this member can't repair itself");
+            return line.text("reason", "--auto-repair-limit is 0").emit();
+        } else if must_rest {
+            std::thread::sleep(REST);
+        }
+        let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
+        others.ids = (common.shared.cluster_id, common.shared.member_id);
+        // `stuck` is the commit index that has been short of our log since some time.
+        let (mut reasons, mut stuck) = (auto_cluster::Reasons::new(), None::<(LogIndex, Instant)>);
+        while common.views.load().db.damage().is_some() {
+            let committed = common.shared.raft_status.committed();
+            stuck = (stuck.filter(|(index, _)| *index == committed))
+                .or((common.shared.durable() > committed).then(|| (committed, Instant::now())));
+            let is_stuck = stuck.is_some_and(|(_, since)| since.elapsed() > STUCK_AFTER);
+            // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
+            let is_leaving = &common.driver.is_leaving_for_repair;
+            is_leaving.store(true, Ordering::SeqCst);
+            let asked = Instant::now();
+            let Err(obstacle) = check_leaving(&common, &mut others, is_stuck) else {
+                return drop(events.send(Event::MayRepair));
+            };
+            is_leaving.store(false, Ordering::SeqCst);
+            let text = "the repair of the data file has to wait";
+            reasons.report(text, &obstacle.to_string(), &thread_log);
+            // The cluster may come to depend on a snapshot from us at any moment.
+            let pause = pause(began).min(STUCK_AFTER / 2);
+            // A replay of the WAL can take a while, and must not keep a core busy.
+            std::thread::sleep(pause.max(asked.elapsed().min(PAUSE_MAX) * 2));
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
+        log.error("this member can't repair itself").error(error).emit();
+    }
+}
+
+/// Checks that the member can stop: there is a source and room for its copy, and the cluster can do without the member.
+fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Result<(), Obstacle> {
+    let (config, shared) = (&common.config, &common.shared);
+    let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
+    if shared.availability() != Availability::Available {
+        return passing("the cluster isn't available");
+    }
+    let host = doctor_host::of_directories(&config.data_dir, None);
+    if host
+        .file_systems
+        .iter()
+        .any(|disk| disk.free_bytes.part < disk.data_file_bytes)
+    {
+        return passing("the disk has no room for a second data file");
+    }
+    if shared.journal.is_some() {
+        return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
+    }
+    let is_spared = |answers: &dyn Fn(&MemberId) -> bool| {
+        let members = &shared.cluster_info().members;
+        let ids = members.iter().map(|member| member.id);
+        let running = BTreeSet::from_iter(ids.filter(|id| shared.active_since(*id).is_some() && answers(id)));
+        // A cluster of two never has a vote to spare, but must not be left with a member that serves nothing.
+        let awaits_nobody = members
+            .iter()
+            .all(|it| it.is_learner || it.id == shared.member_id || running.contains(&it.id));
+        is_stuck || can_spare(shared.member_id, members, &running) || shared.is_sidelined() && awaits_nobody
+    };
+    (others.answering, others.one_is_repairing) = (Vec::new(), false);
+    // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
+    if is_spared(&|_| true) {
+        let rows = common.views.load().db.clone();
+        let source =
+            Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others, &rows);
+        drop(rows);
+        if source.is_err() && !reads_again(common, &mut others.recheck) {
+            return source;
+        }
+    }
+    if others.one_is_repairing {
+        passing("another member is being repaired")
+    } else if !is_spared(&|id| others.answering.contains(id)) {
+        passing("the cluster would lose its quorum")
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether the data file is intact after all, as when its storage has only been away for a moment. A restart is then the
+/// whole repair. `scrub` stays just before the bad page, so that another attempt costs little.
+fn reads_again(common: &Common, scrub: &mut bbolt::Scrub) -> bool {
+    // After the restart, the rows of an overdue compaction would count against the quota.
+    let is_compacting =
+        mvcc::schema::compactions(&common.views.load().db).is_ok_and(|it| it.scheduled > it.finished);
+    if is_compacting && !common.shared.is_sidelined() {
+        return false;
+    }
+    loop {
+        match scrub.step(&common.views.load().db, RECHECK_PAGES) {
+            Ok(false) => {}
+            Ok(true) => return true,
+            Err(_) => return false,
+        }
+    }
+}
+
+/// The other members and the backups.
+struct Others<'a> {
+    dialer: &'a Dialer,
+    dirs: &'a Directories,
+    backups: Option<&'a backup::Settings>,
+    /// The IDs of our cluster and our member.
+    ids: (u64, MemberId),
+    /// `None` while the member is running, and only asks.
+    inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
+    /// The members that have answered, and can store new entries.
+    answering: Vec<MemberId>,
+    one_is_repairing: bool,
+    /// When the running member last downloaded the backups, and what to say until it may do so again.
+    trial: Option<(Instant, Obstacle)>,
+    /// See [`reads_again`].
+    recheck: bbolt::Scrub,
+}
+
+impl<'a> Others<'a> {
+    fn new(dialer: &'a Dialer, dirs: &'a Directories, backups: Option<&'a backup::Settings>) -> Others<'a> {
+        Others {
+            dialer,
+            dirs,
+            backups,
+            ids: (0, MemberId::NONE),
+            inbox: None,
+            answering: Vec::new(),
+            one_is_repairing: false,
+            trial: None,
+            recheck: bbolt::Scrub::default(),
+        }
+    }
+
+    fn call(&mut self, member: &Member, index: Option<LogIndex>) -> Result<Witness, Obstacle> {
+        let (cluster_id, member_id) = self.ids;
+        let body = serde_json::json!(Request {
+            cluster_id,
+            member_id,
+            index
+        })
+        .to_string();
+        let mut response = Err(String::new());
+        for url in &member.peer_urls {
+            let call = Call {
+                method: "POST",
+                body: body.clone().into(),
+                ..Call::get(REPAIR_PATH, ANSWER_TIMEOUT)
+            };
+            response = response.or_else(|_| bootstrap::send(self.dialer, url, call));
+        }
+        let response = response.map_err(Obstacle::Passing)?;
+        if !self.answering.contains(&member.id) && response.header(LAGGING_HEADER).is_none() {
+            self.answering.push(member.id);
+        }
+        self.one_is_repairing |= response.header(REPAIRING_HEADER).is_some();
+        let text = String::from_iter(String::from_utf8_lossy(&response.body).trim().chars().take(200));
+        match response.status {
+            200 => serde_json::from_str(&text).map_err(|error| Obstacle::Passing(error.to_string())),
+            404 => Err(Obstacle::Lasting(
+                "it runs etcd, which has no checksums".to_owned(),
+            )),
+            409 => Err(Obstacle::Lasting(text)),
+            _ => Err(Obstacle::Passing(text)),
+        }
+    }
+}
+
+impl Sources for Others<'_> {
+    fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
+        self.call(member, Some(index))
+    }
+
+    fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle> {
+        self.call(member, None)?;
+        let (inbox, arrivals) = self.inbox.as_ref().expect("only a stopped member fetches");
+        *lock(&inbox.reason) = "it is copying the data of another member".to_owned();
+        // The transport ends a transfer that stalls.
+        let mut is_receiving = false;
+        loop {
+            logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
+            match arrivals.recv_timeout(ANSWER_TIMEOUT) {
+                Ok(Arrival::Began(from)) => is_receiving |= from == member.id,
+                Ok(Arrival::File(from, path)) if from == member.id => return Ok(path),
+                Ok(Arrival::File(_, path)) => drop(self.dirs.disk.remove_file(&path)),
+                Ok(Arrival::Failed(from)) if from == member.id && is_receiving => {
+                    let text = "its copy was cut off, or this disk has no room for it";
+                    return Err(Obstacle::Passing(text.to_owned()));
+                }
+                Err(_) if !is_receiving => {
+                    return Err(Obstacle::Passing("its copy hasn't arrived".to_owned()));
+                }
+                Ok(Arrival::Failed(_)) | Err(_) => {}
+            }
+        }
+    }
+
+    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
+        let archive = self.backups.map(|backups| backups.location.archive(self.ids.0));
+        archive.as_ref().map_or(Ok(None), newest_backup)
+    }
+
+    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
+        if let Some((_, obstacle)) = self.trial.as_ref().filter(|(at, _)| at.elapsed() < TRIAL_PAUSE) {
+            return Err(obstacle.clone());
+        }
+        let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
+        let backups = self.backups.ok_or_else(|| lasting("there are none"))?;
+        let identities = (backups.identities()).map_err(|_| lasting("this member can't decrypt them"))?;
+        if let Some((inbox, _)) = &self.inbox {
+            *lock(&inbox.reason) = "it is restoring a backup".to_owned();
+        }
+        let is_stopped = self.inbox.is_some();
+        let progress = |_, _, _| {
+            if is_stopped {
+                logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
+            }
+        };
+        let path = self.dirs.data_file().with_extension("tmp.repair");
+        let archive = backups.location.archive(self.ids.0);
+        let saved = restore_backup(&archive, &identities, &backups.work_dir, &progress, &path);
+        if self.inbox.is_none() {
+            let again = Obstacle::Passing("they have been tried within the last hour".to_owned());
+            self.trial = Some((Instant::now(), saved.clone().err().unwrap_or(again)));
+        }
+        saved.map(|end| (path, end))
+    }
+}
+
+/// What the transport reports about a copy, with its sender.
+enum Arrival {
+    Began(MemberId),
+    File(MemberId, PathBuf),
+    Failed(MemberId),
+}
+
+/// Answers on all ports during a repair.
+struct Inbox {
+    reason: Mutex<String>,
+    events: Sender<Arrival>,
+}
+
+impl Waiter for Inbox {
+    fn reason(&self) -> String {
+        lock(&self.reason).clone()
+    }
+
+    fn kind(&self) -> (&'static str, Gauge) {
+        (
+            REPAIRING,
+            (
+                "mainstay_data_file_damaged",
+                "Whether the data file is damaged.",
+                1,
+            ),
+        )
+    }
+}
+
+impl gocompat::log::Log for Inbox {
+    fn log(&self, _: LogLine) {}
+}
+
+impl RaftHandler for Inbox {
+    fn refusal(&self) -> Option<HttpResponse> {
+        Some(HttpResponse::error(503, "it is damaged too").with(REPAIRING_HEADER, "1"))
+    }
+
+    fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String> {
+        let sent = self.events.send(Arrival::File(message.from, received));
+        sent.map_err(|error| error.to_string())
+    }
+
+    fn count(&self, count: Count) {
+        match count {
+            Count::SnapshotReceiving(from, true) => drop(self.events.send(Arrival::Began(from))),
+            Count::SnapshotReceiveFailed(Some(from)) => drop(self.events.send(Arrival::Failed(from))),
+            _ => {}
+        }
+    }
+
+    fn is_removed(&self, _: MemberId) -> bool {
+        false
+    }
+
+    fn deliver(&self, _: &mut Vec<Message>) {}
+    fn unreachable(&self, _: MemberId) {}
+    fn down(&self, _: MemberId) {}
+    fn snapshot_sent(&self, _: MemberId, _: bool) {}
+    fn removed_from_cluster(&self) {}
+    fn serve_http(&self, _: HttpRequest, _: Responder) {}
+}

@@ -92,7 +92,8 @@ mod tests {
     #[test]
     fn every_page_that_a_finding_or_a_script_refers_to_is_included() {
         let checks =
-            std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../doctor/src/checks")).unwrap();
+            std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../health/doctor/src/checks"))
+                .unwrap();
         let checks = checks.map(|entry| std::fs::read_to_string(entry.unwrap().path()).unwrap());
         let mut count = 0;
         for text in checks.chain(scripts().map(|(_, text)| text)) {

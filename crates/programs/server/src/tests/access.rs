@@ -137,7 +137,11 @@ fn the_tables_have_every_method_and_route() {
     let listed = BTreeSet::from_iter(CONSOLE.iter().flat_map(|(_, names)| names.split(' ')));
     assert_eq!(listed, ::console::route_names().collect());
     // The only strings in that file are the gateway's paths.
-    for path in include_str!("../http/routes.rs").split('"').skip(1).step_by(2) {
+    for path in include_str!("../requests/http/routes.rs")
+        .split('"')
+        .skip(1)
+        .step_by(2)
+    {
         let row = METHODS
             .iter()
             .find(|(_, paths, ..)| paths.split(' ').any(|listed| listed == path));
